@@ -3,7 +3,9 @@
 """What is measured on rbd: our block-rbd.so, QEMU's own (with librbd), and what neither can do without: a bare librados loop, and
 what QEMU itself does for a request."""
 
+import itertools
 import os
+import re
 import shlex
 import sys
 
@@ -21,6 +23,13 @@ OBJECT_SIZE = 4 << 20
 IMAGE = "bench.img"
 # What clones are made of, a clone that is only read, and an image that is made anew before each run.
 PARENT, CLONE, NEW = "parent.img", "clone.img", "new.img"
+# A clone that has all its objects.
+COPIED = "copied.img"
+# Large images in which each write of a run has an object of its own: one has these objects, the other is made anew before each run.
+WIDE, EMPTY = "wide.img", "empty.img"
+WIDE_OBJECTS = 1500
+# From one of these objects to the next: they are no neighbours in the object map.
+WIDE_STEP = 2 * OBJECT_SIZE
 ENCRYPTED = "encrypted.img"
 LUKS_HEADER = 16 << 20
 PASSPHRASE = "bench"
@@ -79,6 +88,10 @@ class Rbd:
             # Each goes to an object that the clone doesn't have yet.
             yield Workload(f"clone-write-4k-first-qd{depth}-none", "write", SIZES["4k"], OBJECT_SIZE, depth, "none", DRIVERS, NEW,
                            count=IMAGE_SIZE // OBJECT_SIZE)
+        yield from matrix(IMAGE_SIZE, DRIVERS, "copied-", ops=("write",), depths=few["depths"], caches=("writeback",), image=COPIED)
+        for (name, image), depth, cache in itertools.product({"again": WIDE, "first": EMPTY}.items(), few["depths"], CACHES):
+            yield Workload(f"wide-write-4k-{name}-qd{depth}-{cache}", "write", SIZES["4k"], WIDE_STEP, depth, cache, DRIVERS, image,
+                           count=WIDE_OBJECTS)
         # qemu-img bench takes no passphrase, a server does. Debian 12 has no client for this one.
         yield from matrix(IMAGE_SIZE, DRIVERS, "luks-", sizes=("4k", "1m"), image=ENCRYPTED, client="vhost-user", optional=True, **few)
         for name, flush_after in {"flushed": 1, "buffered": 0}.items():
@@ -102,16 +115,17 @@ class Rbd:
         if subject == "bare":
             return self._loop(work.op, work.size, work.step, work.depth, count)
         if work.client == "guest":
-            return self._anew(self._create(NEW), self._machine(work))
+            return self._anew(NEW, self._create(NEW), self._machine(work))
         if work.client:
             return self._served(work, count)
         name = "null-co://" if subject == "null" else self._name(work.image or IMAGE)
         argv = bench(self.qemu_img, work, count, "-f", "raw", name)
-        return self._anew(self._clone(NEW), argv) if work.image == NEW else argv
+        make = {NEW: self._clone, EMPTY: self._create_wide}.get(work.image)
+        return self._anew(work.image, make(work.image), argv) if make else argv
 
-    def _anew(self, make, argv):
+    def _anew(self, image, make, argv):
         """The client, once its image has been made anew. It is not measured before its first request."""
-        return ["sh", "-c", f'{shlex.join(self._remove_new())} && {shlex.join(make)} && exec "$@"', "-", *argv]
+        return ["sh", "-c", f'{shlex.join(self._remove(image))} && {shlex.join(make)} && exec "$@"', "-", *argv]
 
     def _served(self, work, count):
         """A server of the image and its client. The server has the driver, so it is the process that is measured."""
@@ -145,8 +159,11 @@ class Rbd:
         return self._rbd("clone", "--rbd-default-clone-format", "2", "--image-feature", self._features,
                          f"{self._pool}/{PARENT}@base", f"{self._pool}/{image}")
 
-    def _remove_new(self):
-        return self._rbd("rm", "--no-progress", f"{self._pool}/{NEW}")
+    def _create_wide(self, image):
+        return self._create(image, WIDE_OBJECTS * WIDE_STEP, THIN_FEATURES)
+
+    def _remove(self, image):
+        return self._rbd("rm", "--no-progress", f"{self._pool}/{image}")
 
     def _loop(self, op, *numbers):
         numbers = map(str, (IMAGE_SIZE, OBJECT_SIZE, *numbers))
@@ -157,10 +174,10 @@ class Rbd:
         yield self._create(IMAGE)
         yield self._loop("write", 1 << 20, 1 << 20, 8, IMAGE_SIZE >> 20)
         yield self._create(NEW)
-        parts = {"clone-": self._clones, "luks-": self._encrypted, "-thin-": self._thin, "-disk": self._disk,
-                 "guest-": self._files_of_guest}
+        parts = {"clone-|copied-": self._clones, "copied-": self._copied, "wide-": self._wide, "luks-": self._encrypted,
+                 "-thin-": self._thin, "-disk": self._disk, "guest-": self._files_of_guest}
         for part, commands in parts.items():
-            if any(part in name for name in names):
+            if any(re.search(part, name) for name in names):
                 yield from commands()
 
     def _fill(self, image):
@@ -172,6 +189,16 @@ class Rbd:
         yield self._fill(PARENT)
         yield self._rbd("snap", "create", "--no-progress", f"{self._pool}/{PARENT}@base")
         yield self._clone(CLONE)
+
+    def _copied(self):
+        yield self._clone(COPIED)
+        yield self._fill(COPIED)
+
+    def _wide(self):
+        yield self._create_wide(EMPTY)
+        yield self._create_wide(WIDE)
+        work = Workload(WIDE, "write", SIZES["4k"], WIDE_STEP, 32, "none", DRIVERS)
+        yield bench(self.qemu_img, work, WIDE_OBJECTS, "-f", "raw", self._name(WIDE))
 
     def _encrypted(self):
         yield self._create(ENCRYPTED, IMAGE_SIZE + LUKS_HEADER)
@@ -196,7 +223,7 @@ class Rbd:
         """Whole commands: name, arguments, the text that ends their output where the output counts, and what goes before each run."""
         yield "info", [self.qemu_img, "info", self._name()], None
         yield ("convert-disk", [self.qemu_img, "convert", "-f", "raw", "-O", "raw", f"{self._files}/disk", self._name(NEW)], None,
-               self._remove_new())
+               self._remove(NEW))
         for image, size in THIN.items():
             yield f"map-{image}", [self.qemu_img, "map", "-f", "raw", "--output=json", self._name(image)], None
             # To nowhere: what is measured is how the source is read.

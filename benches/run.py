@@ -3,7 +3,7 @@
 # Copyright (c) 2026 The qemu-block-rs authors
 """Measures drivers side by side: every round runs each workload with each subject, in turn.
 
-    run.py DRIVER --out FOLDER [--rounds N] [--seconds N] [--only TEXT]
+    run.py DRIVER --out FOLDER [--rounds N] [--seconds N] [--only PATTERN]
 
 Called by scripts/bench-DRIVER.sh, in the tree whose QEMU is measured. Samples go to FOLDER/results.json, after each round.
 """
@@ -14,11 +14,14 @@ import importlib
 import json
 import os
 import platform
+import re
 import subprocess
 import sys
+from statistics import geometric_mean
 
 import report
 from client import ClientError, measure_command, measure_io, time_io, watch_closely
+from workload import FLUSHES
 
 # The run that finds out how many requests fit into the time begins with no more than either of these.
 TRIAL_BYTES = 64 << 20
@@ -75,7 +78,7 @@ class Bench:
 
     def _wants(self, name):
         # The end of a name can be asked for too: qd1- is not qd16.
-        return self._only in f"{name}-" if self._only else not name.startswith(self._slow)
+        return re.search(self._only, f"{name}-") if self._only else not name.startswith(self._slow)
 
     def _commands(self):
         return [command for command in self._driver.commands() if self._wants(command[0])]
@@ -91,6 +94,13 @@ class Bench:
                 return max(count, int(count / seconds * self._seconds))
             count *= 8
 
+    def _counts(self, work):
+        """The number of requests for each subject. It is the same for all if it decides how often they flush."""
+        counts = {subject: self._requests(subject, work) for subject in work.subjects}
+        if work.count or not work.flushes:
+            return counts
+        return dict.fromkeys(counts, max(work.depth, round(geometric_mean(counts.values()) / FLUSHES)) * FLUSHES)
+
     def prepare(self):
         """Makes the images, and finds the number of requests of each workload and subject."""
         works = [work for work in self._driver.workloads() if self._wants(work.name)]
@@ -98,7 +108,7 @@ class Bench:
             measure_command(argv, self._driver.env("rust"))
         for work in works:
             try:
-                counts = {subject: self._requests(subject, work) for subject in work.subjects}
+                counts = self._counts(work)
             except ClientError as error:
                 if not work.optional:
                     raise

@@ -37,26 +37,36 @@ class Workload:
     # A flush follows so many cached writes; 0: there are ten in a run.
     flush_after: int = 0
 
+    @property
+    def flushes(self):
+        """Whether a run has flushes."""
+        return self.op == "write" and self.cache != "none"
+
 
 def matrix(length, drivers, prefix="", *, limits=(), ops=("read", "write"), sizes=tuple(SIZES), orders=("seq", "random"),
            depths=DEPTHS, caches=CACHES, **more):
     """All combinations: requests to an image of `length` bytes that follow one another (seq), or jump through it (random).
 
-    `limits` are subjects that show what no driver can do without; they are measured with small direct requests at random.
+    `limits` are subjects that show what no driver can do without; they are measured with small direct requests at random. The first of
+    them is measured with all direct writes, too.
     """
     for op, label, order, depth, cache in itertools.product(ops, sizes, orders, depths, caches):
         size = step = SIZES[label]
         if order == "random":
             # An odd number of blocks near the golden section: every block once, neighbours far apart.
             step = (int(length // size * 0.618) | 1) * size
-        subjects = (*limits, *drivers) if (label, order, cache) == ("4k", "random", "none") else drivers
+        subjects = drivers
+        if (label, order, cache) == ("4k", "random", "none"):
+            subjects = (*limits, *drivers)
+        elif (op, cache) == ("write", "none"):
+            subjects = (*limits[:1], *drivers)
         yield Workload(f"{prefix}{op}-{label}-{order}-qd{depth}-{cache}", op, size, step, depth, cache, subjects, **more)
 
 
 def bench(program, work, count, *image):
     """The `qemu-img bench` that does `count` requests of a workload."""
     write = ["-w", "--pattern=0"] if work.op == "write" else []
-    if write and work.cache != "none":
+    if work.flushes:
         # It refuses a shorter interval than the depth.
         write.append(f"--flush-interval={work.flush_after or max(work.depth, count // FLUSHES)}")
     return [program, "bench", "-t", work.cache, "-c", str(count), "-d", str(work.depth), "-s", str(work.size), "-S", str(work.step),

@@ -8,6 +8,8 @@
 # BENCH_CEPH is what scripts/ceph.sh start gets: "--osds 1 --store memstore" (default), or "--osds 3 --store bluestore" for
 # three copies on disk. BENCH_ONLY also has groups:
 #   clone    reads from the parent, and first writes to objects of 4 MiB, which copy them
+#   copied   cached writes to a clone that has all its objects
+#   wide     writes of 4 KiB to 1500 objects, one to each, of an image with the default features: the first ones, and later ones
 #   luks     an encrypted image (luks2, aes-256); a full run leaves it out, as each client derives the key for seconds
 #   nbd      writes of 4 KiB through an NBD server: each one flushed, or buffered
 #   disk     qemu-img convert of a file system of 2 GiB to a new image

@@ -3,8 +3,8 @@
 # make bench: our drivers, the C drivers and the least that the work can cost, side by side, into build/bench/DRIVER/.
 #
 # Variables: BENCH_DRIVER (gluster, quorum, rbd or replication; default all), BENCH_ROUNDS (default 5), BENCH_SECONDS (of
-# I/O per run, default 0.5, 0.3 for quorum and replication), BENCH_ONLY (only workloads and commands whose name contains
-# this text, as in "read-4k", "qd1-", "null3", "info", "clone"), BENCH_OUT (default build/bench), BENCH_MODULES (a folder with
+# I/O per run, default 0.5, 0.3 for quorum and replication), BENCH_ONLY (only workloads and commands whose name matches
+# this regular expression, as in "^write-4k", "qd1-", "null3", "info|clone"), BENCH_OUT (default build/bench), BENCH_MODULES (a folder with
 # other modules of this project to measure than those of this checkout). More are in scripts/bench-DRIVER.sh.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
@@ -30,4 +30,7 @@ for driver in "${drivers[@]}"; do
     mkdir -p "$out"
     bash "$QBR_TOP/scripts/bench-$driver.sh" "$out"
     say "everything is in $out"
+done
+for driver in "${drivers[@]}"; do
+    sed -n "s/^worst against C/$driver: &/p" "${BENCH_OUT:-$QBR_BUILD/bench}/$driver/results.txt"
 done
