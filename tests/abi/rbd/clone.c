@@ -283,6 +283,60 @@ TEST(rbd_map_calls_no_object_existing_that_a_full_pool_has_refused)
     rbd_close(&bs);
 }
 
+static struct rbd_request *start_discard(BlockDriverState *bs, int64_t offset, int64_t bytes)
+{
+    return rbd_start(loop_default(), (struct rbd_request){ .op = R_DISCARD, .bs = bs, .offset = offset, .bytes = bytes });
+}
+
+/* Starts a discard in object 2 that a full pool refuses. When this returns its first step to correct the map is held. */
+static struct rbd_request *start_correcting(BlockDriverState *bs)
+{
+    struct rbd_request *discard;
+    unsigned i;
+
+    open_clone(bs, MAPPED);
+    CHECK_INT(write_at(bs, 0, 512, 7), 0);
+    ceph_fail_object(ceph_data(IMAGE, 2), CEPH_WRITE_OP, 0, 1, EDQUOT);
+    ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
+    discard = start_discard(bs, 2 * OBJECT + 4096, OBJECT - 4096);
+    /* The map, the copy, and the attempt without one. */
+    for (i = 0; i < 3; i++) {
+        ceph_wait_for_held(1);
+        CHECK(ceph_release(0));
+    }
+    ceph_wait_for_held(1);
+    return discard;
+}
+
+TEST(rbd_write_copies_an_object_up_that_a_discard_takes_out_of_the_map_meanwhile)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(OBJECT + 512, 7);
+    struct rbd_request *write, *discard = start_correcting(&bs);
+
+    ceph_mode(CEPH_STAT, CEPH_WHEN_RELEASED);
+    ceph_mode(CEPH_WRITE, CEPH_WHEN_RELEASED);
+    write = rbd_start_write(&bs, OBJECT, qiov);
+    ceph_wait_for_held(2);
+    ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
+    /* Object 2 is pending, and is asked for. Then object 1 is in the map, and is written. */
+    CHECK(ceph_release(0));
+    ceph_wait_for_held(2);
+    CHECK(ceph_release(0));
+    ceph_wait_for_held(2);
+    CHECK(ceph_release(0));
+    CHECK_INT(rbd_finish(discard), 0);
+    check_map_state(2, CEPH_ABSENT);
+    ceph_mode(CEPH_STAT, CEPH_ON_THREAD);
+    ceph_mode(CEPH_WRITE, CEPH_ON_THREAD);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(write), 0);
+    check_image(&bs, OBJECT, OBJECT + 512, 7);
+    check_image(&bs, 2 * OBJECT + 512, 512, 2 * OBJECT + 512);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
 TEST(rbd_map_calls_an_object_existing_once_its_parent_was_read)
 {
     BlockDriverState bs = { 0 };

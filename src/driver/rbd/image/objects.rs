@@ -96,9 +96,10 @@ impl Image {
         // Objects with data in a parent that are not there. Those of which that is known are not tried.
         let to_copy = RefCell::new(Vec::new());
         let known = |object: &ObjectRange| is_absent(context, object.object) && is_guarded(object);
-        to_copy.borrow_mut().extend(with_places(objects()).filter(|(object, _)| known(object)));
         // A removal in between makes it begin again, which is rare; nothing removes objects for ever.
         for _ in 0..MAX_TRIES {
+            // Each time anew: a discard may have taken an object out of the map since.
+            to_copy.replace(with_places(objects()).filter(|(object, _)| known(object)).collect());
             let is_tried = |object: &ObjectRange| is_wanted(object) && !known(object);
             self.note_in_map(rq, context, || objects().filter(is_tried)).await?;
             let numbers = || objects().map(|object| object.object);
