@@ -337,6 +337,22 @@ TEST(rbd_write_copies_an_object_up_that_a_discard_takes_out_of_the_map_meanwhile
     qiov_free(qiov);
 }
 
+TEST(rbd_discard_leaves_an_object_in_the_map_whose_copy_has_timed_out)
+{
+    BlockDriverState bs = { 0 };
+    struct rbd_request *discard = start_correcting(&bs);
+
+    ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
+    ceph_pass_objects();
+    ceph_delay_object(ceph_data(IMAGE, 2), CEPH_WRITE_OP, 1, 1, ETIMEDOUT);
+    CHECK_INT(write_at(&bs, 2 * OBJECT, 512, 7), -ETIMEDOUT);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(discard), 0);
+    ceph_do_delayed();
+    check_map_state(2, CEPH_EXISTS);
+    rbd_close(&bs);
+}
+
 TEST(rbd_map_calls_an_object_existing_once_its_parent_was_read)
 {
     BlockDriverState bs = { 0 };

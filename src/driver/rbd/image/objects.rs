@@ -348,7 +348,9 @@ impl Image {
         let Some(map) = &context.map else { return Ok(()) };
         for object in objects.filter(|object| self.has_parent_data(*object) && !map.is_absent(*object)) {
             let range = object..object.saturating_add(1);
-            let check = async || match is_missing(self.data.exists(rq, object).await) {
+            // A write that has timed out may still make it.
+            let may_come = || self.timed_out.is_full() || self.timed_out.objects().contains(&object);
+            let check = async || match is_missing(self.data.exists(rq, object).await) && !may_come() {
                 true => Ok(()),
                 false => Err(Errno::EEXIST.into()),
             };
