@@ -353,6 +353,46 @@ TEST(rbd_discard_leaves_an_object_in_the_map_whose_copy_has_timed_out)
     rbd_close(&bs);
 }
 
+/* The discard doesn't wait for the write, which might wait for space. */
+static void discard_beside_a_first_write(bool has_snapshot)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(512, 7);
+    struct rbd_request *write;
+
+    open_clone(&bs, MAPPED);
+    if (has_snapshot) {
+        CHECK_INT(rbd_snapshot(&bs, "s"), 0);
+    }
+    ceph_mode(CEPH_READ, CEPH_WHEN_RELEASED);
+    write = rbd_start_write(&bs, OBJECT, qiov);
+    ceph_wait_for_held(1);
+    ceph_mode(CEPH_READ, CEPH_ON_THREAD);
+    CHECK_INT(rbd_discard(&bs, OBJECT + 4096, OBJECT - 4096), 0);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(write), 0);
+    check_image(&bs, OBJECT, 512, 7);
+    check_image(&bs, OBJECT + 512, 4096 - 512, OBJECT + 512);
+    check_hole(&bs, OBJECT + 4096, OBJECT - 4096);
+    rbd_close(&bs);
+    if (has_snapshot) {
+        rbd_open_ok(&bs, IMAGE_OPTIONS ",snapshot=s", 0);
+        check_image(&bs, OBJECT, OBJECT, OBJECT);
+        rbd_close(&bs);
+    }
+    qiov_free(qiov);
+}
+
+TEST(rbd_discard_hides_the_parent_beside_a_first_write)
+{
+    discard_beside_a_first_write(false);
+}
+
+TEST(rbd_discard_hides_the_parent_beside_a_first_write_and_a_snapshot)
+{
+    discard_beside_a_first_write(true);
+}
+
 TEST(rbd_map_calls_an_object_existing_once_its_parent_was_read)
 {
     BlockDriverState bs = { 0 };

@@ -16,6 +16,7 @@ use std::sync::atomic::Ordering;
 
 use super::buffers;
 use super::change::Change;
+use super::context::Purpose;
 use super::data::as_len;
 use super::new_object::NewObject;
 use super::read_clone::{Chain, Part, Progress};
@@ -45,6 +46,8 @@ pub(super) struct Missing {
     pub(super) newest_copy: u64,
     /// The object was missing earlier, and has not been asked for since.
     pub(super) is_guess: bool,
+    /// What the request does that needs it.
+    pub(super) purpose: Purpose,
 }
 
 impl Image {
@@ -76,11 +79,10 @@ impl Image {
         let number = object.object;
         // Until the object has its data, and that is noted.
         let range = number..number.saturating_add(1);
-        let _claim = if context.waits_for_space(pool) {
-            self.copying.claim(rq, range).await?
-        } else {
-            // Whoever has the object may wait for space.
-            self.copying.try_claim(range).ok_or(Errno::ENOSPC)?
+        let _claim = match missing.purpose {
+            Purpose::Write => Some(self.copying.claim(rq, range).await?),
+            // Whoever has the object may wait for space. Then both copy it, as two clients would.
+            Purpose::Discard => self.copying.try_claim(range),
         };
         let is_copied = self.copied.is_since(number, missing.newest_copy);
         if is_copied && self.change_existing(rq, pool, object, change).await? {
@@ -187,7 +189,7 @@ impl Image {
         object: u64,
     ) -> Result<(), Error> {
         let whole = ObjectRange::of(object, 0, self.object_size());
-        let missing = Missing { newest_copy: self.copied.newest(), is_guess: false };
+        let missing = Missing { newest_copy: self.copied.newest(), is_guess: false, purpose: Purpose::Write };
         if self.change_existing(rq, &context.writer, &whole, None).await? {
             return Ok(());
         }

@@ -46,6 +46,7 @@ enum Which {
 struct Way<'a> {
     /// Sends the changes.
     pool: &'a PoolHandle,
+    purpose: Purpose,
     which: Which,
     /// Is told the number of each object that was tried, and whether it was changed. With it, an object that fails doesn't keep the others
     /// from being changed.
@@ -71,7 +72,7 @@ impl Image {
         objects: impl Fn() -> O,
         change: impl Fn(&ObjectRange, usize) -> Result<Change<'a>, Errno>,
     ) -> Result<(), Error> {
-        let way = Way { pool: &context.writer, which: Which::All, tried: None };
+        let way = Way { pool: &context.writer, purpose: Purpose::Write, which: Which::All, tried: None };
         self.change_objects(rq, context, way, objects, change).await
     }
 
@@ -85,14 +86,14 @@ impl Image {
         objects: impl Fn() -> O,
         change: impl Fn(&ObjectRange, usize) -> Result<Change<'a>, Errno>,
     ) -> Result<(), Error> {
-        let Way { pool, which, .. } = way;
+        let Way { pool, purpose, which, .. } = way;
         let is_wanted = |object: &ObjectRange| match which {
             Which::All => true,
             Which::Visible => !is_absent(context, object.object) || self.has_parent_data(object.object),
             Which::Existing => !is_absent(context, object.object),
         };
         let is_guarded = |object: &ObjectRange| which != Which::Existing && self.is_guarded(context, object);
-        let missing = Missing { newest_copy: self.copied.newest(), is_guess: false };
+        let missing = Missing { newest_copy: self.copied.newest(), is_guess: false, purpose };
         // Objects with data in a parent that are not there. Those of which that is known are not tried.
         let to_copy = RefCell::new(Vec::new());
         let known = |object: &ObjectRange| is_absent(context, object.object) && is_guarded(object);
@@ -192,7 +193,7 @@ impl Image {
             }
         }
         // On the heap, as that is rare: the future of nearly all writes stays small.
-        let missing = Missing { newest_copy, is_guess };
+        let missing = Missing { newest_copy, is_guess, purpose: Purpose::Write };
         let copied = self.copy_up(rq, context, &context.writer, object, Some(change), missing);
         Box::pin(copied).await.map(|()| true).map_err(|error| self.header().check_error(error))
     }
@@ -233,7 +234,8 @@ impl Image {
             Ok(Change::WriteAll(layers))
         };
         let ranges = || all.iter().copied().map(range);
-        let way = Way { pool: &context.writer, which: Which::All, tried: Some(&tried) };
+        let way =
+            Way { pool: &context.writer, purpose: Purpose::Write, which: Which::All, tried: Some(&tried) };
         self.change_objects(rq, context, way, ranges, change).await
     }
 
@@ -314,7 +316,7 @@ impl Image {
         let change = |part, whole| {
             move |object: &ObjectRange, _| Ok(if object.length == self.object_size() { whole } else { part })
         };
-        let way = Way { pool: &context.remover, which: Which::Visible, tried: None };
+        let way = Way { pool: &context.remover, purpose, which: Which::Visible, tried: None };
         let done = self.change_objects(rq, context, way, &objects, change(Change::Cut, Change::Hide)).await;
         if !is_refused(&done) {
             return done;
