@@ -393,6 +393,19 @@ TEST(rbd_discard_hides_the_parent_beside_a_first_write_and_a_snapshot)
     discard_beside_a_first_write(true);
 }
 
+TEST(rbd_shrink_that_cannot_read_the_parent_calls_no_missing_object_existing)
+{
+    BlockDriverState bs = { 0 };
+
+    open_clone(&bs, MAPPED);
+    CHECK_INT(rbd_snapshot(&bs, "s"), 0);
+    ceph_fail_object(ceph_data(PARENT, 3), CEPH_READ, 0, 1, EIO);
+    CHECK_INT(rbd_truncate(&bs, OBJECT), -EIO);
+    check_map_state(3, CEPH_ABSENT);
+    CHECK_INT(rbd_truncate(&bs, OBJECT), 0);
+    rbd_close(&bs);
+}
+
 TEST(rbd_map_calls_an_object_existing_once_its_parent_was_read)
 {
     BlockDriverState bs = { 0 };

@@ -109,7 +109,7 @@ impl Image {
             }
         }
         let copy = copy?;
-        if change.is_some() {
+        if change.is_some() || !copy.is_zero() {
             // As late as that: if this client dies before the object is there, `rbd flatten` of Ceph 16 goes by the map, and loses the parent's data.
             self.note_in_map(rq, context, || iter::once(*object)).await?;
         }
@@ -190,7 +190,8 @@ impl Image {
     ) -> Result<(), Error> {
         let whole = ObjectRange::of(object, 0, self.object_size());
         let missing = Missing { newest_copy: self.copied.newest(), is_guess: false, purpose: Purpose::Write };
-        if self.change_existing(rq, &context.writer, &whole, None).await? {
+        let is_absent = context.map.as_ref().is_some_and(|map| map.is_absent(object));
+        if !is_absent && self.change_existing(rq, &context.writer, &whole, None).await? {
             return Ok(());
         }
         self.copy_up(rq, context, &context.writer, &whole, None, missing).await

@@ -127,9 +127,6 @@ impl Image {
         if !context.snapshots.is_empty() {
             // The snapshots keep what they see of the parent.
             let seen: Vec<u64> = gone.clone().filter(|object| self.has_parent_data(*object)).collect();
-            if let (Some(map), Some(first), Some(last)) = (&context.map, seen.first(), seen.last()) {
-                map.note(&self.owner, rq, *first..last.saturating_add(1)).await?;
-            }
             let copy = async |rq: &Request, object| self.copy_up_missing(rq, context, object).await;
             join_each(rq, self.most_copies(), seen.into_iter(), copy).await?;
         }
