@@ -406,6 +406,25 @@ TEST(rbd_shrink_that_cannot_read_the_parent_calls_no_missing_object_existing)
     rbd_close(&bs);
 }
 
+/* Without fast-diff another client removes a snapshot without the lock, and tells of it afterwards. */
+TEST(rbd_first_write_goes_on_when_a_snapshot_was_removed_just_now)
+{
+    BlockDriverState bs = { 0 };
+    uint64_t id;
+
+    make_clone(MAPPED, OBJECTS * OBJECT);
+    id = ceph_snapshot(IMAGE, "s");
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(write_at(&bs, 0, 512, 7), 0);
+    /* Its map is gone, and the header doesn't know it. */
+    ceph_fail_object(ceph_map_at(IMAGE, id), CEPH_WRITE_OP, 0, 1, ENOENT);
+    ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 1, ENOENT);
+    CHECK_INT(write_at(&bs, OBJECT, 512, 7), 0);
+    check_image(&bs, OBJECT, 512, 7);
+    check_image(&bs, OBJECT + 512, 512, OBJECT + 512);
+    rbd_close(&bs);
+}
+
 TEST(rbd_map_calls_an_object_existing_once_its_parent_was_read)
 {
     BlockDriverState bs = { 0 };

@@ -144,7 +144,11 @@ pub(crate) async fn copied_up(
     for snapshot in snapshots {
         let call = object_map::update(object, object.saturating_add(1), state, None);
         if header.call_object(rq, &id.object_map(Some(snapshot.info.id)), &call).await.is_err() {
-            invalidate(header, rq, snapshot.info.id).await?;
+            match invalidate(header, rq, snapshot.info.id).await {
+                // Another client has removed the snapshot.
+                Err(Error::Errno(errno)) if errno == Errno::ENOENT => continue,
+                done => done?,
+            }
         }
         if fast_diff {
             state = State::Clean;
