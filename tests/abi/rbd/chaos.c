@@ -300,6 +300,21 @@ static void request(struct node *node)
     gate_leave(&node->gate);
 }
 
+/* Writes all over the image, so that a flush has many objects to write. In a coroutine. */
+static void write_all_over(struct node *node)
+{
+    struct tracked tracked;
+    unsigned sector;
+
+    gate_enter(&node->gate);
+    for (sector = chaos_below(object_sectors); sector < node->sectors; sector += object_sectors) {
+        track(node, &tracked, sector, 1);
+        write_sectors(node, sector, 1, ++last_value);
+        forget(node, &tracked);
+    }
+    gate_leave(&node->gate);
+}
+
 static void one_request(void *opaque)
 {
     request(opaque);
@@ -308,6 +323,9 @@ static void one_request(void *opaque)
 static void many_requests(void *opaque)
 {
     while (!trial_over) {
+        if (clients == 1 && chaos_one_in(30)) {
+            write_all_over(opaque);
+        }
         request(opaque);
         if (chaos_one_in(8)) {
             co_next_turn();
@@ -647,7 +665,8 @@ static void make_image(void)
     features = CEPH_LAYERING | kinds[chaos_below(4)];
     stripe_count = chaos_one_in(3) ? 2 + chaos_below(2) : 1;
     object_sectors = (1 << order) / SECTOR;
-    sectors = object_sectors * stripe_count * (1 + chaos_below(8));
+    /* Some have more objects than one request has in flight. */
+    sectors = object_sectors * stripe_count * (order == 12 && chaos_one_in(2) ? 40 + chaos_below(10) : 1 + chaos_below(8));
     history_start(MAX_SECTORS);
     if (stripe_count > 1) {
         ceph_striped_image_with(IMAGE, sectors * SECTOR, order, SECTOR << chaos_below(3), stripe_count, features);
@@ -727,6 +746,13 @@ CHAOS(rbd)
     ceph_fates(choose_fate);
     /* Without it librados never gives up. */
     ceph_configure("rados_osd_op_timeout", next_rarity ? "1" : "0");
+    /* With a small cache writes wait for room. With that, and with a low age, the image's thread writes beside the requests. */
+    if (!whole_objects && chaos_one_in(2)) {
+        ceph_configure("rbd_cache_max_dirty", chaos_one_in(2) ? "8192" : "65536");
+    }
+    if (chaos_one_in(3)) {
+        ceph_configure("rbd_cache_max_dirty_age", "0.001");
+    }
     for (i = 0; i < LOOPS; i++) {
         loops[i] = loop_start();
     }
