@@ -754,3 +754,58 @@ TEST(rbd_lock_goes_back_after_many_cached_bytes)
     rbd.close(&one);
     rbd_close(&two);
 }
+
+/* More objects than one request has in flight. */
+enum { WIDE = 100 };
+
+/* A node with cached bytes in that many objects. */
+static void wide_node(BlockDriverState *bs, uint64_t features)
+{
+    unsigned i;
+
+    ceph_image(IMAGE, WIDE * OBJECT, ORDER, features);
+    open_cached(bs);
+    for (i = 0; i < WIDE; i++) {
+        CHECK_INT(write_at(bs, i * OBJECT, i, 0), 0);
+    }
+}
+
+/* Flushes, and expects so many changes in flight at the same time. */
+static void flush_with_in_flight(BlockDriverState *bs, unsigned count)
+{
+    struct rbd_request *waiting;
+
+    ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
+    waiting = rbd_start(loop_default(), (struct rbd_request) { .op = R_FLUSH, .bs = bs });
+    CHECK_INT(ceph_wait_for_held(count), count);
+    ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(waiting), 0);
+}
+
+TEST(rbd_flush_has_many_objects_in_flight_at_once)
+{
+    BlockDriverState bs = { 0 };
+    unsigned i;
+
+    wide_node(&bs, 0);
+    flush_with_in_flight(&bs, WIDE);
+    for (i = 0; i < WIDE; i++) {
+        CHECK(object_has(i, i));
+    }
+    rbd_close(&bs);
+}
+
+TEST(rbd_flush_of_many_objects_fails_while_the_last_one_does)
+{
+    BlockDriverState bs = { 0 };
+
+    wide_node(&bs, 0);
+    ceph_fail_object(ceph_data(IMAGE, WIDE - 1), CEPH_WRITE_OP, 0, CEPH_FOR_EVER, EPERM);
+    CHECK_INT(flush(&bs), -EPERM);
+    CHECK_INT(flush(&bs), -EPERM);
+    ceph_pass_objects();
+    CHECK_INT(flush(&bs), 0);
+    CHECK(object_has(WIDE - 1, WIDE - 1));
+    rbd_close(&bs);
+}

@@ -10,10 +10,10 @@
 //! An object whose last operation has failed is written after the others, and never together with them. So they don't wait for it, if it
 //! fails only after a timeout.
 //!
-//! A flush waits for its operations. Others begin as soon as there are enough bytes, and no request waits for them ([`take_many`]). So the
+//! A flush waits for its operations. Others begin as soon as there are enough bytes, and no request waits for them ([`take_alone`]). So the
 //! cluster always has something to do.
 //!
-//! [`take_many`]: DirtyObjects::take_many
+//! [`take_alone`]: DirtyObjects::take_alone
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -37,7 +37,7 @@ const MOST_EXTENTS: usize = 16 << 10;
 /// to send.
 const MOST_ALONE: usize = 32 << 20;
 /// The same for their number.
-const MOST_OPERATIONS: usize = 256;
+pub(super) const MOST_OPERATIONS: usize = 256;
 
 /// Bytes of an object, the newest layer last.
 pub(super) type Layers = Vec<Arc<Extents>>;
@@ -381,12 +381,20 @@ impl DirtyObjects {
         }))
     }
 
-    /// The bytes of objects with many of them, and of all objects if there are enough in all; in ascending order, to be written without a
-    /// request that waits. Of those that are not `wanted`, and of those whose last operation has failed, there are none. `share` gives a
-    /// share of the write context for each.
-    pub(super) fn take_many(
+    /// The objects that should be written now: those with many bytes, and all if there are enough bytes in all.
+    pub(super) fn due(&self) -> Vec<u64> {
+        let is_enough = self.bytes() >= enough_of(self.most.load(Ordering::Relaxed));
+        let is_due = |object: &Object| object.has_many() || is_enough && object.is_ready();
+        self.lock().objects.iter().filter(|(_, object)| is_due(object)).map(|(number, _)| *number).collect()
+    }
+
+    /// Takes the bytes of those `objects` that have a write up to number `last`, to be written without a request that waits; in ascending
+    /// order. It leaves out objects that are being written or have failed, and stops when enough is in flight. `share` gives a share of the
+    /// write context for each.
+    pub(super) fn take_alone(
         self: &Arc<Self>,
-        wanted: impl Fn(u64) -> bool,
+        objects: &[u64],
+        last: u64,
         share: impl Fn() -> ReadShare,
     ) -> Vec<Sending> {
         let mut state = self.lock();
@@ -395,14 +403,13 @@ impl DirtyObjects {
         let (mut count, mut bytes) = alone.fold((0_usize, 0_usize), |(count, bytes), more| {
             (count.saturating_add(1), bytes.saturating_add(more))
         });
-        let is_enough = self.bytes() >= enough_of(self.most.load(Ordering::Relaxed));
         let mut sending = Vec::new();
-        for (number, object) in &mut state.objects {
+        for number in objects {
             if bytes >= MOST_ALONE || count >= MOST_OPERATIONS {
                 break;
             }
-            let is_due = object.has_many() || is_enough && object.is_ready();
-            if is_due && wanted(*number) {
+            let Some(object) = state.objects.get_mut(number) else { continue };
+            if object.is_ready() && object.oldest <= last {
                 count = count.saturating_add(1);
                 bytes = bytes.saturating_add(bytes_of(&object.layers));
                 sending.push(object.send(self, *number, Some(share())));
@@ -711,7 +718,10 @@ mod tests {
             dirty.take(usize::MAX, [piece].into_iter(), |_, _| ()).unwrap();
         }
         let context = RwLock::new(());
-        let take = || dirty.take_many(|object| object != 3, || context.try_read().unwrap().share());
+        let take = || {
+            let wanted: Vec<_> = dirty.due().into_iter().filter(|object| *object != 3).collect();
+            dirty.take_alone(&wanted, u64::MAX, || context.try_read().unwrap().share())
+        };
         let first = take();
         assert_eq!(first.iter().map(Sending::object).collect::<Vec<_>>(), [0, 2]);
         assert!(take().is_empty() && dirty.is_any_alone() && context.try_write().is_none());
@@ -729,7 +739,7 @@ mod tests {
         }
         assert_eq!(write(&dirty, usize::MAX, 0, 1, 1), Taken::No);
         let context = RwLock::new(());
-        let sending = dirty.take_many(|_| true, || context.try_read().unwrap().share());
+        let sending = dirty.take_alone(&dirty.due(), u64::MAX, || context.try_read().unwrap().share());
         assert_eq!((sending.len(), write(&dirty, usize::MAX, 0, 1, 1)), (1, Taken::No));
         sending[0].note(true);
         drop(sending);
@@ -741,7 +751,8 @@ mod tests {
         let dirty = Arc::<DirtyObjects>::default();
         let context = RwLock::new(());
         write(&dirty, usize::MAX, 0, MANY, 1);
-        let sending = dirty.take_many(|_| true, || context.try_read().unwrap().share()).pop().unwrap();
+        let sending =
+            dirty.take_alone(&dirty.due(), u64::MAX, || context.try_read().unwrap().share()).pop().unwrap();
         let waited = block_on(async |rq| {
             let Next::Wait(ended) = dirty.next(rq, &[0], u64::MAX) else { panic!("nothing to wait for") };
             let library = thread::spawn(move || {

@@ -13,11 +13,12 @@ use std::thread;
 
 use super::change::Change;
 use super::context::Purpose;
-use super::dirty::{Next, Sending};
+use super::dirty::{Next, Sending, MOST_OPERATIONS};
+use super::objects::is_noted;
 use super::{Image, WriteContext};
 use crate::backend::rados::WriteOp;
 use crate::driver::rbd::cluster::window::WINDOW;
-use crate::driver::rbd::error::Error;
+use crate::driver::rbd::error::{ignore, Error};
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::errno::{Errno, ToErrno};
@@ -82,11 +83,29 @@ impl Image {
     async fn write_back_objects(&self, rq: &Request, objects: Vec<u64>) -> Result<(), Error> {
         let last = self.cache.dirty.last();
         let mut written = Ok(());
+        let mut later = &objects[..];
         for objects in objects.chunks(WINDOW) {
+            later = later.get(WINDOW..).unwrap_or_default();
+            self.write_ahead(later, last);
             // What can be written is, also after an error.
             written = written.and(self.write_back_some(rq, objects, last).await);
         }
         written.inspect_err(|_| self.report_lost())
+    }
+
+    /// Begins to write the first of the objects that a flush will wait for later, as far as that needs no waiting. So a flush of many objects
+    /// doesn't take one round trip for each window of them.
+    fn write_ahead(&self, objects: &[u64], last: u64) {
+        if objects.is_empty() {
+            return;
+        }
+        let Some(context) = self.try_enter() else { return };
+        let is_prepared = |object: &u64| is_noted(&context, *object) && !self.has_parent_data(*object);
+        let objects: Vec<_> = objects.iter().copied().take(MOST_OPERATIONS).filter(is_prepared).collect();
+        for sending in self.cache.dirty.take_alone(&objects, last, || context.share()) {
+            // The bytes wait again then, and the flush writes them itself.
+            ignore(self.write_alone(&context, sending));
+        }
     }
 
     /// Writes objects until their writes up to number `last` are durable.
@@ -201,7 +220,9 @@ impl Image {
     async fn write_many(&self, rq: &Request) -> Result<(), Error> {
         // Who has to wait for it, or for the lock, had better write everything.
         let context = self.try_enter().ok_or(Error::LockLost)?;
-        let many = self.cache.dirty.take_many(|object| !self.has_parent_data(object), || context.share());
+        let mut due = self.cache.dirty.due();
+        due.retain(|object| !self.has_parent_data(*object));
+        let many = self.cache.dirty.take_alone(&due, u64::MAX, || context.share());
         let ranges = || many.iter().map(|one| ObjectRange::of(one.object(), 0, 0));
         self.note_in_map(rq, &context, ranges).await?;
         many.into_iter().try_for_each(|sending| Ok(self.write_alone(&context, sending)?))
@@ -237,11 +258,12 @@ impl Image {
 
     /// Writes what waits before the image is closed. What can't be written is lost.
     pub(super) async fn write_back_at_last(&self, rq: &Request) {
+        let written = self.write_back(rq).await;
         // Without memory to wait with this begins again: the connection must not end before the operations.
         while self.cache.dirty.wait_for_alone(rq).await.is_err() {
             thread::yield_now();
         }
-        if self.write_back(rq).await.is_err() {
+        if written.is_err() {
             self.report_dirty("are lost, as the image is closed and they can't be written");
             self.cache.dirty.forget();
             while self.cache.early.wait(rq, |_| true).await.is_err() {
