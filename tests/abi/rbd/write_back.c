@@ -809,3 +809,42 @@ TEST(rbd_flush_of_many_objects_fails_while_the_last_one_does)
     CHECK(object_has(WIDE - 1, WIDE - 1));
     rbd_close(&bs);
 }
+
+/* The same for a clone that has all its objects. Its parent has the bytes of their positions. */
+static void wide_clone(BlockDriverState *bs, uint64_t features)
+{
+    unsigned i;
+
+    ceph_image("parent", WIDE * OBJECT, ORDER, CEPH_LAYERING);
+    fill_objects("parent", 0, WIDE, 0);
+    ceph_image(IMAGE, WIDE * OBJECT, ORDER, CEPH_LAYERING | features);
+    ceph_set_parent(IMAGE, "parent", ceph_snapshot("parent", "one"), WIDE * OBJECT);
+    open_cached(bs);
+    for (i = 0; i < WIDE; i++) {
+        CHECK_INT(write_at(bs, i * OBJECT, 0, QBR_REQ_FUA), 0);
+        CHECK_INT(write_at(bs, i * OBJECT, i, 0), 0);
+    }
+}
+
+TEST(rbd_flush_of_a_clone_has_many_objects_in_flight_at_once)
+{
+    BlockDriverState bs = { 0 };
+
+    wide_clone(&bs, CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP);
+    flush_with_in_flight(&bs, WIDE);
+    CHECK(object_has(WIDE - 1, WIDE - 1));
+    rbd_close(&bs);
+}
+
+TEST(rbd_cached_write_copies_an_object_up_that_the_clone_has_lost)
+{
+    BlockDriverState bs = { 0 };
+    int64_t behind = (WIDE - 1) * OBJECT + BLOCK;
+
+    wide_clone(&bs, 0);
+    ceph_remove(ceph_data(IMAGE, WIDE - 1));
+    flush_with_in_flight(&bs, WIDE);
+    CHECK(object_has(WIDE - 1, WIDE - 1));
+    check_image(&bs, behind, OBJECT - BLOCK, behind);
+    rbd_close(&bs);
+}

@@ -246,6 +246,15 @@ impl Image {
             && (object.length != self.object_size() || !context.snapshots.is_empty())
     }
 
+    /// Whether a parent shows in an object, and nothing says that the image has the object. If this is false a change still needs its guard.
+    pub(super) fn may_need_copy(&self, context: &WriteContext, object: u64) -> bool {
+        self.has_parent_data(object)
+            && match context.map.as_ref().filter(|map| map.is_trusted()) {
+                Some(map) => map.is_absent(object),
+                None => !self.seen.is_there(object),
+            }
+    }
+
     /// Sends the change of an object. If a parent has data for it the object has to exist: `ENOENT`.
     fn submit_change(
         &self,

@@ -38,6 +38,11 @@ impl Seen {
         }
     }
 
+    /// Whether an object existed when it was last asked for.
+    pub(super) fn is_there(&self, object: u64) -> bool {
+        self.state(object) == THERE
+    }
+
     /// Notes whether an object exists, in an image that can have `count` objects.
     pub(super) fn note(&self, object: u64, exists: bool, count: impl FnOnce() -> u64) {
         let new = if exists { THERE } else { MISSING };

@@ -100,7 +100,8 @@ impl Image {
             return;
         }
         let Some(context) = self.try_enter() else { return };
-        let is_prepared = |object: &u64| is_noted(&context, *object) && !self.has_parent_data(*object);
+        let is_prepared =
+            |object: &u64| is_noted(&context, *object) && !self.may_need_copy(&context, *object);
         let objects: Vec<_> = objects.iter().copied().take(MOST_OPERATIONS).filter(is_prepared).collect();
         for sending in self.cache.dirty.take_alone(&objects, last, || context.share()) {
             // The bytes wait again then, and the flush writes them itself.
@@ -221,7 +222,7 @@ impl Image {
         // Who has to wait for it, or for the lock, had better write everything.
         let context = self.try_enter().ok_or(Error::LockLost)?;
         let mut due = self.cache.dirty.due();
-        due.retain(|object| !self.has_parent_data(*object));
+        due.retain(|object| !self.may_need_copy(&context, *object));
         let many = self.cache.dirty.take_alone(&due, u64::MAX, || context.share());
         let ranges = || many.iter().map(|one| ObjectRange::of(one.object(), 0, 0));
         self.note_in_map(rq, &context, ranges).await?;
@@ -232,7 +233,9 @@ impl Image {
     fn write_alone(&self, context: &WriteContext, sending: Sending) -> Result<(), Errno> {
         let number = sending.object();
         let range = ObjectRange::of(number, 0, 0);
-        let op = Change::WriteAll(sending.layers()).add_to(WriteOp::new()?, &range, &self.data)?;
+        // If a clone lacks the object after all this fails, and the next attempt copies it up.
+        let op = if self.has_parent_data(number) { WriteOp::new()?.assert_exists() } else { WriteOp::new()? };
+        let op = Change::WriteAll(sending.layers()).add_to(op, &range, &self.data)?;
         let ended = move |result: Result<(), Errno>| sending.note(result.is_ok());
         self.submit_alone(context, number, &op, ended).unwrap_or(Ok(()))
     }
