@@ -848,3 +848,19 @@ TEST(rbd_cached_write_copies_an_object_up_that_the_clone_has_lost)
     check_image(&bs, behind, OBJECT - BLOCK, behind);
     rbd_close(&bs);
 }
+
+TEST(rbd_flush_notes_new_objects_in_the_map_side_by_side)
+{
+    BlockDriverState bs = { 0 };
+    unsigned i;
+
+    cached_node(&bs, CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP);
+    for (i = 0; i < OBJECTS; i += 2) {
+        CHECK_INT(write_at(&bs, i * OBJECT, i, 0), 0);
+    }
+    flush_with_in_flight(&bs, OBJECTS / 2);
+    for (i = 0; i < OBJECTS; i++) {
+        CHECK_INT(ceph_map_state(IMAGE, i), i % 2 ? CEPH_ABSENT : CEPH_EXISTS);
+    }
+    rbd_close(&bs);
+}

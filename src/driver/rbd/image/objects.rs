@@ -19,7 +19,7 @@ use super::extents::Extents;
 use super::read_one::is_missing;
 use super::{Image, WriteContext};
 use crate::backend::rados::{Operation, PoolHandle, WriteOp};
-use crate::driver::rbd::cluster::window::for_each;
+use crate::driver::rbd::cluster::window::{for_each, join_each, WINDOW};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::format::striping::ObjectRange;
@@ -279,23 +279,9 @@ impl Image {
         objects: impl Fn() -> O,
     ) -> Result<(), Error> {
         let Some(map) = &context.map else { return Ok(()) };
-        let unknown = |object: &ObjectRange| !is_noted(context, object.object);
-        let mut run: Option<Range<u64>> = None;
-        for object in objects().filter(unknown).map(|object| object.object) {
-            match &mut run {
-                Some(run) if run.end == object => run.end = object.saturating_add(1),
-                run => {
-                    let before = run.replace(object..object.saturating_add(1));
-                    if let Some(before) = before {
-                        map.note(&self.owner, rq, before).await?;
-                    }
-                }
-            }
-        }
-        match run {
-            Some(run) => map.note(&self.owner, rq, run).await,
-            None => Ok(()),
-        }
+        let unknown = objects().map(|object| object.object).filter(|object| !is_noted(context, *object));
+        let note = async |rq: &Request, run| map.note(&self.owner, rq, run).await;
+        join_each(rq, WINDOW, runs(unknown), note).await
     }
 
     /// Has ranges of objects read as zeroes, without the space. Objects that hide data of a parent stay, and are created for that, unless it is a
@@ -385,12 +371,7 @@ impl Image {
         };
         let completed = |object: &u64, ret| self.timed_out.note(*object, changed(ret));
         let Some(map) = &context.map else { return Ok(for_each(rq, objects, start, completed).await?) };
-        let mut objects = objects.filter(|object| !map.is_absent(*object)).peekable();
-        while let Some(first) = objects.next() {
-            let mut run = first..first.saturating_add(1);
-            while objects.next_if_eq(&run.end).is_some() {
-                run.end = run.end.saturating_add(1);
-            }
+        for run in runs(objects.filter(|object| !map.is_absent(*object))) {
             let remove = async || {
                 let existing = run.clone().filter(|object| !map.is_absent(*object));
                 Ok(for_each(rq, existing, start, completed).await?)
@@ -449,6 +430,19 @@ impl Image {
         };
         for_each(rq, objects.into_iter(), start, answered).await
     }
+}
+
+/// The ranges of numbers that follow one another.
+fn runs(objects: impl Iterator<Item = u64>) -> impl Iterator<Item = Range<u64>> {
+    let mut objects = objects.peekable();
+    iter::from_fn(move || {
+        let first = objects.next()?;
+        let mut run = first..first.saturating_add(1);
+        while objects.next_if_eq(&run.end).is_some() {
+            run.end = run.end.saturating_add(1);
+        }
+        Some(run)
+    })
 }
 
 /// Whether a change was refused for want of space.
