@@ -123,6 +123,20 @@ TEST(rbd_clone_whose_parents_snapshot_is_missing_is_not_opened)
     rbd_open_fails(IMAGE_OPTIONS, QBR_O_RDWR, ENOENT, "snapshot 4");
 }
 
+TEST(rbd_clone_whose_parent_is_unreadable_names_it)
+{
+    make_clone(FEATURES, OBJECT);
+    ceph_fail_object(ceph_header(PARENT), CEPH_READ_OP, 0, CEPH_FOR_EVER, EPERM);
+    rbd_open_fails(IMAGE_OPTIONS, QBR_O_RDWR, EPERM, "'" PARENT "'");
+}
+
+TEST(rbd_clone_whose_parent_is_being_migrated_is_not_opened)
+{
+    make_clone(FEATURES, OBJECT);
+    ceph_set_features(PARENT, FEATURES | CEPH_MIGRATING);
+    rbd_open_fails(IMAGE_OPTIONS, QBR_O_RDWR, ENOTSUP, "migrat");
+}
+
 /* A part of an object is written: the rest comes from the parent. */
 static void check_copy_up(uint64_t features)
 {

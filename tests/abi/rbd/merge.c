@@ -60,6 +60,31 @@ TEST(rbd_small_writes_that_wait_for_their_object_go_out_together)
     rbd_close(&bs);
 }
 
+TEST(rbd_small_writes_to_an_object_that_a_clone_lacks_copy_it_up_once)
+{
+    BlockDriverState bs = { 0 };
+    struct rbd_request *writes[COUNT];
+    QEMUIOVector *blocks[COUNT];
+    unsigned i;
+
+    ceph_image("parent", OBJECT, ORDER, CEPH_LAYERING);
+    fill_objects("parent", 0, 1, 7);
+    ceph_image(IMAGE, OBJECT, ORDER, CEPH_LAYERING);
+    ceph_set_parent(IMAGE, "parent", ceph_snapshot("parent", "one"), OBJECT);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    start_writes(&bs, writes, blocks);
+    answer_all();
+    for (i = 0; i < COUNT; i++) {
+        CHECK_INT(rbd_finish(writes[i]), 0);
+        qiov_free(blocks[i]);
+    }
+    CHECK_INT(ceph_count(CEPH_READ), 1);
+    CHECK_INT(ceph_log_count(" 8192+24576"), 1);
+    check_image(&bs, 0, COUNT * BLOCK, 0);
+    check_image(&bs, COUNT * BLOCK, OBJECT - COUNT * BLOCK, COUNT * BLOCK + 7);
+    rbd_close(&bs);
+}
+
 struct burst {
     BlockDriverState *bs;
     struct rbd_request *writes[COUNT];

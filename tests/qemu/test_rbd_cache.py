@@ -1,0 +1,55 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""The write-back cache: what Ceph's settings mean for it, and its memory."""
+
+from lib.harness import cases, check, test, wait_for
+from lib.rbd import MIB, Served, exported, make, url
+
+BLOCK = 4096
+# Settings in the file name, whether a flush comes first, and whether a write then stays in memory.
+SETTINGS = [
+    ({}, False, False),
+    ({"rbd_cache_writethrough_until_flush": "false"}, False, True),
+    ({"rbd_cache_policy": "writeback"}, True, True),
+    ({"rbd_cache_policy": "writearound"}, True, True),
+    ({"rbd_cache_policy": "writethrough"}, True, False),
+    ({"rbd_cache_size": "0"}, True, False),
+    ({"rbd_cache_max_dirty": "0K"}, True, False),
+]
+
+
+def write_and_die(t, case):
+    settings, flushes, is_cached = case
+    make(t, "a", MIB, wanted=["layering"])
+    commands = [f"write -P 1 0 {BLOCK}", *(["flush"] if flushes else []), f"write -P 2 0 {BLOCK}", "sigraise 9"]
+    done = t.cell.run("qemu-io", "-f", "raw", "-t", "writeback", *(word for command in commands for word in ("-c", command)),
+                      url(t, rbd_cache_max_dirty_age=1000, **settings), cwd=t.work)
+    check(done.out.count("wrote") == 2, done)
+    check((exported(t)[:BLOCK] != bytes([2]) * BLOCK) == is_cached, "the write is durable" if is_cached else "the write is lost")
+
+
+def title(settings, flushes, is_cached):
+    words = " ".join(f"{key}={value}" for key, value in settings.items()) or "no settings"
+    return f"write {'after' if flushes else 'before'} the first flush is {'cached' if is_cached else 'durable'} with {words}"
+
+
+cases("rbd_cache", [(title(*case), write_and_die, case) for case in SETTINGS])
+
+
+@test()
+def memory_of_cached_writes_is_bounded_and_given_back(t):
+    size, piece = 256 * MIB, bytes([1]) * (256 << 10)
+    make(t, "a", size)
+    with Served(t) as client:
+        def memory(kind):
+            return client.daemon.memory(kind) << 10
+
+        client.write(0, piece)
+        client.flush()
+        before = memory("VmRSS")
+        for offset in range(0, size, len(piece)):
+            client.write(offset, piece)
+        peak = memory("VmHWM")
+        # The cache has 24 MiB, and librados has a copy of what is in flight.
+        check(peak < before + 80 * MIB, f"{(peak - before) / MIB:.0f} MiB more than before")
+        wait_for(lambda: memory("VmRSS") < before + 8 * MIB, 30, "the memory coming back")
+        t.note(f"MiB before {before / MIB:.0f}, at most {peak / MIB:.0f}, afterwards {memory('VmRSS') / MIB:.0f}")
