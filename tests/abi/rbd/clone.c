@@ -420,6 +420,19 @@ TEST(rbd_shrink_that_cannot_read_the_parent_calls_no_missing_object_existing)
     rbd_close(&bs);
 }
 
+/* The cluster of the tests refuses a change of an object that the map calls unchanged. */
+TEST(rbd_shrink_of_a_clone_only_asks_for_an_object_that_it_has)
+{
+    BlockDriverState bs = { 0 };
+
+    open_clone(&bs, MAPPED | CEPH_FAST_DIFF);
+    CHECK_INT(write_at(&bs, 3 * OBJECT, 512, 7), 0);
+    CHECK_INT(rbd_snapshot(&bs, "s"), 0);
+    check_map_state(3, CEPH_CLEAN);
+    CHECK_INT(rbd_truncate(&bs, OBJECT), 0);
+    rbd_close(&bs);
+}
+
 /* Without fast-diff another client removes a snapshot without the lock, and tells of it afterwards. */
 TEST(rbd_first_write_goes_on_when_a_snapshot_was_removed_just_now)
 {

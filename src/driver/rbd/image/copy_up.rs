@@ -237,7 +237,7 @@ impl Image {
         join_each(rq, self.most_copies(), (0..count).filter(has_less), restore).await
     }
 
-    /// Changes an object if it exists; else false.
+    /// Changes an object if it exists; else false. Without a change it only asks.
     async fn change_existing(
         &self,
         rq: &Request,
@@ -245,12 +245,14 @@ impl Image {
         object: &ObjectRange,
         change: Option<Change<'_>>,
     ) -> Result<bool, Errno> {
-        let guard = WriteOp::new()?.assert_exists();
-        let op = match change {
-            Some(change) => change.add_to(guard, object, &self.data)?,
-            None => guard,
+        let done = match change {
+            Some(change) => {
+                let op = change.add_to(WriteOp::new()?.assert_exists(), object, &self.data)?;
+                self.change_object(rq, pool, object.object, op).await
+            }
+            None => self.data.exists(rq, object.object).await.and_then(Errno::check).map(drop),
         };
-        match self.change_object(rq, pool, object.object, op).await {
+        match done {
             Err(errno) if errno == Errno::ENOENT => Ok(false),
             done => done.map(|()| true),
         }
