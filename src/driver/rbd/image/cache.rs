@@ -113,6 +113,11 @@ impl Cache {
         self.settings.most_early
     }
 
+    /// Whether a large write of `bytes` bytes may be copied: all acknowledged bytes together stay within the limit of early writes.
+    pub(super) fn has_room_for_large(&self, bytes: usize) -> bool {
+        self.dirty.bytes().saturating_add(self.early.bytes()).saturating_add(bytes) <= self.most_early()
+    }
+
     /// How long bytes wait without a flush.
     pub(super) fn age(&self) -> Duration {
         self.settings.age

@@ -13,7 +13,7 @@ use crate::host::Request;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 
-/// A write of so many bytes goes to the cluster at once: copying them costs more than it gains.
+/// A write of so many bytes is only copied while the cluster has little to do. Otherwise the copy costs more than it gains.
 pub(super) const LARGE: i64 = 1 << 20;
 
 impl Image {
@@ -22,11 +22,11 @@ impl Image {
         self.cache.want(is_wanted);
     }
 
-    /// Whether a write may be acknowledged before it is durable. Large ones may not, and those of bytes that an early write has. Of an
-    /// encrypted image only whole sectors may: a part of one can't be encrypted without the rest.
+    /// Whether a write may be acknowledged before it is durable. Those of bytes that an early write has may not. Of an encrypted image only
+    /// whole sectors may: a part of one can't be encrypted without the rest.
     fn may_cache(&self, range: ByteRange) -> bool {
         self.cache.is_active()
-            && range.bytes() < LARGE
+            && (range.bytes() < LARGE || self.cache.has_room_for_large(range.len()))
             && self.sector_to_share(range).is_none()
             && !self.cache.early.overlaps(self.data.identity.layout.objects(range))
     }
