@@ -30,6 +30,8 @@ WIDE, EMPTY = "wide.img", "empty.img"
 WIDE_OBJECTS = 1500
 # From one of these objects to the next: they are no neighbours in the object map.
 WIDE_STEP = 2 * OBJECT_SIZE
+# A guest has flushed long before. Without this either driver would write the first tenth of a run through, which takes most of its time.
+CACHED_AT_ONCE = ":rbd_cache_writethrough_until_flush=false"
 ENCRYPTED = "encrypted.img"
 LUKS_HEADER = 16 << 20
 PASSPHRASE = "bench"
@@ -118,7 +120,7 @@ class Rbd:
             return self._anew(NEW, self._create(NEW), self._machine(work))
         if work.client:
             return self._served(work, count)
-        name = "null-co://" if subject == "null" else self._name(work.image or IMAGE)
+        name = "null-co://" if subject == "null" else self._name(work.image or IMAGE) + CACHED_AT_ONCE
         argv = bench(self.qemu_img, work, count, "-f", "raw", name)
         make = {NEW: self._clone, EMPTY: self._create_wide}.get(work.image)
         return self._anew(work.image, make(work.image), argv) if make else argv
