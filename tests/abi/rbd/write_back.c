@@ -111,7 +111,7 @@ TEST(rbd_cached_write_with_fua_is_durable_at_once)
     rbd_close(&bs);
 }
 
-TEST(rbd_large_write_of_a_dirty_object_is_durable_at_once_and_comes_after_cached_ones)
+TEST(rbd_large_write_without_room_is_durable_at_once_and_comes_after_cached_ones)
 {
     enum { LARGE = 1 << 20 };
 
@@ -119,6 +119,7 @@ TEST(rbd_large_write_of_a_dirty_object_is_durable_at_once_and_comes_after_cached
     QEMUIOVector *qiov = qiov_bytes(LARGE, 2);
 
     ceph_image(IMAGE, 4 * LARGE, 22, 0);
+    ceph_configure("rbd_cache_max_dirty", "4194304");
     open_cached(&bs);
     CHECK_INT(write_at(&bs, 0, 1, 0), 0);
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_WRITE, .bs = &bs, .bytes = LARGE, .qiov = qiov }), 0);
@@ -704,6 +705,23 @@ TEST(rbd_objects_with_many_cached_bytes_are_written_beside_one_that_is_in_flight
         CHECK(object_has(1, 1));
         rbd_close(&bs);
     }
+}
+
+TEST(rbd_large_write_of_scattered_memory_is_cached)
+{
+    QEMUIOVector *qiov = qiov_bytes_in((const size_t[]) { BLOCK, MANY - BLOCK, 0 }, 7);
+    BlockDriverState bs = { 0 };
+
+    node_with_large_objects(&bs, 0);
+    ceph_fail_object(ceph_data(IMAGE, 0), CEPH_ANY, 0, CEPH_FOR_EVER, EPERM);
+    CHECK_INT(rbd_write(&bs, 0, qiov), 0);
+    CHECK_INT(flush(&bs), -EPERM);
+    ceph_pass_objects();
+    CHECK_INT(flush(&bs), 0);
+    CHECK(object_has(0, 7));
+    check_image(&bs, 0, MANY, 7);
+    rbd_close(&bs);
+    qiov_free(qiov);
 }
 
 TEST(rbd_many_cached_bytes_that_fail_are_written_by_the_next_flush)
