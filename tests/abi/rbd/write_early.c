@@ -234,23 +234,32 @@ TEST(rbd_other_client_gets_the_lock_after_an_early_write_was_lost)
     rbd_close(&two);
 }
 
-TEST(rbd_early_writes_take_a_quarter_of_the_cache)
+TEST(rbd_early_writes_and_dirty_bytes_share_the_cache)
 {
+    /* In objects: all of the cache, and all but its last MiB. */
+    enum { ROOM = 64, EARLY = 48 };
+
+    QEMUIOVector *qiov = qiov_bytes(OBJECT, ROOM);
     BlockDriverState bs = { 0 };
+    struct rbd_request *waiting;
     unsigned i;
 
     ceph_configure("rbd_cache_max_dirty", "4194304");
     cached_node(&bs, 0);
-    CHECK_INT(rbd_truncate(&bs, 20 * OBJECT), 0);
+    CHECK_INT(rbd_truncate(&bs, (ROOM + 1) * OBJECT), 0);
     ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
-    for (i = 0; i < 20; i++) {
+    for (i = 0; i < ROOM; i++) {
         CHECK_INT(write_object(&bs, i, i), 0);
+        CHECK(i > EARLY || ceph_held() == (i < EARLY ? i + 1 : EARLY));
     }
-    CHECK_INT(ceph_wait_for_held(16), 16);
+    waiting = rbd_start_write(&bs, ROOM * OBJECT, qiov);
+    co_wait_parked(waiting->co, 1);
     ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
     ceph_release_all();
+    CHECK_INT(rbd_finish(waiting), 0);
+    qiov_free(qiov);
     CHECK_INT(flush(&bs), 0);
-    for (i = 0; i < 20; i++) {
+    for (i = 0; i <= ROOM; i++) {
         CHECK(object_has(i, i));
     }
     rbd_close(&bs);

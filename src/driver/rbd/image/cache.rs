@@ -5,24 +5,23 @@
 
 use std::ffi::CStr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use super::dirty::DirtyObjects;
-use super::early::EarlyWrites;
+use super::dirty::{DirtyObjects, Piece, Taken};
+use super::early::{EarlyWrite, EarlyWrites};
 use crate::backend::rados::Cluster;
+use crate::driver::rbd::format::striping::ObjectRange;
+use crate::errno::Errno;
 
-/// How many bytes of early writes may be in flight at most. With more of them each would take longer: its memory is not in the processor's
-/// cache any more.
-const MOST_EARLY: usize = 8 << 20;
+/// Early writes leave so many bytes of the cache to the others: room for any write that is not large.
+const RESERVED: usize = 1 << 20;
 
 /// Ceph's settings of the cache, as the cluster's client was given them.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Settings {
-    /// How many bytes may be dirty; 0: every write is written through.
+    /// How many bytes may be dirty, or in flight as early writes; 0: every write is written through.
     most: usize,
-    /// How many bytes of early writes may be in flight, beside the dirty ones.
-    most_early: usize,
     /// How long bytes wait without a flush.
     age: Duration,
     /// Whether writes are written through until the first flush: who never flushes would lose data without an error.
@@ -35,12 +34,10 @@ impl Settings {
         let text = |key: &CStr| cluster.get(key).and_then(|value| value.into_string().ok());
         let bytes = |key, usual| text(key).and_then(|value| value.parse().ok()).unwrap_or(usual);
         let most = bytes(c"rbd_cache_max_dirty", 24 << 20).min(bytes(c"rbd_cache_size", 32 << 20));
-        let most_early = (most / 4).min(MOST_EARLY) >> 20 << 20;
         let is_through = text(c"rbd_cache_policy").is_some_and(|policy| policy == "writethrough");
         let age = text(c"rbd_cache_max_dirty_age").and_then(|value| value.parse().ok());
         Self {
-            most: if is_through { 0 } else { most.saturating_sub(most_early) },
-            most_early,
+            most: if is_through { 0 } else { most },
             age: age.and_then(|age| Duration::try_from_secs_f64(age).ok()).unwrap_or(Duration::from_secs(1)),
             until_flush: text(c"rbd_cache_writethrough_until_flush").is_none_or(|value| value != "false"),
         }
@@ -61,6 +58,8 @@ pub(super) struct Cache {
     pub(super) is_asked: AtomicBool,
     /// The user was told what becomes of acknowledged bytes.
     pub(super) is_reported: AtomicBool,
+    /// Held while a write takes room, which dirty bytes and early writes share.
+    room: Mutex<()>,
     pub(super) dirty: Arc<DirtyObjects>,
     /// What librados has of acknowledged writes, and nobody else.
     pub(super) early: Arc<EarlyWrites>,
@@ -76,6 +75,7 @@ impl Cache {
             is_due: AtomicBool::new(false),
             is_asked: AtomicBool::new(false),
             is_reported: AtomicBool::new(false),
+            room: Mutex::new(()),
             dirty: Arc::default(),
             early: Arc::default(),
         }
@@ -103,19 +103,30 @@ impl Cache {
         self.dirty.bytes() > 0
     }
 
-    /// How many bytes may be dirty.
-    pub(super) fn most(&self) -> usize {
-        self.settings.most
+    /// Copies the bytes of a write if there is room for them; see [`DirtyObjects::take`].
+    ///
+    /// # Errors
+    /// `ENOMEM`; then a part of the bytes may be dirty.
+    pub(super) fn take(
+        &self,
+        pieces: impl Iterator<Item = Piece> + Clone,
+        copy: impl Fn(usize, &mut [u8]),
+    ) -> Result<Taken, Errno> {
+        let _room = self.room.lock().unwrap_or_else(PoisonError::into_inner);
+        // A quarter, in whole MiB, stays free for early writes. More copies would only cost processor time: librados makes one more of each.
+        let others = self.early.bytes().max((self.settings.most / 4) >> 20 << 20);
+        self.dirty.take(self.settings.most.saturating_sub(others), pieces, copy)
     }
 
-    /// How many bytes of early writes may be in flight.
-    pub(super) fn most_early(&self) -> usize {
-        self.settings.most_early
+    /// Begins an early write if there is room for it; see [`EarlyWrites::begin`].
+    pub(super) fn begin_early(&self, range: &ObjectRange) -> Option<EarlyWrite> {
+        let _room = self.room.lock().unwrap_or_else(PoisonError::into_inner);
+        self.early.begin(self.settings.most.saturating_sub(self.dirty.bytes().max(RESERVED)), range)
     }
 
-    /// Whether a large write of `bytes` bytes may be copied: all acknowledged bytes together stay within the limit of early writes.
+    /// Whether a large write of `bytes` bytes may be copied: all acknowledged bytes together stay within a quarter of the cache.
     pub(super) fn has_room_for_large(&self, bytes: usize) -> bool {
-        self.dirty.bytes().saturating_add(self.early.bytes()).saturating_add(bytes) <= self.most_early()
+        self.dirty.bytes().saturating_add(self.early.bytes()).saturating_add(bytes) <= self.settings.most / 4
     }
 
     /// How long bytes wait without a flush.

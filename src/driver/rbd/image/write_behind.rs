@@ -49,7 +49,7 @@ impl Image {
     /// `ENOMEM`; then a part of the bytes may be dirty.
     fn take(&self, iov: &GuestIov<'_>, range: ByteRange) -> Result<Taken, Errno> {
         let copy = |from, to: &mut [u8]| iov.copy_to(from, to);
-        let taken = self.cache.dirty.take(self.cache.most(), self.pieces(range), copy)?;
+        let taken = self.cache.take(self.pieces(range), copy)?;
         if taken == Taken::YesAndEnough {
             self.ask_for_room();
         }

@@ -42,7 +42,7 @@ impl Image {
         if may_give_up(self.header().pool.cluster()) || !is_noted(&context, number) {
             return None;
         }
-        let write = self.cache.early.begin(self.cache.most_early(), &object)?;
+        let write = self.cache.begin_early(&object)?;
         let op = Change::Write(span).add_to(WriteOp::new().ok()?, &object, &self.data).ok()?;
         let share = context.share();
         let ended = move |result: Result<(), Errno>| {
