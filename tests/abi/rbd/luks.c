@@ -33,6 +33,15 @@ static void *function(const char *name)
 
 #define CRYPT(name) ((__typeof__(&crypt_##name))function("crypt_" #name))
 
+/* The headers are small on purpose, and the library would warn of each. */
+static void log_errors(int level, const char *message, void *opaque)
+{
+    (void)opaque;
+    if (level == CRYPT_LOG_ERROR) {
+        fputs(message, stderr);
+    }
+}
+
 /* A file with a new header; where the data begins. */
 static int64_t make_header(int fd, unsigned version, int64_t alignment)
 {
@@ -46,6 +55,7 @@ static int64_t make_header(int fd, unsigned version, int64_t alignment)
 
     snprintf(path, sizeof(path), "/proc/self/fd/%d", fd);
     CHECK_INT(CRYPT(init)(&device, path), 0);
+    CRYPT(set_log_callback)(device, log_errors, NULL);
     if (version == 1) {
         CHECK_INT(CRYPT(set_pbkdf_type)(device, &kdf), 0);
         CHECK_INT(CRYPT(format)(device, CRYPT_LUKS1, "aes", "xts-plain64", NULL, NULL, 32, &one), 0);
