@@ -86,7 +86,8 @@ impl Image {
         };
         let is_copied = self.copied.is_since(number, missing.newest_copy);
         if is_copied && self.change_existing(rq, pool, object, change).await? {
-            // Another request has copied the data up.
+            // Another request has copied the data up. This one may have noted the object as missing after that.
+            self.note_seen(number, true);
             return Ok(());
         }
         let hidden = match change {
