@@ -71,3 +71,12 @@ impl Drop for Memory {
         }
     }
 }
+
+/// Has the C library give the free pages of the process's heap back to the system. That can take milliseconds, so not in an event loop.
+pub fn trim_heap() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: no precondition.
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}

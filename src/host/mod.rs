@@ -41,6 +41,7 @@ pub use children::{ChildOperations, Op};
 pub use claims::{Claim, Claims};
 pub use error::{set_error, HostError};
 pub use graph::GraphLocked;
+pub use memory::trim_heap;
 pub use pool::{Loan, Pool, Pooled};
 pub use request::{block_on, Request};
 pub use rw_lock::{ReadGuard, ReadShare, RwLock, WriteGuard};

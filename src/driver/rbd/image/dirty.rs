@@ -25,7 +25,7 @@ use super::data::as_len;
 use super::extents::Extents;
 use super::spare::Spare;
 use crate::errno::Errno;
-use crate::host::{Completion, Promise, ReadShare, Request, Signal};
+use crate::host::{trim_heap, Completion, Promise, ReadShare, Request, Signal};
 
 /// An object with so many bytes that wait is written without being asked for.
 const MANY: usize = 1 << 20;
@@ -70,6 +70,10 @@ struct State {
     objects: HashMap<u64, Object>,
     /// The number of the last write.
     last: u64,
+    /// What `last` was when the image's thread last found nothing dirty.
+    last_when_clean: u64,
+    /// The most bytes that were dirty since memory was last given back.
+    peak: usize,
     /// Requests that wait for room, each with the number of rounds that had begun before.
     waiting: Vec<(u64, Promise)>,
     /// How often somebody has begun to write everything for them.
@@ -283,6 +287,7 @@ impl DirtyObjects {
             self.bytes.fetch_add(has.saturating_sub(had), Ordering::AcqRel);
             is_enough |= object.has_many();
         }
+        state.peak = state.peak.max(self.bytes());
         let enough = enough_of(most);
         is_enough |= before < enough && self.bytes() >= enough;
         drop(state);
@@ -498,9 +503,20 @@ impl DirtyObjects {
         for_room.into_iter().for_each(|(_, request)| request.complete(0));
     }
 
-    /// Gives memory back that was kept for the next writes.
-    pub(super) fn release_memory(&self) {
+    /// Gives memory back, unless there was a write since this was last called: false then. Nothing is dirty.
+    pub(super) fn release_if_idle(&self) -> bool {
+        let mut state = self.lock();
+        let last = state.last;
+        if mem::replace(&mut state.last_when_clean, last) != last {
+            return false;
+        }
+        let peak = mem::take(&mut state.peak);
+        drop(state);
         self.spare.trim(0);
+        if peak >= MANY {
+            trim_heap();
+        }
+        true
     }
 
     /// Forgets everything.

@@ -246,9 +246,7 @@ impl Image {
         self.cache.is_due.store(false, Ordering::Relaxed);
         // This takes a lock that every write takes: a write whose bytes are not seen below finds that nothing is due.
         self.cache.dirty.begin_round();
-        if !self.cache.is_dirty() {
-            // Nobody has written for a while.
-            self.cache.dirty.release_memory();
+        if !self.cache.is_dirty() && self.cache.dirty.release_if_idle() {
             return;
         }
         if let Err(error) = self.write_back_dirty(rq).await {
