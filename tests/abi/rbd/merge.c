@@ -72,7 +72,6 @@ TEST(rbd_small_writes_to_an_object_that_a_clone_lacks_copy_it_up_once)
     ceph_image(IMAGE, OBJECT, ORDER, CEPH_LAYERING);
     ceph_set_parent(IMAGE, "parent", ceph_snapshot("parent", "one"), OBJECT);
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
-    ceph_fail_object(ceph_data(IMAGE, 0), CEPH_WRITE_OP, 0, 2, ENOENT);
     start_writes(&bs, writes, blocks);
     /* The second write hears that the object is missing when the first one has made it. */
     ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
@@ -80,7 +79,10 @@ TEST(rbd_small_writes_to_an_object_that_a_clone_lacks_copy_it_up_once)
     for (i = 0; i < COUNT; i++) {
         CHECK_INT(rbd_finish(writes[i]), 0);
         qiov_free(blocks[i]);
-        answer_all();
+        if (i == 0) {
+            ceph_fail_object(ceph_data(IMAGE, 0), CEPH_WRITE_OP, 0, 1, ENOENT);
+            answer_all();
+        }
     }
     CHECK_INT(ceph_count(CEPH_READ), 1);
     CHECK_INT(ceph_log_count(" 8192+24576"), 1);
