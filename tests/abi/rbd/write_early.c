@@ -239,9 +239,7 @@ TEST(rbd_early_writes_and_dirty_bytes_share_the_cache)
     /* In objects: all of the cache, and all but its last MiB. */
     enum { ROOM = 64, EARLY = 48 };
 
-    QEMUIOVector *qiov = qiov_bytes(OBJECT, ROOM);
     BlockDriverState bs = { 0 };
-    struct rbd_request *waiting;
     unsigned i;
 
     ceph_configure("rbd_cache_max_dirty", "4194304");
@@ -252,12 +250,11 @@ TEST(rbd_early_writes_and_dirty_bytes_share_the_cache)
         CHECK_INT(write_object(&bs, i, i), 0);
         CHECK(i > EARLY || ceph_held() == (i < EARLY ? i + 1 : EARLY));
     }
-    waiting = rbd_start_write(&bs, ROOM * OBJECT, qiov);
-    co_wait_parked(waiting->co, 1);
+    /* Without room it is written through. */
+    CHECK_INT(write_object(&bs, ROOM, ROOM), 0);
+    CHECK(object_has(ROOM, ROOM));
     ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
     ceph_release_all();
-    CHECK_INT(rbd_finish(waiting), 0);
-    qiov_free(qiov);
     CHECK_INT(flush(&bs), 0);
     for (i = 0; i <= ROOM; i++) {
         CHECK(object_has(i, i));
