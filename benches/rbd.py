@@ -94,6 +94,10 @@ class Rbd:
         for (name, image), depth, cache in itertools.product({"again": WIDE, "first": EMPTY}.items(), few["depths"], CACHES):
             yield Workload(f"wide-write-4k-{name}-qd{depth}-{cache}", "write", SIZES["4k"], WIDE_STEP, depth, cache, DRIVERS, image,
                            count=WIDE_OBJECTS)
+        for depth in few["depths"]:
+            # Many times what the cache holds, without a flush.
+            yield Workload(f"wide-write-64k-unflushed-qd{depth}-writeback", "write", SIZES["64k"], WIDE_STEP, depth, "writeback", DRIVERS,
+                           WIDE, count=3 * WIDE_OBJECTS, flush_after=3 * WIDE_OBJECTS)
         # qemu-img bench takes no passphrase, a server does. Debian 12 has no client for this one.
         yield from matrix(IMAGE_SIZE, DRIVERS, "luks-", sizes=("4k", "1m"), image=ENCRYPTED, client="vhost-user", optional=True, **few)
         for name, flush_after in {"flushed": 1, "buffered": 0}.items():

@@ -9,7 +9,7 @@
 # three copies on disk. BENCH_ONLY also has groups:
 #   clone    reads from the parent, and first writes to objects of 4 MiB, which copy them
 #   copied   cached writes to a clone that has all its objects
-#   wide     writes of 4 KiB to 1500 objects, one to each, of an image with the default features: the first ones, and later ones
+#   wide     writes to 1500 objects in turn, of an image with the default features: first ones, later ones, and without a flush
 #   luks     an encrypted image (luks2, aes-256); a full run leaves it out, as each client derives the key for seconds
 #   nbd      writes of 4 KiB through an NBD server: each one flushed, or buffered
 #   disk     qemu-img convert of a file system of 2 GiB to a new image

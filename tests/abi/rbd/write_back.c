@@ -882,3 +882,22 @@ TEST(rbd_flush_notes_new_objects_in_the_map_side_by_side)
     }
     rbd_close(&bs);
 }
+
+TEST(rbd_write_that_finds_the_cache_full_has_room_made)
+{
+    BlockDriverState bs = { 0 };
+    unsigned i;
+
+    /* Eight blocks; the first one is enough to begin writing. */
+    ceph_configure("rbd_cache_max_dirty", "32768");
+    cached_node(&bs, 0);
+    ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
+    for (i = 0; i < 9; i++) {
+        CHECK_INT(write_at(&bs, i * OBJECT, i, 0), 0);
+        ceph_wait_for_held(1);
+    }
+    CHECK_INT(ceph_wait_for_held(8), 8);
+    ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
+    ceph_release_all();
+    rbd_close(&bs);
+}

@@ -50,7 +50,8 @@ impl Image {
     fn take(&self, iov: &GuestIov<'_>, range: ByteRange) -> Result<Taken, Errno> {
         let copy = |from, to: &mut [u8]| iov.copy_to(from, to);
         let taken = self.cache.take(self.pieces(range), copy)?;
-        if taken == Taken::YesAndEnough {
+        // A write without room may be written through. The next ones should find some.
+        if taken == Taken::YesAndEnough || taken == Taken::No && !self.cache.dirty.has_failed() {
             self.ask_for_room();
         }
         self.write_back_later();
