@@ -234,11 +234,13 @@ TEST(rbd_other_client_gets_the_lock_after_an_early_write_was_lost)
     rbd_close(&two);
 }
 
-TEST(rbd_early_writes_and_dirty_bytes_share_the_cache)
+/* Fills the cache, mostly with early writes, and expects one more write to be written through. */
+static void write_to_full_cache(const size_t *pieces)
 {
     /* In objects: all of the cache, and all but its last MiB. */
     enum { ROOM = 64, EARLY = 48 };
 
+    QEMUIOVector *qiov = qiov_bytes_in(pieces, ROOM);
     BlockDriverState bs = { 0 };
     unsigned i;
 
@@ -250,8 +252,7 @@ TEST(rbd_early_writes_and_dirty_bytes_share_the_cache)
         CHECK_INT(write_object(&bs, i, i), 0);
         CHECK(i > EARLY || ceph_held() == (i < EARLY ? i + 1 : EARLY));
     }
-    /* Without room it is written through. */
-    CHECK_INT(write_object(&bs, ROOM, ROOM), 0);
+    CHECK_INT(rbd_write(&bs, ROOM * OBJECT, qiov), 0);
     CHECK(object_has(ROOM, ROOM));
     ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
     ceph_release_all();
@@ -260,6 +261,17 @@ TEST(rbd_early_writes_and_dirty_bytes_share_the_cache)
         CHECK(object_has(i, i));
     }
     rbd_close(&bs);
+    qiov_free(qiov);
+}
+
+TEST(rbd_early_writes_and_dirty_bytes_share_the_cache)
+{
+    write_to_full_cache((const size_t[]) { OBJECT, 0 });
+}
+
+TEST(rbd_scattered_write_does_not_wait_for_room_that_early_writes_have)
+{
+    write_to_full_cache((const size_t[]) { 4096, OBJECT - 4096, 0 });
 }
 
 TEST(rbd_early_write_that_cannot_be_submitted_is_cached)

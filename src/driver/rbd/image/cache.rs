@@ -114,8 +114,10 @@ impl Cache {
     ) -> Result<Taken, Errno> {
         let _room = self.room.lock().unwrap_or_else(PoisonError::into_inner);
         // A quarter, in whole MiB, stays free for early writes. More copies would only cost processor time: librados makes one more of each.
-        let others = self.early.bytes().max((self.settings.most / 4) >> 20 << 20);
-        self.dirty.take(self.settings.most.saturating_sub(others), pieces, copy)
+        let free = (self.settings.most / 4) >> 20 << 20;
+        let early = self.early.bytes();
+        let taken = self.dirty.take(self.settings.most.saturating_sub(early.max(free)), pieces, copy)?;
+        Ok(if taken == Taken::No && early > free { Taken::NoBesideEarly } else { taken })
     }
 
     /// Begins an early write if there is room for it; see [`EarlyWrites::begin`].

@@ -159,6 +159,15 @@ pub(super) enum Taken {
     YesAndEnough,
     /// There is no room for it.
     No,
+    /// The same while early writes have room that dirty bytes could have. Their end wakes nobody who waits for room.
+    NoBesideEarly,
+}
+
+impl Taken {
+    /// Whether the bytes of the write are dirty now.
+    pub(super) fn is_yes(self) -> bool {
+        matches!(self, Self::Yes | Self::YesAndEnough)
+    }
 }
 
 impl State {

@@ -40,7 +40,7 @@ impl Image {
             return false;
         }
         let Some(_context) = self.try_enter() else { return false };
-        range.end() <= self.size() && self.take(iov, range).is_ok_and(|taken| taken != Taken::No)
+        range.end() <= self.size() && self.take(iov, range).is_ok_and(Taken::is_yes)
     }
 
     /// Copies the bytes of a write. The caller has the write context, so the lock is this client's, and the size can't change.
@@ -51,7 +51,7 @@ impl Image {
         let copy = |from, to: &mut [u8]| iov.copy_to(from, to);
         let taken = self.cache.take(self.pieces(range), copy)?;
         // A write without room may be written through. The next ones should find some.
-        if taken == Taken::YesAndEnough || taken == Taken::No && !self.cache.dirty.has_failed() {
+        if taken == Taken::YesAndEnough || !taken.is_yes() && !self.cache.dirty.has_failed() {
             self.ask_for_room();
         }
         self.write_back_later();
@@ -77,7 +77,7 @@ impl Image {
             match self.take(iov, range) {
                 Ok(Taken::No) => {}
                 taken => {
-                    has_taken.set(taken.is_ok());
+                    has_taken.set(taken.is_ok_and(Taken::is_yes));
                     return Ok(());
                 }
             }
