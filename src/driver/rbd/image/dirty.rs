@@ -122,8 +122,6 @@ pub(super) struct Sending {
     dirty: Arc<DirtyObjects>,
     object: u64,
     layers: Layers,
-    /// The operation before this one has failed.
-    has_failed: bool,
     /// `None`: it was not tried.
     is_durable: Cell<Option<bool>>,
 }
@@ -215,7 +213,6 @@ impl Object {
             dirty: Arc::clone(dirty),
             object: number,
             layers: layers.clone(),
-            has_failed: self.has_failed,
             is_durable: Cell::new(None),
         };
         self.sent = Some(Sent { layers, oldest: self.oldest, share, waiting: Vec::new() });
@@ -365,22 +362,22 @@ impl DirtyObjects {
     /// requests could wait for one another.
     pub(super) fn next(self: &Arc<Self>, rq: &Request, objects: &[u64], last: u64) -> Next {
         let mut state = self.lock();
-        let mut sending: Vec<Sending> = Vec::new();
-        for number in objects {
-            let Some(object) = state.objects.get_mut(number) else { continue };
-            // Newer bytes than those that are being written wait for the end of that.
-            if object.sent.is_none() && bytes_of(&object.layers) > 0 && object.oldest <= last {
-                let has_failed = object.has_failed;
-                let is_apart = |other: &Sending| other.object > *number || other.has_failed != has_failed;
-                if sending.last().is_some_and(is_apart) {
-                    break;
+        // An object may have failed since the caller has put them in order.
+        for has_failed in [false, true] {
+            let mut sending = Vec::new();
+            for number in objects {
+                let Some(object) = state.objects.get_mut(number) else { continue };
+                // Newer bytes than those that are being written wait for the end of that.
+                let waits = object.sent.is_none() && bytes_of(&object.layers) > 0 && object.oldest <= last;
+                if waits && object.has_failed == has_failed {
+                    sending.push(object.send(self, *number, None));
                 }
-                sending.push(object.send(self, *number, None));
-                state.sent = state.sent.saturating_add(1);
             }
-        }
-        if !sending.is_empty() {
-            return Next::Write(sending);
+            if !sending.is_empty() {
+                state.sent = state.sent.saturating_add(sending.len());
+                sending.sort_unstable_by_key(Sending::object);
+                return Next::Write(sending);
+            }
         }
         let is_sent = |number: &&u64| {
             let sent = state.objects.get(number).and_then(|object| object.sent.as_ref());
@@ -789,5 +786,15 @@ mod tests {
             waited
         });
         assert_eq!((waited, dirty.bytes()), (Ok((true, true, Ok(()))), 0));
+    }
+
+    #[test]
+    fn object_that_fails_during_a_flush_is_written_after_those_behind_it() {
+        let dirty = Arc::<DirtyObjects>::default();
+        let pieces = (0..3).map(|object| Piece { object, offset: 0, at: 0, length: 1 });
+        dirty.take(100, pieces, |_, to| to.fill(1)).unwrap();
+        let objects = dirty.objects();
+        begin(&dirty, u64::MAX).unwrap().note(false);
+        assert_eq!(block_on(async |rq| objects_of(&dirty.next(rq, &objects, u64::MAX))), Ok(vec![1, 2]));
     }
 }
