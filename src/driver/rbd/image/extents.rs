@@ -34,6 +34,16 @@ impl Extent {
         self.offset.saturating_add(as_offset(self.bytes.len()))
     }
 
+    /// Moves the bytes to a smaller buffer if they fill less than half of theirs: the cache counts bytes, not buffers.
+    fn shrink(&mut self) {
+        let mut smaller = Vec::new();
+        if self.bytes.len() < self.bytes.capacity() / 2 && smaller.try_reserve_exact(self.bytes.len()).is_ok()
+        {
+            smaller.extend_from_slice(&self.bytes);
+            self.bytes = smaller;
+        }
+    }
+
     /// The bytes of a range, as far as they are here, and where the first of them belongs in the object.
     fn part(&self, offset: u64, end: u64) -> Option<(u64, &[u8])> {
         let start = self.offset.max(offset);
@@ -144,6 +154,7 @@ impl Extents {
             if let Some((start, bytes)) = extent.part(offset, end) {
                 let (place, length) = (as_len(start.saturating_sub(extent.offset)), bytes.len());
                 extent.bytes.drain(place..place.saturating_add(length));
+                extent.shrink();
                 if place == 0 {
                     extent.offset = end;
                 }
@@ -218,6 +229,16 @@ mod tests {
         put(&mut extents, 10, b"abcdef");
         put(&mut extents, 12, b"XY");
         assert_eq!(extents.iter().collect::<Vec<_>>(), [(10, b"abXYef".as_slice())]);
+    }
+
+    #[test]
+    fn extents_that_are_mostly_overwritten_give_their_memory_back() {
+        let mut extents = Extents::default();
+        for number in (0..100).rev() {
+            put(&mut extents, number * 512, &vec![1; 1 << 19]);
+        }
+        let bytes = extents.bytes();
+        assert!(extents.into_buffers().map(|buffer| buffer.capacity()).sum::<usize>() <= 2 * bytes);
     }
 
     #[test]
