@@ -123,7 +123,10 @@ impl Cache {
     /// Begins an early write if there is room for it; see [`EarlyWrites::begin`].
     pub(super) fn begin_early(&self, range: &ObjectRange) -> Option<EarlyWrite> {
         let _room = self.room.lock().unwrap_or_else(PoisonError::into_inner);
-        self.early.begin(self.settings.most.saturating_sub(self.dirty.bytes().max(RESERVED)), range)
+        let write =
+            self.early.begin(self.settings.most.saturating_sub(self.dirty.bytes().max(RESERVED)), range)?;
+        self.dirty.trim_spare(self.settings.most.saturating_sub(self.early.bytes()));
+        Some(write)
     }
 
     /// Whether a large write of `bytes` bytes may be copied: all acknowledged bytes together stay within a quarter of the cache.

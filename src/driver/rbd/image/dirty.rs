@@ -35,7 +35,7 @@ const MOST_EXTENTS: usize = 16 << 10;
 
 /// No operation that nobody waits for begins while so many bytes are in flight in others. librados lets its callers wait if it has too much
 /// to send.
-const MOST_ALONE: usize = 32 << 20;
+pub(super) const MOST_ALONE: usize = 32 << 20;
 /// The same for their number.
 pub(super) const MOST_OPERATIONS: usize = 256;
 
@@ -297,8 +297,13 @@ impl DirtyObjects {
         let enough = enough_of(most);
         is_enough |= before < enough && self.bytes() >= enough;
         drop(state);
-        self.spare.trim(most.saturating_sub(self.bytes()));
+        self.trim_spare(most);
         Ok(if is_enough { Taken::YesAndEnough } else { Taken::Yes })
+    }
+
+    /// Frees spare memory until it is not more than `most` bytes together with the dirty ones.
+    pub(super) fn trim_spare(&self, most: usize) {
+        self.spare.trim(most.saturating_sub(self.bytes()));
     }
 
     /// Whether the last operation of an object has failed. Then nobody knows when there is more room.

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::data::as_len;
+use super::dirty::{MOST_ALONE, MOST_OPERATIONS};
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::errno::Errno;
 use crate::host::{Completion, Request, Signal};
@@ -117,11 +118,13 @@ impl EarlyWrites {
     }
 
     /// Begins a write, if there are not more than `most` bytes in flight then, none of them at the same place, and none were lost.
+    /// [`MOST_ALONE`] and [`MOST_OPERATIONS`] limit these writes, too.
     pub(super) fn begin(self: &Arc<Self>, most: usize, range: &ObjectRange) -> Option<EarlyWrite> {
         let (mut state, length) = (self.lock(), as_len(range.length));
         let write = Write::new(state.last.saturating_add(1), range);
         let is_refused = state.loss.is_some()
-            || self.bytes().saturating_add(length) > most
+            || self.bytes().saturating_add(length) > most.min(MOST_ALONE)
+            || state.in_flight.len() >= MOST_OPERATIONS
             || state.in_flight.iter().any(|other| other.overlaps(&write));
         let count = state.in_flight.len().saturating_add(1);
         if is_refused || state.in_flight.try_reserve(1).is_err() || state.lost.try_reserve(count).is_err() {
@@ -307,5 +310,15 @@ mod tests {
         writes.forget_loss();
         assert_eq!(writes.check([range(0, 1)].into_iter()), Ok(()));
         assert!(writes.begin(10, &range(0, 1)).is_some());
+    }
+
+    #[test]
+    fn large_cache_does_not_give_librados_more_than_it_takes_without_waiting() {
+        for (length, count) in [(4 << 20, 8), (4096, 256)] {
+            let writes = Arc::new(EarlyWrites::default());
+            let begun: Vec<_> =
+                (0..1000).map(|object| writes.begin(usize::MAX, &range(object, length))).collect();
+            assert_eq!(begun.iter().flatten().count(), count);
+        }
     }
 }
