@@ -20,6 +20,7 @@ use std::collections::HashMap;
 use std::mem;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use super::data::as_len;
 use super::extents::Extents;
@@ -38,6 +39,9 @@ const MOST_EXTENTS: usize = 16 << 10;
 pub(super) const MOST_ALONE: usize = 32 << 20;
 /// The same for their number.
 pub(super) const MOST_OPERATIONS: usize = 256;
+
+/// An image without a cached write for so long is idle.
+pub(super) const IDLE: Duration = Duration::from_secs(1);
 
 /// Bytes of an object, the newest layer last.
 pub(super) type Layers = Vec<Arc<Extents>>;
@@ -70,8 +74,8 @@ struct State {
     objects: HashMap<u64, Object>,
     /// The number of the last write.
     last: u64,
-    /// What `last` was when the image's thread last found nothing dirty.
-    last_when_clean: u64,
+    /// When the image's thread first found nothing dirty after the last write.
+    clean_since: Option<Instant>,
     /// The most bytes that were dirty since memory was last given back.
     peak: usize,
     /// Requests that wait for room, each with the number of rounds that had begun before.
@@ -273,6 +277,7 @@ impl DirtyObjects {
         }
         self.most.store(most, Ordering::Relaxed);
         state.last = state.last.saturating_add(1);
+        state.clean_since = None;
         let number = state.last;
         let mut is_enough = false;
         for piece in pieces {
@@ -514,11 +519,10 @@ impl DirtyObjects {
         for_room.into_iter().for_each(|(_, request)| request.complete(0));
     }
 
-    /// Gives memory back, unless there was a write since this was last called: false then. Nothing is dirty.
-    pub(super) fn release_if_idle(&self) -> bool {
+    /// Gives memory back if there was no write since a call that was [`IDLE`] or more before `now`; else false. Nothing is dirty.
+    pub(super) fn release_if_idle(&self, now: Instant) -> bool {
         let mut state = self.lock();
-        let last = state.last;
-        if mem::replace(&mut state.last_when_clean, last) != last {
+        if now.saturating_duration_since(*state.clean_since.get_or_insert(now)) < IDLE {
             return false;
         }
         let peak = mem::take(&mut state.peak);
@@ -801,5 +805,15 @@ mod tests {
         let objects = dirty.objects();
         begin(&dirty, u64::MAX).unwrap().note(false);
         assert_eq!(block_on(async |rq| objects_of(&dirty.next(rq, &objects, u64::MAX))), Ok(vec![1, 2]));
+    }
+
+    #[test]
+    fn memory_is_not_given_back_between_writes_that_follow_one_another() {
+        let (dirty, now) = (Arc::<DirtyObjects>::default(), Instant::now());
+        assert!(!dirty.release_if_idle(now) && !dirty.release_if_idle(now + IDLE / 2));
+        write(&dirty, 100, 0, 1, 1);
+        begin(&dirty, u64::MAX).unwrap().note(true);
+        assert!(!dirty.release_if_idle(now + IDLE));
+        assert!(dirty.release_if_idle(now + 2 * IDLE));
     }
 }

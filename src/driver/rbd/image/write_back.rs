@@ -10,10 +10,11 @@
 
 use std::sync::atomic::Ordering;
 use std::thread;
+use std::time::Instant;
 
 use super::change::Change;
 use super::context::Purpose;
-use super::dirty::{Next, Sending, MOST_OPERATIONS};
+use super::dirty::{Next, Sending, IDLE, MOST_OPERATIONS};
 use super::objects::is_noted;
 use super::{Image, WriteContext};
 use crate::backend::rados::WriteOp;
@@ -246,7 +247,8 @@ impl Image {
         self.cache.is_due.store(false, Ordering::Relaxed);
         // This takes a lock that every write takes: a write whose bytes are not seen below finds that nothing is due.
         self.cache.dirty.begin_round();
-        if !self.cache.is_dirty() && self.cache.dirty.release_if_idle() {
+        if !self.cache.is_dirty() {
+            self.release_when_idle();
             return;
         }
         if let Err(error) = self.write_back_dirty(rq).await {
@@ -254,6 +256,18 @@ impl Image {
         }
         if self.header().check_not_blocklisted().is_ok() {
             self.write_back_later();
+        }
+    }
+
+    /// The image's thread: gives the cache's memory back, or looks again later.
+    fn release_when_idle(&self) {
+        if self.cache.dirty.release_if_idle(Instant::now()) {
+            return;
+        }
+        self.owner.jobs.write_back_later(IDLE);
+        // A write has just set the same timer, and its time counts.
+        if self.cache.is_due.load(Ordering::Relaxed) {
+            self.owner.jobs.write_back_later(self.cache.age());
         }
     }
 
