@@ -34,8 +34,7 @@ const MANY: usize = 1 << 20;
 /// An object with so many extents is written before it gets more: an operation has 65,535 steps at most.
 const MOST_EXTENTS: usize = 16 << 10;
 
-/// No operation that nobody waits for begins while so many bytes are in flight in others. librados lets its callers wait if it has too much
-/// to send.
+/// No operation that nobody waits for begins while so many bytes are in flight in others. librados has a copy of all of them.
 pub(super) const MOST_ALONE: usize = 32 << 20;
 /// The same for their number.
 pub(super) const MOST_OPERATIONS: usize = 256;

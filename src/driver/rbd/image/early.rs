@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn large_cache_does_not_give_librados_more_than_it_takes_without_waiting() {
+    fn writes_in_flight_are_limited_in_a_large_cache_too() {
         for (length, count) in [(4 << 20, 8), (4096, 256)] {
             let writes = Arc::new(EarlyWrites::default());
             let begun: Vec<_> =
