@@ -2,6 +2,8 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /* Writes that are acknowledged before they are durable: with cache.direct=off, once somebody has flushed. */
 
+#include <pthread.h>
+
 #include "rbd.h"
 
 enum { BLOCK = 4096 };
@@ -705,6 +707,37 @@ TEST(rbd_objects_with_many_cached_bytes_are_written_beside_one_that_is_in_flight
         CHECK(object_has(1, 1));
         rbd_close(&bs);
     }
+}
+
+/* Ends the operation that is held only after two later ones: a close tries twice. */
+static void *release_first_last(void *unused)
+{
+    CHECK_INT(ceph_wait_for_held(2), 2);
+    CHECK(ceph_release(1));
+    CHECK_INT(ceph_wait_for_held(2), 2);
+    ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
+    CHECK(ceph_release(1));
+    ceph_release_all();
+    return unused;
+}
+
+TEST(rbd_close_writes_an_object_that_was_in_flight_when_another_one_failed)
+{
+    BlockDriverState bs = { 0 };
+    pthread_t thread;
+
+    node_with_large_objects(&bs, 0);
+    ceph_fail_object(ceph_data(IMAGE, 1), CEPH_WRITE_OP, 0, CEPH_FOR_EVER, EPERM);
+    ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
+    write_many(&bs, 0, 1);
+    CHECK_INT(ceph_wait_for_held(1), 1);
+    CHECK_INT(write_at(&bs, 0, 2, 0), 0);
+    CHECK_INT(write_at(&bs, LARGE_OBJECT, 3, 0), 0);
+    CHECK(!pthread_create(&thread, NULL, release_first_last, NULL));
+    rbd_close(&bs);
+    CHECK(!pthread_join(thread, NULL));
+    CHECK(object_has(0, 2));
+    CHECK_CONTAINS(last_error_reported(), "4096 bytes of acknowledged writes are lost");
 }
 
 TEST(rbd_large_write_of_scattered_memory_is_cached)

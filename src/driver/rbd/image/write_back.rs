@@ -273,10 +273,19 @@ impl Image {
 
     /// Writes what waits before the image is closed. What can't be written is lost.
     pub(super) async fn write_back_at_last(&self, rq: &Request) {
-        let written = self.write_back(rq).await;
-        // Without memory to wait with this begins again: the connection must not end before the operations.
-        while self.cache.dirty.wait_for_alone(rq).await.is_err() {
-            thread::yield_now();
+        let write_back = async || {
+            let written = self.write_back(rq).await;
+            // Without memory to wait with this begins again: the connection must not end before the operations.
+            while self.cache.dirty.wait_for_alone(rq).await.is_err() {
+                thread::yield_now();
+            }
+            written
+        };
+        // An attempt that fails leaves out the newer bytes of objects that were being written.
+        let may_leave_some = self.cache.dirty.is_any_alone();
+        let mut written = write_back().await;
+        if written.is_err() && may_leave_some {
+            written = write_back().await;
         }
         if written.is_err() {
             self.report_dirty("are lost, as the image is closed and they can't be written");
