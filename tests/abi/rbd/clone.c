@@ -7,6 +7,7 @@
 #include <pthread.h>
 
 #define PARENT "parent"
+#define PARENT_OPTIONS "pool=rbd,image=" PARENT
 /* A clone of the snapshot "one" of an image whose objects all have the bytes of their positions. */
 #define FEATURES CEPH_LAYERING
 
@@ -840,6 +841,42 @@ TEST(rbd_goto_of_a_clone_knows_the_object_in_which_it_was_cut)
     CHECK_INT(rbd_truncate(&bs, 4 * OBJECT), 0);
     CHECK_INT(write_at(&bs, 3 * OBJECT + 2048, 512, 7), 0);
     check_hole(&bs, 3 * OBJECT, 1024);
+    rbd_close(&bs);
+}
+
+/* A clone that was cut to nothing after its snapshot "before", and has one object since. */
+static void open_emptied_clone(BlockDriverState *bs)
+{
+    open_clone(bs, MAPPED);
+    CHECK_INT(rbd_snapshot(bs, "before"), 0);
+    CHECK_INT(rbd_truncate(bs, 0), 0);
+    CHECK_INT(rbd_truncate(bs, OBJECT), 0);
+    CHECK_INT(write_at(bs, 0, OBJECT, 7), 0);
+}
+
+/* rbd flatten of such a clone lets the parent's snapshot go, and leaves its name in the clone's header. */
+TEST(rbd_goto_of_a_flattened_clone_needs_no_parent_that_is_gone)
+{
+    BlockDriverState bs = { 0 }, parent = { 0 };
+
+    open_emptied_clone(&bs);
+    rbd_open_ok(&parent, PARENT_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(rbd.snapshot_delete(&parent, NULL, "one", NULL), 0);
+    rbd.close(&parent);
+    CHECK_INT(rbd.snapshot_goto(&bs, "before"), 0);
+    check_image(&bs, 0, 8 * OBJECT, 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_goto_that_cannot_open_the_parent_changes_nothing)
+{
+    BlockDriverState bs = { 0 };
+
+    open_emptied_clone(&bs);
+    ceph_fail_object(ceph_header(PARENT), CEPH_ANY, 0, CEPH_FOR_EVER, EPERM);
+    CHECK_INT(rbd.snapshot_goto(&bs, "before"), -EPERM);
+    ceph_pass_objects();
+    check_image(&bs, 0, OBJECT, 7);
     rbd_close(&bs);
 }
 

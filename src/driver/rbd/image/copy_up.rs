@@ -199,12 +199,13 @@ impl Image {
     }
 
     /// After a rollback to a snapshot that sees more of the parent than the image does: the objects that the snapshot does not have get that
-    /// data. `link` is the snapshot's, and `count` the number of its objects.
+    /// data. `link` and `parents` are the snapshot's, and `count` the number of its objects.
     pub(super) async fn restore_parent_data(
         &self,
         rq: &Request,
         context: &WriteContext,
         link: &ParentLink,
+        parents: &Parents,
         count: u64,
     ) -> Result<(), Error> {
         let layout = self.data.identity.layout;
@@ -213,14 +214,12 @@ impl Image {
             return Ok(());
         }
         let (seen, now) = (u64::try_from(link.overlap).unwrap_or(0), u64::try_from(now).unwrap_or(0));
-        let parents = Parents::open(rq, self.header().pool.cluster(), link, &self.layers).await?;
-        let chain =
-            Chain { clone: self, overlap: parents.overlap(link, &self.data), parents: Some(&parents) };
+        let chain = Chain { clone: self, overlap: parents.overlap(link, &self.data), parents: Some(parents) };
         let has_less =
             |object: &u64| layout.object_length(*object, seen) > layout.object_length(*object, now);
         let restore = async |rq: &Request, object: u64| {
             let copy = if self.data.is_header(object) {
-                let header = shared_header(rq, &self.data, link, &parents, object).await?;
+                let header = shared_header(rq, &self.data, link, parents, object).await?;
                 NewObject::new(0..0)?.add(&header[..], 0)
             } else {
                 let length = as_len(layout.object_length(object, seen));

@@ -27,8 +27,8 @@ impl Image {
         snapshot: &Snapshot,
     ) -> Result<(), Error> {
         let (id, size) = (snapshot.info.id, snapshot.info.size);
-        let link = ParentLink::new(context.state.parent.as_ref(), snapshot.parent_overlap);
-        self.check_encryption(rq, snapshot, link.as_ref()).await?;
+        let parents = self.parents_then(rq, context, snapshot).await?;
+        self.check_encryption(rq, snapshot, parents.as_ref()).await?;
         let announced = self.announced_size.load(Ordering::Acquire);
         self.resize(rq, context, size).await?;
         // QEMU does not ask for the length after this.
@@ -45,9 +45,33 @@ impl Image {
         if let (Some(map), Some(then)) = (&context.map, &then) {
             map.after_roll_back(&self.owner, rq, then).await?;
         }
-        match link {
-            Some(link) => self.restore_parent_data(rq, context, &link, count).await,
+        match &parents {
+            Some((link, parents)) => self.restore_parent_data(rq, context, link, parents, count).await,
             None => Ok(()),
+        }
+    }
+
+    /// Opens the parents of a snapshot if the rollback will read them. A snapshot whose parent is gone has all its data; see
+    /// [`Parents::open_again`].
+    async fn parents_then(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        snapshot: &Snapshot,
+    ) -> Result<Option<(ParentLink, Parents)>, Error> {
+        let is_read = |link: &ParentLink| {
+            self.data.layer.is_some() || link.overlap > self.overlap.load(Ordering::Acquire)
+        };
+        let link = ParentLink::new(context.state.parent.as_ref(), snapshot.parent_overlap);
+        let Some(link) = link.filter(is_read) else { return Ok(None) };
+        let parents = Parents::open_again(rq, self.header().pool.cluster(), &link, &self.layers).await?;
+        if !parents.is_empty() {
+            return Ok(Some((link, parents)));
+        }
+        match self.read_state(rq).await?.0.parent {
+            // The parent was migrated just now.
+            Some(other) if other != link.spec => Err(Errno::ENOENT.into()),
+            _ => Ok(None),
         }
     }
 
@@ -61,12 +85,12 @@ impl Image {
     }
 
     /// Refuses a snapshot that this node could not decrypt, before anything is changed: one from before the image was encrypted, or was
-    /// encrypted anew. `link` is the snapshot's.
+    /// encrypted anew. `parents_then` are the snapshot's.
     async fn check_encryption(
         &self,
         rq: &Request,
         snapshot: &Snapshot,
-        link: Option<&ParentLink>,
+        parents_then: Option<&(ParentLink, Parents)>,
     ) -> Result<(), Error> {
         if self.data.layer.is_none() {
             return Ok(());
@@ -74,14 +98,8 @@ impl Image {
         let (overlap, parents) = self.parents();
         let now = first_bytes(rq, &self.data, overlap, parents.as_deref(), ID_SIZE).await?;
         let data = self.data.at_snapshot(snapshot.info.id)?;
-        let (overlap, parents) = match link {
-            Some(link) => {
-                let parents = Parents::open(rq, self.header().pool.cluster(), link, &self.layers).await?;
-                (parents.overlap(link, &data), Some(parents))
-            }
-            None => (0, None),
-        };
-        let then = first_bytes(rq, &data, overlap, parents.as_ref(), ID_SIZE).await?;
+        let overlap = parents_then.map_or(0, |(link, parents)| parents.overlap(link, &data));
+        let then = first_bytes(rq, &data, overlap, parents_then.map(|(_, parents)| parents), ID_SIZE).await?;
         if header_id(&then).is_none() || header_id(&then) != header_id(&now) {
             let name = String::from_utf8_lossy(&snapshot.info.name).into_owned();
             return Err(Error::SnapshotEncryption(name));
