@@ -105,7 +105,7 @@ class Versions:
         return newer
 
 
-def crash(t, ceph, name, versions, conf, options):
+def crash(t, ceph, name, versions, conf, options, locks_first):
     """Make an image and write to it until the program is killed, and look at it through the C driver."""
     requests, depth = versions.random.randrange(1, 400), versions.random.choice((1, 4, 16, 32))
     location = {"pool": POOL, "image": t.image(name), "conf": conf}
@@ -114,6 +114,8 @@ def crash(t, ceph, name, versions, conf, options):
         check(error is None, error)
         daemon.add({"driver": "rbd", "node-name": "r", **location})
         with Client(t.work, daemon.export("r"), "r") as client:
+            if locks_first:
+                client.write(0, bytes(SECTOR))
             # Before the first flush nothing is kept in memory.
             client.flush()
             for _ in range(requests):
@@ -130,14 +132,14 @@ def crash(t, ceph, name, versions, conf, options):
     return versions.check(data)
 
 
-def crashes(t, kind, ceph=None):
+def crashes(t, kind, ceph=None, locks_first=False):
     options, settings = KINDS[kind]
     ceph = ceph or plain(t)
     conf = ceph.with_settings(t.path("clients.conf"), **settings)
     count, newer = max(1, CRASHES // len(KINDS)), 0
     for seed in range(SEED, SEED + count):
         try:
-            newer += crash(t, ceph, f"a{seed}", Versions(f"{kind} {seed}"), conf, options) > 0
+            newer += crash(t, ceph, f"a{seed}", Versions(f"{kind} {seed}"), conf, options, locks_first) > 0
         except (Failure, OSError) as error:
             raise Failure(f"QBR_SEED={seed}: {error}") from error
     t.note(f"{count} programs killed; after {newer} of them there was something newer than what had to be there")
@@ -162,7 +164,8 @@ def flushed_writes_survive_a_crash_while_osds_are_killed(t):
 
     with Chaos(kill_osds):
         try:
-            crashes(t, "as they are by default", ceph)
+            # The C driver takes a lock that is free. Beside the watch of a dead client it then hangs as long as OSDs are restarted.
+            crashes(t, "as they are by default", ceph, locks_first=True)
         finally:
             ended.set()
     t.note(f"{len(killed)} OSDs killed")
