@@ -287,3 +287,30 @@ def node_says_how_it_is_encrypted_and_keeps_its_secret(t):
         found = next(found for found in daemon.command("query-named-block-nodes") if found["node-name"] == "r")
     check(found["encrypted"] and found["image"]["format-specific"]["data"]["encryption-format"] == "luks", found)
     check(PASSPHRASE not in json.dumps(found), found)
+
+
+def refused_beside_a_guest(t, *words):
+    """The tool has no passphrase here, so it must not do the work."""
+    key, content = [("luks", PASSPHRASE)], some_bytes(8 * MIB)
+    plain(t).load(spec(t, "parent"), content + bytes(8 * MIB))
+    plain(t).rbd("snap", "create", "--no-progress", spec(t, "parent") + "@s")
+    plain(t).rbd("clone", "--rbd-default-clone-format", "2", spec(t, "parent") + "@s", spec(t))
+    if t.cell.gluster_suite() == "bookworm":
+        raise Skip("librbd 16 gives a clone no key of its own")
+    encrypt(t, "a", "luks")
+    secret = ("--object", f"secret,id=k,data={PASSPHRASE}")
+    with Served(t, daemon_args=secret, encrypt={"format": "luks", "key-secret": "k"}) as guest:
+        guest.write(0, content[:4096])
+        guest.flush()
+        try:
+            plain(t).rbd(*words, "--no-progress", spec(t))
+            check(False, f"rbd {words[0]} was not refused")
+        except RuntimeError as error:
+            check("not permitted" in str(error), error)
+        check(f"'rbd {words[0]}' was refused" in guest.daemon.output(), guest.daemon.output())
+        compare(content, guest.read(0, len(content)), "the running guest")
+    compare(content + bytes(4 * MIB), read(t, c_cell(t), "a", key), "librbd at the next start")
+
+
+cases("rbd_encryption", [(f"rbd {words[0]} without the passphrase is refused while the clone is in use", refused_beside_a_guest, *words)
+                         for words in (["flatten"], ["resize", "--allow-shrink", "-s", "8M"])], core=True)

@@ -526,3 +526,36 @@ TEST(rbd_encrypted_object_that_ends_within_a_sector_loses_that_one_only)
     qiov_free(qiov);
     close_encrypted(&bs);
 }
+
+/* Requests for maintenance: version, length, operation, payload. */
+static const unsigned char flatten[34] = { 7, 1, 28, 0, 0, 0, 6 };
+static const unsigned char resize[43] = { 7, 1, 37, 0, 0, 0, 7 };
+static const unsigned char rebuild[34] = { 7, 1, 28, 0, 0, 0, 10 };
+
+static int answer_of_encrypted_owner(const unsigned char *request, size_t length)
+{
+    BlockDriverState bs = { 0 };
+
+    encrypted_clone(&bs, 1, CEPH_EXCLUSIVE_LOCK);
+    write_at(&bs, 0, BLOCK, 1);
+    CHECK_INT(ceph_tell(ceph_header(IMAGE), request, length), 1);
+    close_encrypted(&bs);
+    return ceph_answer();
+}
+
+TEST(rbd_encrypted_clone_is_not_left_to_a_client_that_flattens)
+{
+    CHECK_INT(answer_of_encrypted_owner(flatten, sizeof(flatten)), -EPERM);
+    CHECK_CONTAINS(warning_take(), "'rbd flatten' was refused");
+}
+
+TEST(rbd_encrypted_image_is_not_left_to_a_client_that_resizes)
+{
+    CHECK_INT(answer_of_encrypted_owner(resize, sizeof(resize)), -EPERM);
+    CHECK_CONTAINS(warning_take(), "'rbd resize' was refused");
+}
+
+TEST(rbd_encrypted_image_is_left_to_a_client_whose_work_needs_no_key)
+{
+    CHECK_INT(answer_of_encrypted_owner(rebuild, sizeof(rebuild)), -EOPNOTSUPP);
+}

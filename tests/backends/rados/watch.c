@@ -8,6 +8,9 @@
 
 #include "internal.h"
 
+/* Of a ResponseMessage, which ends with the result. */
+#define RESPONSE_SIZE 10
+
 /* Never freed: an event may come late. */
 struct watch {
     struct watch *next;
@@ -34,6 +37,7 @@ struct notification {
     unsigned left;
     unsigned acks;
     bool answered;
+    int32_t result;
     unsigned silent;
     struct bytes answers;
     /* Of the archive's. */
@@ -59,6 +63,7 @@ static bool deaf;
 static unsigned breaks;
 /* What a test has said last was answered. */
 static bool answered;
+static int32_t result;
 /* Another client that watches. */
 static struct {
     char object[MAX_NAME];
@@ -254,6 +259,9 @@ int rados_notify_ack(rados_ioctx_t io, const char *o, uint64_t notify_id, uint64
         notification->left--;
         notification->acks++;
         notification->answered |= buf_len > 0;
+        if (buf_len == RESPONSE_SIZE) {
+            memcpy(&notification->result, buf + RESPONSE_SIZE - sizeof(int32_t), sizeof(int32_t));
+        }
         bytes_u64(&notification->answers, handle->client->number);
         bytes_u64(&notification->answers, cookie);
         bytes_u32(&notification->answers, buf_len);
@@ -405,6 +413,7 @@ unsigned ceph_tell_as(uint64_t client, const char *object, const void *message, 
     }
     acks = notification->acks;
     answered = notification->answered;
+    result = notification->result;
     ceph_release_lock();
     return acks;
 }
@@ -412,6 +421,11 @@ unsigned ceph_tell_as(uint64_t client, const char *object, const void *message, 
 bool ceph_was_answered(void)
 {
     return answered;
+}
+
+int ceph_answer(void)
+{
+    return result;
 }
 
 unsigned ceph_tell(const char *object, const void *message, size_t length)

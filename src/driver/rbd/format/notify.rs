@@ -55,6 +55,8 @@ pub enum Message {
         /// 0, or a negative errno.
         result: i32,
     },
+    /// The owner of the lock is to copy the parent's data into the image, and to detach the image from its parent.
+    Flatten(RequestId),
     /// The owner of the lock is to resize the image.
     Resize {
         /// The new size in bytes.
@@ -68,7 +70,7 @@ pub enum Message {
     Quiesce(RequestId),
     /// It has been made.
     Unquiesce(RequestId),
-    /// Work for the owner of the lock that we can't do: its number, from 6 on.
+    /// Work for the owner of the lock that we can't do: its number, from 8 on.
     Maintenance(u32),
     /// Something newer than us, with its number.
     Other(u32),
@@ -116,6 +118,7 @@ impl Message {
                     total: d.u64("total")?,
                 },
                 5 => Self::AsyncComplete { request: decode_request(d)?, result: d.i32("result")? },
+                6 => Self::Flatten(decode_request(d)?),
                 7 => Self::Resize {
                     size: d.u64("size")?,
                     request: decode_request(d)?,
@@ -124,7 +127,7 @@ impl Message {
                 },
                 18 => Self::Quiesce(decode_request(d)?),
                 19 => Self::Unquiesce(decode_request(d)?),
-                number @ (6 | 8..=17 | 20) => Self::Maintenance(number),
+                number @ (8..=17 | 20) => Self::Maintenance(number),
                 number => Self::Other(number),
             })
         })
@@ -143,6 +146,7 @@ impl Message {
                 encode_request(e.u32(4), request).u64(done).u64(total)
             }
             Self::AsyncComplete { request, result } => encode_request(e.u32(5), request).i32(result),
+            Self::Flatten(request) => encode_request(e.u32(6), request),
             Self::Resize { size, request, may_shrink } => {
                 encode_request(e.u32(7).u64(size), request).bool(may_shrink)
             }
@@ -243,6 +247,10 @@ mod tests {
                 Message::AsyncComplete { request: resizer, result: -27 },
             ),
             (
+                "0701 1c000000 06000000 2f12000000000000 b046013ca97f0000 0100000000000000",
+                Message::Flatten(request(0x122f, 0x7fa9_3c01_46b0)),
+            ),
+            (
                 "0701 25000000 07000000 0000c00300000000 1712000000000000 d01600ec617f0000 0100000000000000 00",
                 Message::Resize { size: 60 << 20, request: resizer, may_shrink: false },
             ),
@@ -271,7 +279,6 @@ mod tests {
     #[test]
     fn maintenance_that_librbd_asks_for_is_known_by_its_number() {
         for (bytes, number) in [
-            ("0701 1c000000 06000000 2f12000000000000 b046013ca97f0000 0100000000000000", 6),
             (
                 "0701 33000000 08000000 01000000 61 0101 04000000 00000000 1912000000000000 e02e0194147f0000
                  0100000000000000 0000000000000000",

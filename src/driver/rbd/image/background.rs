@@ -68,14 +68,9 @@ impl Watcher for Notifications {
                 }
                 Vec::new()
             }
-            // Only the owner answers. The client that asks then does it itself, with the lock, which it requests next.
-            Message::Resize { .. } | Message::Maintenance(_) | Message::Other(_) => {
-                if owner.lock.state() == State::Locked {
-                    encode_response(Errno::ENOTSUP.to_ret())
-                } else {
-                    Vec::new()
-                }
-            }
+            Message::Flatten(_) => image.decline(Some("flatten")),
+            Message::Resize { .. } => image.decline(Some("resize")),
+            Message::Maintenance(_) | Message::Other(_) => image.decline(None),
             Message::AsyncProgress { .. }
             | Message::AsyncComplete { .. }
             | Message::Quiesce(_)
@@ -111,6 +106,23 @@ impl Image {
         let started = spawn_thread("qbr-rbd-image", move || own.work(&watch_thread));
         started.inspect_err(|_| image.owner.watcher.close())?;
         Ok(image)
+    }
+
+    /// The answer to a request for maintenance, which only the owner of the lock gives. After `ENOTSUP` the requester takes the lock and does
+    /// the work itself. `needs_key` names an operation that destroys data if a requester without the key does it to an encrypted image.
+    // DIVERGES: an encrypted image is neither flattened nor resized for another client.
+    fn decline(&self, needs_key: Option<&str>) -> Vec<u8> {
+        if self.owner.lock.state() != State::Locked {
+            return Vec::new();
+        }
+        let Some(operation) = needs_key.filter(|_| self.data.layer.is_some()) else {
+            return encode_response(Errno::ENOTSUP.to_ret());
+        };
+        qemu::report_warning(&format!(
+            "rbd image '{}' is encrypted and in use, so 'rbd {operation}' was refused; run it with the passphrase when the image is closed",
+            self.header().text()
+        ));
+        encode_response(Errno::from_code(libc::EPERM).to_ret())
     }
 
     /// Registers the first watch. Blocks on the network.
