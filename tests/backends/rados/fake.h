@@ -225,6 +225,20 @@ void ceph_set_flags(const char *image, uint64_t flags);
 uint64_t ceph_map_holder(const char *image);
 void ceph_map_lock_as(const char *image, uint64_t client);
 
+/* --- Another client that looks at an image between any two changes ---------------------------------------------------------- */
+
+/*
+ * From now on it is a violation if, after any change, a snapshot of @image reads differently than before, the image has a byte that it
+ * should not have (ceph_expect), or a diff between two versions is wrong. The image never has more than @most bytes, and no striping.
+ */
+void ceph_observe(const char *image, size_t most);
+/* A request begins. Returns a copy of the image's bytes, which the test changes to what the request will leave. */
+unsigned char *ceph_expect(void);
+/* The bytes of a snapshot of the observed image. */
+const unsigned char *ceph_observed_snapshot(uint64_t id);
+/* Nothing that a client sends behind that many further changes has an effect; -1: no limit. Whether the last limit was reached. */
+bool ceph_kill_after(int changes);
+
 /* --- Locks ---------------------------------------------------------------------------------------------------------------- */
 
 /* The other client. */

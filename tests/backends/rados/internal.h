@@ -343,6 +343,11 @@ void map_make(const char *image, uint64_t count);
 void map_note(const char *data);
 /* Another client has made a snapshot. With the lock. */
 void map_snapshot(const char *image, uint64_t id);
+/* The state of an object in a map; -1 if there is no map, or one that is damaged or too short. With the lock. */
+int map_state(const char *name, uint64_t number);
+
+/* A client has changed the cluster (observer.c). With the lock. */
+void observer_changed(struct client *client);
 
 /* --- Watches (watch.c); with the lock ---------------------------------------------------------------------------------------- */
 

@@ -548,16 +548,24 @@ void ceph_map_damage(const char *image)
 
 /* --- For tests ------------------------------------------------------------------------------------------------------------- */
 
-static int state_in(const char *name, uint64_t number)
+int map_state(const char *name, uint64_t number)
 {
     struct map map;
     int state = -1;
 
-    ceph_acquire();
     if (!load(store_find(2, "", name), &map) && number < map.count) {
         state = map.state[number];
     }
     free(map.state);
+    return state;
+}
+
+static int state_in(const char *name, uint64_t number)
+{
+    int state;
+
+    ceph_acquire();
+    state = map_state(name, number);
     ceph_release_lock();
     return state;
 }

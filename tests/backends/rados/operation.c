@@ -484,6 +484,7 @@ static int perform_writes(struct op *op)
         op->completion->version = object->version;
         map_check_done(op, existed);
         map_check_there(object);
+        observer_changed(op->client);
         if (!object->exists) {
             watch_lose(op->pool->id, op->namespace, op->name, ENOTCONN);
         }
@@ -504,6 +505,7 @@ static int perform(struct op *op)
         return 0;
     case CEPH_SNAP_REMOVE:
         store_remove_snap(op->pool->id, op->old_id);
+        observer_changed(op->client);
         return 0;
     case CEPH_NOTIFY:
         return 0;
@@ -618,7 +620,9 @@ int rados_ioctx_selfmanaged_snap_rollback(rados_ioctx_t io, const char *oid, rad
     }
     ceph_acquire();
     handle->used = true;
-    if (ceph_usable(handle)) {
+    if (handle->client->blocked) {
+        ret = -ESHUTDOWN;
+    } else if (ceph_usable(handle)) {
         operation_catch_up(handle->pool->id, handle->namespace, oid);
         object = store_get(handle->pool->id, handle->namespace, oid);
         view = store_view(object, snapid);
@@ -632,6 +636,7 @@ int rados_ioctx_selfmanaged_snap_rollback(rados_ioctx_t io, const char *oid, rad
         if (object->exists || view.exists) {
             store_keep(object, copy, &handle->context);
             map_check_there(object);
+            observer_changed(handle->client);
         } else {
             store_discard(copy);
         }

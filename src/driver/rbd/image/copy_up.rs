@@ -27,6 +27,7 @@ use crate::backend::rados::{Operation, PoolHandle, WriteOp};
 use crate::driver::rbd::cluster::window::{join_each, WINDOW};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::features::Features;
+use crate::driver::rbd::format::header::Snapshot;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::owner::snapshot_maps;
 use crate::errno::Errno;
@@ -142,11 +143,8 @@ impl Image {
     ) -> Result<(), Error> {
         if context.state.features.contains(Features::OBJECT_MAP) {
             let fast_diff = context.state.features.contains(Features::FAST_DIFF);
-            let seeing = context.snapshots.iter().filter(|snapshot| {
-                let overlap = snapshot.parent_overlap.unwrap_or(0);
-                self.data.identity.layout.object_length(object, overlap) > 0
-            });
-            snapshot_maps::copied_up(self.header(), rq, seeing, object, fast_diff).await?;
+            let snapshots = self.snapshots_with_parent_data(context, object);
+            snapshot_maps::before_copyup(self.header(), rq, &snapshots, object, fast_diff).await?;
         }
         let plain = &self.data.pool;
         let op = copy.finish();
@@ -158,6 +156,14 @@ impl Image {
         created(done)?;
         self.note_copied(object);
         Ok(())
+    }
+
+    /// The ids of the snapshots that show the parent in an object, the oldest first.
+    pub(super) fn snapshots_with_parent_data(&self, context: &WriteContext, object: u64) -> Vec<u64> {
+        let layout = self.data.identity.layout;
+        let shows =
+            |snapshot: &&Snapshot| layout.object_length(object, snapshot.parent_overlap.unwrap_or(0)) > 0;
+        context.snapshots.iter().filter(shows).map(|snapshot| snapshot.info.id).collect()
     }
 
     /// Creates an object with its parent's data, if it doesn't exist. Snapshots see that, too.

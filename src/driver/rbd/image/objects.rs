@@ -24,6 +24,7 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::owner::object_map::is_full;
+use crate::driver::rbd::owner::snapshot_maps;
 use crate::errno::Errno;
 use crate::host::Request;
 
@@ -347,12 +348,33 @@ impl Image {
             let range = object..object.saturating_add(1);
             // A write that has timed out may still make it.
             let may_come = || self.timed_out.is_full() || self.timed_out.objects().contains(&object);
-            let check = async || match is_missing(self.data.exists(rq, object).await) && !may_come() {
-                true => Ok(()),
-                false => Err(Errno::EEXIST.into()),
+            let check = async |is_written: bool| {
+                if is_written || !is_missing(self.data.exists(rq, object).await) || may_come() {
+                    return Err(Errno::EEXIST.into());
+                }
+                self.correct_snapshot_maps(rq, context, object).await
             };
             if map.removing(&self.owner, rq, range.clone(), check).await.is_err() {
                 map.note(&self.owner, rq, range).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Undoes [`snapshot_maps::before_copyup`] for an object whose copyup was refused, in the opposite order.
+    async fn correct_snapshot_maps(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        object: u64,
+    ) -> Result<(), Error> {
+        for id in self.snapshots_with_parent_data(context, object) {
+            let snapshot = self.data.at_snapshot(id)?;
+            match snapshot.exists(rq, object).await.and_then(Errno::check) {
+                Err(errno) if errno == Errno::ENOENT => {
+                    snapshot_maps::set(self.header(), rq, id, object, State::Absent).await?;
+                }
+                exists => drop(exists?),
             }
         }
         Ok(())
@@ -372,7 +394,7 @@ impl Image {
         let completed = |object: &u64, ret| self.timed_out.note(*object, changed(ret));
         let Some(map) = &context.map else { return Ok(for_each(rq, objects, start, completed).await?) };
         for run in runs(objects.filter(|object| !map.is_absent(*object))) {
-            let remove = async || {
+            let remove = async |_| {
                 let existing = run.clone().filter(|object| !map.is_absent(*object));
                 Ok(for_each(rq, existing, start, completed).await?)
             };

@@ -96,8 +96,7 @@ impl Image {
             self.header().change(rq, op).await?;
             context.state.size = new;
             self.size.store(new, Ordering::Release);
-            // The parent doesn't show there any more, also if the image grows again.
-            self.overlap.fetch_min(new, Ordering::AcqRel);
+            self.lower_overlap(context, size);
             self.announced_size.store(new, Ordering::Release);
         }
         // Also if the size was set already, before the lock was lost or an answer: the kernel's client refuses a map that is too long.
@@ -112,7 +111,7 @@ impl Image {
     }
 
     /// Removes what an image of `old` bytes has and one of `size` bytes has not.
-    async fn trim(&self, rq: &Request, context: &WriteContext, size: u64, old: u64) -> Result<(), Error> {
+    async fn trim(&self, rq: &Request, context: &mut WriteContext, size: u64, old: u64) -> Result<(), Error> {
         let layout = self.data.identity.layout;
         let all = first_cut(layout, size)..layout.object_count(old);
         let cut = |object: u64| {
@@ -130,7 +129,22 @@ impl Image {
             let copy = async |rq: &Request, object| self.copy_up_missing(rq, context, object).await;
             join_each(rq, self.most_copies(), seen.into_iter(), copy).await?;
         }
+        if self.shown() > size {
+            // Without its objects the range would show the parent again. A smaller size lowers the overlap for good.
+            let op = [size, old]
+                .map(calls::set_size)
+                .iter()
+                .fold(WriteOp::new()?, |op, call| op.exec(call.class, call.method, &call.input));
+            self.header().change(rq, op).await?;
+            self.lower_overlap(context, size);
+        }
         self.remove_objects(rq, context, gone).await
+    }
+
+    /// Follows the header, in which `set_size` has lowered the overlap to `size` bytes.
+    fn lower_overlap(&self, context: &mut WriteContext, size: u64) {
+        self.overlap.fetch_min(i64::try_from(size).unwrap_or(i64::MAX), Ordering::AcqRel);
+        context.state.parent_overlap = context.state.parent_overlap.map(|overlap| overlap.min(size));
     }
 }
 

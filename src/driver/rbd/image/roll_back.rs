@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 
 use super::unlock::first_bytes;
 use super::{Image, ParentLink, Parents, WriteContext};
-use crate::driver::rbd::cluster::window::WINDOW;
+use crate::driver::rbd::cluster::window::{join_each, WINDOW};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::encryption::{header_id, ID_SIZE};
 use crate::driver::rbd::format::header::Snapshot;
@@ -33,7 +33,8 @@ impl Image {
         self.resize(rq, context, size).await?;
         // QEMU does not ask for the length after this.
         self.announced_size.fetch_max(announced, Ordering::AcqRel);
-        // Only now: the resize may have given the snapshot an object with its parent's data.
+        self.complete_copyups(rq, context, id).await?;
+        // Only now: both may have given the snapshot an object with its parent's data.
         let then = self.map_then(rq, id).await?;
         if let Some(map) = &context.map {
             // Without the map of then nothing is known of what will be there.
@@ -49,6 +50,21 @@ impl Image {
             Some((link, parents)) => self.restore_parent_data(rq, context, link, parents, count).await,
             None => Ok(()),
         }
+    }
+
+    /// Completes the copyups that have reached the maps of newer versions, but not that of the snapshot `id`. The rollback would take such an
+    /// object out of the image's map, and a fast diff from a newer snapshot would report zeroes for the parent's data.
+    async fn complete_copyups(&self, rq: &Request, context: &WriteContext, id: u64) -> Result<(), Error> {
+        let Some(map) = context.map.as_ref().filter(|_| self.shown() > 0) else { return Ok(()) };
+        let Some(then) = self.map_then(rq, id).await? else { return Ok(()) };
+        let may_be_begun = |object: &u64| {
+            then.state(*object) == Some(State::Absent)
+                && !map.is_absent(*object)
+                && self.has_parent_data(*object)
+        };
+        let objects = (0..self.data.identity.layout.object_count(self.shown())).filter(may_be_begun);
+        let copy = async |rq: &Request, object| self.copy_up_missing(rq, context, object).await;
+        join_each(rq, self.most_copies(), objects, copy).await
     }
 
     /// Opens the parents of a snapshot if the rollback will read them. A snapshot whose parent is gone has all its data; see

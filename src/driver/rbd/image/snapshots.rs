@@ -199,8 +199,9 @@ impl Image {
         let is_last_clone = is_last_clone(context, snapshot);
         match &self.header().kind {
             Kind::Format1 { .. } => {
-                self.data.pool.remove_snapshot_id(rq, id).await?;
+                // Format 1 has no trash, and nobody may open a snapshot whose data the OSDs are removing.
                 self.header().call(rq, &format1::snap_remove(name)).await?;
+                self.data.pool.remove_snapshot_id(rq, id).await?;
             }
             Kind::Format2(_) => {
                 match self.header().call(rq, &calls::snapshot_trash_add(id)).await {

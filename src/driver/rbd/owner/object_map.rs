@@ -190,19 +190,19 @@ impl LockedMap {
 
     /// Removes objects with `remove`: the map says that they are pending before, and absent afterwards. In a full pool an OSD does a
     /// removal at once, while a write that was sent before waits for space and creates the object again. So an object with a write in
-    /// flight counts as existing afterwards.
+    /// flight counts as existing afterwards; `remove` is told whether there may be such a write.
     pub(crate) async fn removing(
         &self,
         owner: &Owner,
         rq: &Request,
         range: Range<u64>,
-        remove: impl AsyncFnOnce() -> Result<(), Error>,
+        remove: impl AsyncFnOnce(bool) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let _claim = self.changing.claim(rq, range.clone()).await?;
         self.update(owner, rq, &range, State::Pending, Some(State::Exists)).await?;
         // From here on no write of these objects is submitted.
         let overtakes = self.is_any_in_flight(&range);
-        remove().await?;
+        remove(overtakes).await?;
         let new = if overtakes { State::Exists } else { State::Absent };
         self.update(owner, rq, &range, new, Some(State::Pending)).await
     }

@@ -11,6 +11,7 @@ use super::Owner;
 use crate::backend::rados::WriteOp;
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
+use crate::driver::rbd::cluster::window::{join_each, WINDOW};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::calls;
 use crate::driver::rbd::format::header::Snapshot;
@@ -130,29 +131,56 @@ pub(crate) async fn of_snapshot(
     load_unlocked(header, rq, &id.object_map(Some(snapshot.info.id))).await
 }
 
-/// After an object was created for the data of a parent that snapshots see, too: it exists in their maps. `snapshots` are those, the oldest
-/// first. What can't be noted makes a map invalid.
-pub(crate) async fn copied_up(
+/// Marks an object as existing in the maps of `snapshots` (ids, the oldest first), before a copyup creates it for them. The image's own map
+/// already has the object. A map that can't be updated is marked as invalid.
+///
+/// A fast diff reports zeroes for an object that is in an older map and not in a newer one, although a clone shows its parent's data there.
+/// So with `fast_diff` the updates go out one after the other, the newest first, and end at the first map that stays behind.
+// DIVERGES: the maps of snapshots are updated in order; librbd updates ten at a time, and a diff in between reports zeroes.
+pub(crate) async fn before_copyup(
     header: &Header,
     rq: &Request,
-    snapshots: impl Iterator<Item = &Snapshot>,
+    snapshots: &[u64],
     object: u64,
     fast_diff: bool,
 ) -> Result<(), Error> {
-    let Kind::Format2(id) = &header.kind else { return Ok(()) };
-    let mut state = State::Exists;
-    for snapshot in snapshots {
-        let call = object_map::update(object, object.saturating_add(1), state, None);
-        if header.call_object(rq, &id.object_map(Some(snapshot.info.id)), &call).await.is_err() {
-            match invalidate(header, rq, snapshot.info.id).await {
-                // Another client has removed the snapshot.
-                Err(Error::Errno(errno)) if errno == Errno::ENOENT => continue,
-                done => done?,
-            }
+    if !fast_diff {
+        let update = async |rq: &Request, id: &u64| match set(header, rq, *id, object, State::Exists).await {
+            Ok(()) => Ok(()),
+            Err(_) => invalidate_unless_removed(header, rq, *id).await,
+        };
+        return join_each(rq, WINDOW, snapshots.iter(), update).await;
+    }
+    let mut is_newer_map_behind = false;
+    for (index, id) in snapshots.iter().enumerate().rev() {
+        if !is_newer_map_behind {
+            let state = if index == 0 { State::Exists } else { State::Clean };
+            let Err(errno) = set(header, rq, *id, object, state).await else { continue };
+            // No diff uses a map that is missing, damaged or too short.
+            is_newer_map_behind = ![libc::ENOENT, libc::EINVAL, libc::ERANGE].contains(&errno.code());
         }
-        if fast_diff {
-            state = State::Clean;
-        }
+        invalidate_unless_removed(header, rq, *id).await?;
     }
     Ok(())
+}
+
+/// Sets the state of one object in the map of a snapshot.
+pub(crate) async fn set(
+    header: &Header,
+    rq: &Request,
+    snapshot: u64,
+    object: u64,
+    state: State,
+) -> Result<(), Errno> {
+    let Kind::Format2(id) = &header.kind else { return Ok(()) };
+    let call = object_map::update(object, object.saturating_add(1), state, None);
+    header.call_object(rq, &id.object_map(Some(snapshot)), &call).await
+}
+
+/// As [`invalidate`], for a snapshot that another client may have removed.
+async fn invalidate_unless_removed(header: &Header, rq: &Request, snapshot: u64) -> Result<(), Error> {
+    match invalidate(header, rq, snapshot).await {
+        Err(Error::Errno(errno)) if errno == Errno::ENOENT => Ok(()),
+        done => done,
+    }
 }
