@@ -16,4 +16,4 @@ pub use cluster::Cluster;
 pub use io::Operation;
 pub use op::{Answers, ReadOp, Replies, WriteOp};
 pub use pool::PoolHandle;
-pub use watch::{Watch, Watcher};
+pub use watch::{Ack, Watch, Watcher};

@@ -14,11 +14,38 @@ use crate::sys::rados::{rados_notify_ack, rados_unwatch2, rados_watch3, rados_wa
 
 /// Who hears. Called on threads of the library's, one call at a time for all objects of a connection: it must not block.
 pub trait Watcher: Send + Sync {
-    /// Somebody, known to the cluster as `client`, has said something. What this returns is sent back as acknowledgement.
-    fn notified(&self, client: u64, message: &[u8]) -> Vec<u8>;
+    /// The client with the instance id `client` has sent a notification, and waits for `ack`.
+    fn notified(&self, client: u64, message: &[u8], ack: Ack);
 
     /// The watch is broken: nothing is heard from here on, and something may have been missed.
     fn broken(&self, errno: Errno);
+}
+
+/// The acknowledgement of one notification. It is sent when this is dropped, on any thread, so the notifier gets it also after a panic.
+#[derive(Debug)]
+pub struct Ack {
+    pool: Arc<PoolHandle>,
+    object: CString,
+    notify_id: u64,
+    handle: u64,
+    payload: Vec<u8>,
+}
+
+impl Ack {
+    /// Sends the acknowledgement with a payload. Does not wait for the cluster.
+    pub fn send(mut self, payload: Vec<u8>) {
+        self.payload = payload;
+    }
+}
+
+impl Drop for Ack {
+    fn drop(&mut self) {
+        let length = c_int::try_from(self.payload.len()).unwrap_or(0);
+        let bytes = if self.payload.is_empty() { ptr::null() } else { self.payload.as_ptr().cast() };
+        let (pool, object) = (self.pool.as_raw(), self.object.as_ptr());
+        // SAFETY: handle and name are valid, and the library copies the payload.
+        unsafe { rados_notify_ack(pool, object, self.notify_id, self.handle, bytes, length) };
+    }
 }
 
 /// What the library calls back with.
@@ -126,21 +153,10 @@ unsafe extern "C" fn notified(
             std::slice::from_raw_parts(message.cast_const().cast(), length)
         }
     };
-    // The client that sent the notification waits for this answer, whatever happens here.
-    let answer = unwind::catch(|| context.watcher.notified(client, message)).unwrap_or_default();
-    let answer_length = c_int::try_from(answer.len()).unwrap_or(0);
-    let bytes = if answer.is_empty() { ptr::null() } else { answer.as_ptr().cast() };
-    // SAFETY: handle and name are valid, and the library copies the answer.
-    unsafe {
-        rados_notify_ack(
-            context.pool.as_raw(),
-            context.object.as_ptr(),
-            notify_id,
-            handle,
-            bytes,
-            answer_length,
-        )
-    };
+    let (pool, object) = (Arc::clone(&context.pool), context.object.clone());
+    let ack = Ack { pool, object, notify_id, handle, payload: Vec::new() };
+    // A panic has been printed, and there is nothing else to be done about it here.
+    let _printed = unwind::catch(|| context.watcher.notified(client, message, ack));
 }
 
 /// The watch is broken. Called on a thread of the library's.

@@ -574,7 +574,9 @@ TEST(rbd_announcement_that_nobody_acknowledges_is_no_failure)
 {
     BlockDriverState bs = { 0 };
 
-    rbd_node(&bs);
+    /* With the lock a snapshot needs no Quiesce. */
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     ceph_deaf_watcher(true);
     CHECK_INT(rbd_truncate(&bs, OBJECT), 0);
     CHECK_INT(rbd_snapshot(&bs, "one"), 0);

@@ -129,6 +129,10 @@ void ceph_release_all(void);
 unsigned ceph_tell(const char *object, const void *message, size_t length);
 /* The same as another client with this client's own number. */
 unsigned ceph_tell_as(uint64_t client, const char *object, const void *message, size_t length);
+/* The same in two halves: the first one returns when the watches' callbacks have. */
+struct notification *ceph_start_telling(const char *object, const void *message, size_t length);
+bool ceph_is_acknowledged(const struct notification *notification);
+unsigned ceph_finish_telling(const struct notification *notification);
 /* Whether one of the acknowledgements of the last of these had an answer in it. */
 bool ceph_was_answered(void);
 /* The result in that answer: 0 or -errno. */

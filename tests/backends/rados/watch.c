@@ -11,6 +11,10 @@
 /* Of a ResponseMessage, which ends with the result. */
 #define RESPONSE_SIZE 10
 
+/* Where a notification has the number of its operation, and that of Quiesce, which may be acknowledged later. */
+#define OPERATION_AT 6
+#define QUIESCE 18
+
 /* Never freed: an event may come late. */
 struct watch {
     struct watch *next;
@@ -126,7 +130,8 @@ static void tell(struct event *event)
     watch->notified(watch->arg, notification->id, watch->cookie, notification->sender, notification->message.data,
                     notification->message.length);
     ceph_acquire();
-    if (notification->acks == acks) {
+    if (notification->acks == acks
+        && !(notification->message.length > OPERATION_AT && notification->message.data[OPERATION_AT] == QUIESCE)) {
         ceph_violate("a notification was not acknowledged");
         notification->silent++;
         notification->left--;
@@ -397,18 +402,44 @@ static unsigned count_watches(const char *object)
     return count;
 }
 
-unsigned ceph_tell_as(uint64_t client, const char *object, const void *message, size_t length)
+static struct notification *start_telling(uint64_t client, const char *object, const void *message, size_t length)
 {
     struct notification *notification;
     struct bytes copy = { .length = 0 };
-    unsigned acks;
 
     if (length) {
         bytes_put(&copy, message, length);
     }
     ceph_acquire();
     notification = notify(client, 2, "", object, copy);
-    while (notification->left || queue || busy) {
+    while (queue || busy) {
+        pthread_cond_wait(&ceph_changed, &ceph_lock);
+    }
+    ceph_release_lock();
+    return notification;
+}
+
+struct notification *ceph_start_telling(const char *object, const void *message, size_t length)
+{
+    return start_telling(CEPH_STRANGER, object, message, length);
+}
+
+bool ceph_is_acknowledged(const struct notification *notification)
+{
+    bool is_acknowledged;
+
+    ceph_acquire();
+    is_acknowledged = !notification->left;
+    ceph_release_lock();
+    return is_acknowledged;
+}
+
+unsigned ceph_finish_telling(const struct notification *notification)
+{
+    unsigned acks;
+
+    ceph_acquire();
+    while (notification->left) {
         pthread_cond_wait(&ceph_changed, &ceph_lock);
     }
     acks = notification->acks;
@@ -416,6 +447,11 @@ unsigned ceph_tell_as(uint64_t client, const char *object, const void *message, 
     result = notification->result;
     ceph_release_lock();
     return acks;
+}
+
+unsigned ceph_tell_as(uint64_t client, const char *object, const void *message, size_t length)
+{
+    return ceph_finish_telling(start_telling(client, object, message, length));
 }
 
 bool ceph_was_answered(void)

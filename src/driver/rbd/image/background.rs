@@ -14,14 +14,15 @@ use std::time::Duration;
 
 use super::session::GRACE;
 use super::Image;
-use crate::backend::rados::Watcher;
+use crate::backend::rados::{Ack, Watcher};
 use crate::driver::rbd::cluster::run;
 use crate::driver::rbd::cluster::share::Connection;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::notify::{encode_response, Message};
 use crate::driver::rbd::owner::jobs::{Closing, Jobs};
 use crate::driver::rbd::owner::lock::{Event, State};
-use crate::errno::Errno;
+use crate::driver::rbd::refusal::Access;
+use crate::errno::{Errno, ToErrno};
 use crate::host::{block_on, qemu, spawn_thread, Request};
 
 /// How long closing, and giving the lock back for a migration, wait for the cluster. After that the rest is done in the background.
@@ -31,8 +32,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 struct Notifications(Weak<Image>);
 
 impl Watcher for Notifications {
-    fn notified(&self, client: u64, message: &[u8]) -> Vec<u8> {
-        let Some(image) = self.0.upgrade() else { return Vec::new() };
+    fn notified(&self, client: u64, message: &[u8], ack: Ack) {
+        let Some(image) = self.0.upgrade() else { return };
         let owner = &image.owner;
         // A message that can't be read may have been about a change.
         match Message::decode(message).unwrap_or(Message::HeaderUpdate) {
@@ -41,40 +42,40 @@ impl Watcher for Notifications {
                     image.was_active.store(false, Ordering::Release);
                     image.note_change();
                 }
-                Vec::new()
             }
-            Message::RequestLock(from) if owner.client() == Some(from) => Vec::new(),
-            Message::RequestLock(_) => {
-                if !owner.lock.state().promises() {
-                    return Vec::new();
+            Message::RequestLock(from) => {
+                if owner.client() != Some(from) && owner.lock.state().promises() {
+                    owner.jobs.add(|jobs| jobs.release = true);
+                    ack.send(encode_response(0));
                 }
-                owner.jobs.add(|jobs| jobs.release = true);
-                encode_response(0)
             }
             // Also a message from before the watch was registered again: no other node has this image open by this connection.
-            Message::AcquiredLock(from) if owner.header.is_own(from.instance) => Vec::new(),
-            Message::ReleasedLock(from) if owner.client() == Some(from) => Vec::new(),
+            Message::AcquiredLock(from) if owner.header.is_own(from.instance) => {}
+            Message::ReleasedLock(from) if owner.client() == Some(from) => {}
             Message::AcquiredLock(_) => {
                 image.forget_known_map();
                 image.was_active.store(false, Ordering::Release);
                 // If this client has the lock, one of the two is wrong; such news may be old.
                 owner.note(Event::Claim);
-                Vec::new()
             }
             Message::ReleasedLock(_) => {
                 image.forget_known_map();
                 if owner.lock.is_missed() {
                     owner.jobs.add(|jobs| jobs.reacquire = true);
                 }
-                Vec::new()
             }
-            Message::Flatten(_) => image.decline(Some("flatten")),
-            Message::Resize { .. } => image.decline(Some("resize")),
-            Message::Maintenance(_) | Message::Other(_) => image.decline(None),
-            Message::AsyncProgress { .. }
-            | Message::AsyncComplete { .. }
-            | Message::Quiesce(_)
-            | Message::Unquiesce(_) => Vec::new(),
+            Message::Flatten(_) => ack.send(image.decline(Some("flatten"))),
+            Message::Resize { .. } => ack.send(image.decline(Some("resize"))),
+            Message::Maintenance(_) | Message::Other(_) => ack.send(image.decline(None)),
+            Message::Quiesce(request) => {
+                // With an exclusive lock only its owner makes a snapshot, and the release of the lock writes the cache back.
+                let may_write = image.access() == Access::Write && owner.lock.state() == State::Disabled;
+                if may_write && !owner.header.is_own(client) {
+                    owner.jobs.quiesce(request, ack);
+                }
+            }
+            Message::Unquiesce(request) => owner.jobs.unquiesce(request),
+            Message::AsyncProgress { .. } | Message::AsyncComplete { .. } => {}
         }
     }
 
@@ -187,6 +188,9 @@ impl Image {
             drop(self.release(rq, Duration::ZERO).await);
             return;
         }
+        if !jobs.quiesce.is_empty() {
+            self.quiesce(rq, jobs.quiesce).await;
+        }
         if jobs.release {
             if self.release(rq, GRACE).await.is_err() {
                 self.owner.jobs.release_later();
@@ -209,6 +213,25 @@ impl Image {
         if jobs.reacquire {
             drop(self.reacquire(rq).await);
         }
+    }
+
+    /// Acknowledges Quiesce when no write is cached or in flight, and blocks writes until the snapshot is made.
+    // DIVERGES: Quiesce blocks writes; librbd acknowledges it at once.
+    async fn quiesce(&self, rq: &Request, mut acks: Vec<Ack>) {
+        let blocked = async {
+            let mut context = self.context.write(rq).await?;
+            self.write_back_alone(rq, &mut context).await?;
+            self.wait_for_timed_out(rq).await?;
+            Ok::<_, Error>(context)
+        };
+        let blocked = blocked.await;
+        let result = blocked.as_ref().map_or_else(|error| error.errno().to_ret(), |_| 0);
+        while !acks.is_empty() {
+            acks.into_iter().for_each(|ack| ack.send(encode_response(result)));
+            acks = if blocked.is_ok() { self.owner.jobs.wait_for_unquiesce() } else { Vec::new() };
+        }
+        // librbd notifies HeaderUpdate only after Unquiesce.
+        self.need_refresh();
     }
 
     /// Gives the lock back if no write is in flight, and says whether it did, before it tells the other clients.

@@ -60,15 +60,6 @@ impl Image {
         if !self.header().readiness.has(Reason::NeedsRefresh) {
             return Ok(());
         }
-        if self.owner.lock.state() == Lock::Disabled && self.cache.is_dirty() {
-            // Another client may have made a snapshot. What was acknowledged before belongs to it as far as that is possible. But behind an end
-            // that another client has moved nothing may be written.
-            let (state, _) = self.read_extent(rq).await?;
-            // Where there is a lock now, and maybe an object map, nothing is written without them.
-            if !state.features.contains(Features::EXCLUSIVE_LOCK) {
-                drop(self.write_back_with(rq, context).await);
-            }
-        }
         self.read_header(rq, context).await
     }
 
@@ -91,17 +82,6 @@ impl Image {
         self.header().state(rq, &self.data.identity, self.access() == Access::Read).await
     }
 
-    /// Reads the header, and goes by what it says of the size and of the parent. No write may be in flight.
-    async fn read_extent(&self, rq: &Request) -> Result<(State, Vec<Snapshot>), Error> {
-        let (state, snapshots) = self.read_state(rq).await?;
-        refusal::check_open(self.access(), state.features, state.incompatible)?;
-        self.follow_parent(rq, &state, &snapshots).await?;
-        if self.data.snapshot.is_none() {
-            self.follow_size(state.size);
-        }
-        Ok((state, snapshots))
-    }
-
     /// Goes by what the header says of the size. Cached writes behind a new end are dropped: if the image grows again it has zeroes there.
     fn follow_size(&self, size: i64) {
         if size < self.size.swap(size, Ordering::AcqRel) {
@@ -112,7 +92,12 @@ impl Image {
     }
 
     async fn try_read_header(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
-        let (state, snapshots) = self.read_extent(rq).await?;
+        let (state, snapshots) = self.read_state(rq).await?;
+        refusal::check_open(self.access(), state.features, state.incompatible)?;
+        self.follow_parent(rq, &state, &snapshots).await?;
+        if self.data.snapshot.is_none() {
+            self.follow_size(state.size);
+        }
         context.operations = if state.features.contains(Features::OPERATIONS) {
             self.header().operations(rq).await?
         } else {

@@ -16,8 +16,10 @@ use crate::driver::rbd::format::header::Snapshot;
 use crate::driver::rbd::format::records::SnapshotKind;
 use crate::driver::rbd::format::replies::{self, Protection};
 use crate::driver::rbd::format::{format1, names};
+use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::owner::object_map::{is_full, load_unlocked};
 use crate::driver::rbd::owner::snapshot_maps;
+use crate::driver::rbd::refusal::Access;
 use crate::errno::{Errno, ToErrno};
 use crate::host::Request;
 
@@ -51,12 +53,24 @@ impl Image {
     // DIVERGES: the id of another disk's snapshot is ignored; the C driver refuses one that is not the name.
     pub(crate) async fn snapshot_create(&self, rq: &Request, name: &[u8]) -> Result<(), Error> {
         check_name(name)?;
-        let mut context = self.enter_alone(rq).await.map_err(|error| failed_by("create", name, error))?;
-        let added = self.add_snapshot(rq, &mut context, name).await;
-        drop(context);
-        added.map_err(|error| failed_by("create", name, error))?;
-        self.announce(rq).await;
-        Ok(())
+        // With an exclusive lock no other client has writes that are cached or in flight.
+        let is_shared = self.access() == Access::Write && self.owner.lock.state() == Lock::Disabled;
+        let request = is_shared.then(|| self.owner.new_request());
+        let create = async {
+            if let Some(request) = request {
+                self.owner.notify_quiesce(rq, request).await?;
+            }
+            let mut context = self.enter_alone(rq).await?;
+            self.add_snapshot(rq, &mut context, name).await?;
+            drop(context);
+            self.announce(rq).await;
+            Ok(())
+        };
+        let created = create.await;
+        if let Some(request) = request {
+            self.owner.notify_unquiesce(rq, request).await;
+        }
+        created.map_err(|error| failed_by("create", name, error))
     }
 
     /// Registers a snapshot under a new number and makes writes know it.

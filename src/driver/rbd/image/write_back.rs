@@ -167,7 +167,7 @@ impl Image {
                     Next::Nothing => Ok(()),
                     // Whoever writes has the context.
                     Next::Wait(_) => Err(Errno::EBUSY.into()),
-                    // On the heap, as this may have the header read, which comes here again.
+                    // On the heap, as it is rare: the future of nearly all writes stays small.
                     Next::Write(sending) => Box::pin(self.send(rq, context, sending)).await,
                 };
                 written = written.and(done);

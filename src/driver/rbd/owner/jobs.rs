@@ -10,7 +10,9 @@ use std::sync::mpsc::Sender;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use crate::backend::rados::Ack;
 use crate::driver::rbd::cluster::share::Connection;
+use crate::driver::rbd::format::notify::RequestId;
 
 /// The jobs; several requests for the same one are one.
 #[derive(Debug, Default)]
@@ -31,6 +33,8 @@ pub(crate) struct Jobs {
     pub(crate) measure: bool,
     /// Take the lock again that another client has given back.
     pub(crate) reacquire: bool,
+    /// Block writes for the snapshot of another client, and then send these acknowledgements of Quiesce.
+    pub(crate) quiesce: Vec<Ack>,
     /// Give the lock back for a migration, if no write is in flight, and say whether that was done.
     pub(crate) inactivate: Option<Sender<bool>>,
     /// Let go of the image, and end.
@@ -56,6 +60,7 @@ impl Jobs {
             && !self.refresh
             && !self.measure
             && !self.reacquire
+            && self.quiesce.is_empty()
             && self.inactivate.is_none()
             && self.close.is_none()
     }
@@ -63,6 +68,11 @@ impl Jobs {
 
 /// How long to wait before something is tried again that the cluster has not answered.
 const RETRY: Duration = Duration::from_secs(1);
+
+/// How long the snapshot of another client blocks writes at most. Source: RBD format document, section 11.7.
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a notifier repeats one Quiesce at most. A repetition does not block writes for longer.
+const QUIESCE_REPEATED: Duration = Duration::from_secs(60);
 
 /// The jobs of an image, and what its thread is doing.
 #[derive(Debug, Default)]
@@ -75,6 +85,8 @@ pub(crate) struct JobQueue {
 struct State {
     jobs: Jobs,
     later: Later,
+    /// The Quiesce requests without an Unquiesce, and when each came first.
+    quiesced: Vec<(RequestId, Instant)>,
     /// How often the thread has begun to read the header.
     refreshes: u64,
     /// The last of these that has ended.
@@ -168,6 +180,36 @@ impl JobQueue {
         state.is_measuring = jobs.measure;
         state.refreshes = state.refreshes.saturating_add(u64::from(jobs.refresh));
         jobs
+    }
+
+    /// Adds [`Jobs::quiesce`]. Any thread; does not block.
+    pub(crate) fn quiesce(&self, request: RequestId, ack: Ack) {
+        let mut state = self.lock();
+        state.quiesced.retain(|(_, since)| since.elapsed() < QUIESCE_REPEATED);
+        if state.quiesced.iter().all(|(known, _)| *known != request) {
+            state.quiesced.push((request, Instant::now()));
+        }
+        state.jobs.quiesce.push(ack);
+        self.changed.notify_all();
+    }
+
+    /// Ends a Quiesce request. Any thread; does not block.
+    pub(crate) fn unquiesce(&self, request: RequestId) {
+        self.lock().quiesced.retain(|(known, _)| *known != request);
+        self.changed.notify_all();
+    }
+
+    /// Waits until all Quiesce requests have ended or timed out, or the node is closed or inactivated. Returns earlier, with their
+    /// acknowledgements, if further requests come. Only for the image's own thread.
+    pub(crate) fn wait_for_unquiesce(&self) -> Vec<Ack> {
+        let mut state = self.lock();
+        while state.jobs.quiesce.is_empty() && state.jobs.close.is_none() && state.jobs.inactivate.is_none() {
+            let left =
+                state.quiesced.iter().filter_map(|(_, since)| QUIESCE_TIMEOUT.checked_sub(since.elapsed()));
+            let Some(left) = left.max() else { break };
+            state = self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+        }
+        std::mem::take(&mut state.jobs.quiesce)
     }
 
     /// Notes that the header was read. Only for the image's own thread.

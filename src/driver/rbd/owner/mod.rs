@@ -8,6 +8,7 @@ pub(super) mod acquire;
 pub(super) mod jobs;
 pub(super) mod lock;
 pub(super) mod object_map;
+mod quiesce;
 pub(super) mod snapshot_maps;
 pub(super) mod watch;
 

@@ -1,0 +1,53 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Asking the other clients of an image to pause their writes for a snapshot. Source: RBD format document, section 11.7.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::Owner;
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::notify::{decode_response, Message, Reply, RequestId};
+use crate::errno::Errno;
+use crate::host::Request;
+
+/// How long the other clients have to acknowledge, in milliseconds; as in librbd.
+const TIMEOUT: u64 = 5000;
+/// How often Quiesce is sent while an acknowledgement is missing: the default of `rbd_quiesce_notification_attempts`. The watch of a dead
+/// client expires before the last attempt.
+const ATTEMPTS: u32 = 10;
+
+impl Owner {
+    /// The id for a new request of this client.
+    pub(crate) fn new_request(&self) -> RequestId {
+        static LAST: AtomicU64 = AtomicU64::new(0);
+        let client = self.header.client(self.watcher.handle().unwrap_or(0));
+        RequestId { client, number: LAST.fetch_add(1, Ordering::Relaxed).wrapping_add(1) }
+    }
+
+    /// Notifies Quiesce, and waits until all watchers have acknowledged it. [`Owner::notify_unquiesce`] has to follow, also after an error.
+    ///
+    /// # Errors
+    /// The answer of a client that refuses; `ETIMEDOUT` if a client does not answer.
+    pub(crate) async fn notify_quiesce(&self, rq: &Request, request: RequestId) -> Result<(), Error> {
+        for _ in 0..ATTEMPTS {
+            let answers = self.header.notify(rq, &Message::Quiesce(request), TIMEOUT).await;
+            let reply = Reply::decode(answers.bytes())?;
+            for (_, payload) in &reply.acks {
+                match Errno::check(decode_response(payload)?.unwrap_or(0).into()) {
+                    Err(errno) if errno != Errno::ENOTSUP => return Err(errno.into()),
+                    _ => {}
+                }
+            }
+            if reply.timeouts.is_empty() {
+                return Ok(());
+            }
+        }
+        Err(Errno::from_code(libc::ETIMEDOUT).into())
+    }
+
+    /// Lets the other clients go on. A client that misses this goes on after a timeout.
+    pub(crate) async fn notify_unquiesce(&self, rq: &Request, request: RequestId) {
+        drop(self.header.notify(rq, &Message::Unquiesce(request), TIMEOUT).await);
+    }
+}
