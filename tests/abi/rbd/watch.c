@@ -821,3 +821,46 @@ TEST(rbd_node_becomes_active_while_other_clients_change_the_header)
     CHECK(!error);
     rbd_close(&bs);
 }
+
+/* The header has changed, but the answer is an error. */
+static void lose_answer_of_the_header(BlockDriverState *bs)
+{
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
+    rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(rbd_snapshot(bs, "one"), 0);
+    ceph_fail_object_late(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 1, ETIMEDOUT);
+    ceph_log_clear();
+}
+
+static void check_announced(BlockDriverState *bs)
+{
+    CHECK_INT(ceph_log_count("notify rbd_header.a 10"), 1);
+    rbd_close(bs);
+}
+
+TEST(rbd_resize_that_fails_half_way_is_announced)
+{
+    BlockDriverState bs = { 0 };
+
+    lose_answer_of_the_header(&bs);
+    CHECK_INT(rbd_truncate(&bs, OBJECT), -ETIMEDOUT);
+    check_announced(&bs);
+}
+
+TEST(rbd_snapshot_that_fails_half_way_is_announced)
+{
+    BlockDriverState bs = { 0 };
+
+    lose_answer_of_the_header(&bs);
+    CHECK_INT(rbd_snapshot(&bs, "two"), -ETIMEDOUT);
+    check_announced(&bs);
+}
+
+TEST(rbd_removal_of_a_snapshot_that_fails_half_way_is_announced)
+{
+    BlockDriverState bs = { 0 };
+
+    lose_answer_of_the_header(&bs);
+    CHECK_INT(rbd.snapshot_delete(&bs, NULL, "one", NULL), -ETIMEDOUT);
+    check_announced(&bs);
+}

@@ -29,17 +29,14 @@ impl Image {
             // The rest of the last sector would be lost with what is cut off.
             return Err(Error::Resize { size, errno: Errno::EINVAL });
         }
-        let attempt = async || {
-            let mut context = self.enter_alone(rq).await?;
-            self.resize(rq, &mut context, size).await.map_err(|error| match error {
+        let resize = async |context: &mut WriteContext| {
+            self.resize(rq, context, size).await.map_err(|error| match error {
                 // It begins again.
                 Error::LockLost | Error::ParentMoved => error,
                 error => Error::Resize { size, errno: error.errno() },
             })
         };
-        self.with_lock(rq, attempt).await?;
-        self.announce(rq).await;
-        Ok(())
+        self.with_lock(rq, async || self.change_header(rq, &resize).await).await
     }
 
     /// Makes the image end at `end`, if it ends before.
@@ -49,10 +46,10 @@ impl Image {
         if end <= self.size() {
             return Ok(());
         }
-        self.resize(rq, &mut context, u64::try_from(end).unwrap_or(0)).await?;
+        let grown = self.resize(rq, &mut context, u64::try_from(end).unwrap_or(0)).await;
         drop(context);
         self.announce(rq).await;
-        Ok(())
+        grown
     }
 
     /// Sets the size, with the context of a change that is alone.

@@ -118,6 +118,23 @@ impl Image {
         Ok(context)
     }
 
+    /// Changes the header with no write in flight, and notifies the other clients. It notifies them after an error, too: an earlier step, or
+    /// one whose answer was lost, may have changed the header.
+    ///
+    /// # Errors
+    /// Those of [`Image::enter_alone`] and of `change`.
+    pub(super) async fn change_header<T>(
+        &self,
+        rq: &Request,
+        change: impl AsyncFnOnce(&mut WriteContext) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let mut context = self.enter_alone(rq).await?;
+        let changed = change(&mut context).await;
+        drop(context);
+        self.announce(rq).await;
+        changed
+    }
+
     /// Whether the lock is known to be this client's. Without a watch it can't be known.
     pub(super) fn has_lock(&self) -> bool {
         let readiness = &self.header().readiness;

@@ -60,11 +60,7 @@ impl Image {
             if let Some(request) = request {
                 self.owner.notify_quiesce(rq, request).await?;
             }
-            let mut context = self.enter_alone(rq).await?;
-            self.add_snapshot(rq, &mut context, name).await?;
-            drop(context);
-            self.announce(rq).await;
-            Ok(())
+            self.change_header(rq, async |context| self.add_snapshot(rq, context, name).await).await
         };
         let created = create.await;
         if let Some(request) = request {
@@ -184,15 +180,11 @@ impl Image {
         if id.is_some_and(|id| !id.is_empty() && id != name) {
             return Err(failed("delete", name, Errno::EINVAL));
         }
-        let mut context = self.enter_alone(rq).await.map_err(|error| failed_by("delete", name, error))?;
-        let removed = self.remove_snapshot(rq, &mut context, name).await.inspect_err(|_| {
-            // How far it came only the header knows.
-            self.need_refresh();
-        });
-        drop(context);
-        removed.map_err(|error| failed_by("delete", name, error))?;
-        self.announce(rq).await;
-        Ok(())
+        let remove = async |context: &mut WriteContext| {
+            // How far a removal came that has failed only the header knows.
+            self.remove_snapshot(rq, context, name).await.inspect_err(|_| self.need_refresh())
+        };
+        self.change_header(rq, remove).await.map_err(|error| failed_by("delete", name, error))
     }
 
     /// Takes a snapshot out of the header and has the pool forget it.
@@ -252,14 +244,12 @@ impl Image {
     /// See `Rbd::snapshot_goto`.
     // DIVERGES: going to a snapshot asks for the lock; the C driver fails while another client has it.
     pub(crate) async fn snapshot_goto(&self, rq: &Request, name: &[u8]) -> Result<(), Error> {
-        let attempt = async || {
-            let mut context = self.enter_alone(rq).await?;
+        let roll_back = async |context: &mut WriteContext| {
             let snapshot = users_snapshot(&context.snapshots, name).cloned().ok_or(Errno::ENOENT)?;
-            self.roll_back(rq, &mut context, &snapshot).await
+            self.roll_back(rq, context, &snapshot).await
         };
-        self.with_parents(rq, attempt).await.map_err(|error| failed_by("go to", name, error))?;
-        self.announce(rq).await;
-        Ok(())
+        let attempt = async || self.change_header(rq, &roll_back).await;
+        self.with_parents(rq, attempt).await.map_err(|error| failed_by("go to", name, error))
     }
 }
 
