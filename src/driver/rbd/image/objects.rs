@@ -129,8 +129,10 @@ impl Image {
                 let result = if is_missing && which != Which::All { Ok(()) } else { result };
                 way.note(object.object, self.timed_out.note(object.object, result))
             };
-            let skipped = to_copy.borrow().clone();
-            let objects = with_places(objects()).filter(|item| is_wanted(&item.0) && !skipped.contains(item));
+            // In the order of `objects`, so one pass finds them.
+            let mut skipped = to_copy.borrow().clone().into_iter().peekable();
+            let objects = with_places(objects())
+                .filter(|item| skipped.next_if_eq(item).is_none() && is_wanted(&item.0));
             let mut done = for_each(rq, objects, start, completed).await;
             if is_removed.get() {
                 continue;
