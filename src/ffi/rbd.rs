@@ -296,7 +296,7 @@ pub unsafe extern "C" fn qbr_rbd_getlength(bs: *mut BlockDriverState) -> i64 {
 }
 
 /// `.bdrv_co_get_allocated_file_size` (7.2: `.bdrv_get_allocated_file_size`). Bytes that the image's objects take, or -errno:
-/// -ENOTSUP if it has no object map that is right. In a coroutine or in the main loop; never waits long for the cluster.
+/// -ENOTSUP if it has no object map that is right. In a coroutine or in the main loop; never waits for the cluster.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.

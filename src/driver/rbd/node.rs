@@ -117,8 +117,8 @@ impl Rbd {
         u32::try_from(self.image.object_size()).unwrap_or(u32::MAX)
     }
 
-    /// How many bytes the image's objects take in its pool; `None` if it has no object map that is right. Blocks for a second at most when
-    /// it is asked first, and later for a tenth of that: then it tells what was so before.
+    /// How many bytes the image's objects take in its pool; `None` if it has no object map that is right. Does not wait: while another
+    /// client has the lock this is what the open, or an earlier query, has found.
     #[must_use]
     pub fn allocated(&self) -> Option<i64> {
         self.image.allocated()

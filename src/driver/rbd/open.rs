@@ -155,6 +155,8 @@ fn begin(image: &Arc<Image>, options: &Options, access: Access) -> Result<Option
         Err(errno) if access != Access::Read => return Err(open_error(options, "watching it", errno)),
         _ => run(async |rq| image.read_header_again(rq).await)?,
     }
+    // For the first query, which is the only one of `qemu-img info`. After an error the size on disk is unknown until a later one.
+    drop(run(async |rq| image.measure(rq).await));
     let probe = run(async |rq| Ok(image.probe(rq).await?));
     probe.map_err(|error| open_error(options, "reading its first bytes", error.errno()))
 }

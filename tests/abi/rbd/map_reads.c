@@ -4,6 +4,8 @@
 
 #include "map.h"
 
+#include <sched.h>
+
 #include <time.h>
 
 /* --- Reads ----------------------------------------------------------------------------------------------------------------- */
@@ -234,7 +236,7 @@ TEST(rbd_size_on_disk_is_that_of_the_objects_in_the_map)
     mapped_image();
     fill_image();
     rbd_open_ok(&reader, IMAGE_OPTIONS, 0);
-    /* Nobody has the lock: the cluster is asked. */
+    /* Nobody has the lock: the open has read the map. */
     CHECK_INT(rbd.get_allocated_file_size(&reader), OBJECTS * OBJECT);
     mapped_open(&bs);
     CHECK_INT(rbd_snapshot(&bs, "full"), 0);
@@ -242,8 +244,10 @@ TEST(rbd_size_on_disk_is_that_of_the_objects_in_the_map)
     ceph_log_clear();
     CHECK_INT(rbd.get_allocated_file_size(&bs), (OBJECTS - 5) * OBJECT);
     CHECK_TEXT(ceph_log(), "");
-    /* Also beside a client that writes. */
-    CHECK_INT(rbd.get_allocated_file_size(&reader), (OBJECTS - 5) * OBJECT);
+    /* Also beside a client that writes, once a query has had it measured again. */
+    while (rbd.get_allocated_file_size(&reader) != (OBJECTS - 5) * OBJECT) {
+        sched_yield();
+    }
     rbd_open_ok(&snapshot, IMAGE_OPTIONS ",snapshot=full", 0);
     CHECK_INT(rbd.get_allocated_file_size(&snapshot), OBJECTS * OBJECT);
     rbd.close(&snapshot);
@@ -278,6 +282,23 @@ TEST(rbd_size_on_disk_is_unknown_without_a_map_that_is_right)
     rbd_close(&bs);
 }
 
+TEST(rbd_queries_of_the_size_on_disk_send_nothing_while_it_is_fresh)
+{
+    BlockDriverState bs = { 0 };
+    unsigned i;
+
+    mapped_image();
+    fill_image();
+    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
+    ceph_log_clear();
+    for (i = 0; i < 100; i++) {
+        CHECK_INT(rbd.get_allocated_file_size(&bs), OBJECTS * OBJECT);
+    }
+    /* On a busy machine a second may have passed. */
+    CHECK(ceph_log_count("object_map_load") < 5);
+    rbd_close(&bs);
+}
+
 /* QEMU's monitor waits for this. */
 TEST(rbd_size_on_disk_is_the_last_known_one_while_the_cluster_does_not_answer)
 {
@@ -295,7 +316,6 @@ TEST(rbd_size_on_disk_is_the_last_known_one_while_the_cluster_does_not_answer)
         CHECK_INT(rbd.get_allocated_file_size(&bs), OBJECTS * OBJECT);
     }
     clock_gettime(CLOCK_MONOTONIC, &end);
-    /* Only the first one waits. */
     CHECK(end.tv_sec - begin.tv_sec <= 1);
     ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
     ceph_release_all();

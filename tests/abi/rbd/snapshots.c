@@ -125,8 +125,8 @@ TEST(rbd_reader_of_a_snapshot_that_may_not_watch_gets_no_newer_data_once_it_was_
     check_reader_gets_no_newer_data(false);
 }
 
-/* The map of a snapshot never changes: its holes are asked for once. */
-TEST(rbd_reads_of_holes_of_a_snapshot_ask_the_header_once_if_there_is_a_map)
+/* The map of a snapshot never changes: the open reads it, and its holes need no header. */
+TEST(rbd_reads_of_holes_of_a_snapshot_do_not_ask_the_header_if_there_is_a_map)
 {
     BlockDriverState bs = { 0 }, old = { 0 };
     unsigned i;
@@ -136,10 +136,7 @@ TEST(rbd_reads_of_holes_of_a_snapshot_ask_the_header_once_if_there_is_a_map)
     CHECK_INT(rbd_snapshot(&bs, "one"), 0);
     rbd_open_ok(&old, IMAGE_OPTIONS ",snapshot=one", 0);
     ceph_log_clear();
-    check_hole(&old, 0, 512);
-    CHECK_CONTAINS(ceph_log(), "exec rbd_header");
-    ceph_log_clear();
-    for (i = 1; i < OBJECTS; i++) {
+    for (i = 0; i < OBJECTS; i++) {
         check_hole(&old, i * OBJECT, 512);
     }
     /* The other node may still be telling that it has the lock. */

@@ -113,7 +113,7 @@ pub(crate) struct Image {
     /// An object map that was read without the lock.
     known_map: Mutex<Option<KnownMap>>,
     /// How much space the image takes.
-    usage: Mutex<Usage>,
+    usage: Usage,
     /// What the user was told last of why nothing can be written.
     reported: Mutex<Option<String>>,
     /// Another client has removed the image, or the snapshot that is read: no object of it exists.
@@ -161,7 +161,7 @@ impl Image {
             seen: Seen::default(),
             timed_out: Arc::default(),
             known_map: Mutex::new(None),
-            usage: Mutex::default(),
+            usage: Usage::new(),
             reported: Mutex::new(None),
             is_removed: AtomicBool::new(false),
             belief: Belief::new(Instant::now()),

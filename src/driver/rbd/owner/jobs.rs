@@ -93,8 +93,6 @@ struct State {
     ended_refresh: u64,
     /// The last of these that has read it.
     good_refresh: u64,
-    /// The thread finds out how much space the image takes.
-    is_measuring: bool,
 }
 
 /// When jobs are added that were put off.
@@ -160,8 +158,8 @@ impl JobQueue {
     /// Waits for jobs, and takes them. Only for the image's own thread: the jobs that it has taken before are done.
     pub(crate) fn take(&self) -> Jobs {
         let mut state = self.lock();
-        if state.ended_refresh != state.refreshes || state.is_measuring {
-            (state.ended_refresh, state.is_measuring) = (state.refreshes, false);
+        if state.ended_refresh != state.refreshes {
+            state.ended_refresh = state.refreshes;
             self.changed.notify_all();
         }
         loop {
@@ -177,7 +175,6 @@ impl JobQueue {
             };
         }
         let jobs = std::mem::take(&mut state.jobs);
-        state.is_measuring = jobs.measure;
         state.refreshes = state.refreshes.saturating_add(u64::from(jobs.refresh));
         jobs
     }
@@ -228,17 +225,6 @@ impl JobQueue {
         let pending = |state: &mut State| state.ended_refresh < next;
         let waited = self.changed.wait_timeout_while(state, timeout, pending);
         waited.unwrap_or_else(PoisonError::into_inner).0.good_refresh >= next
-    }
-
-    /// Adds [`Jobs::measure`], and waits until it is done, or `timeout` is over. Does not wait if the thread still has it from before.
-    pub(crate) fn measure(&self, timeout: Duration) {
-        let pending = |state: &mut State| state.jobs.measure || state.is_measuring;
-        let mut state = self.lock();
-        if !pending(&mut state) {
-            state.jobs.measure = true;
-            self.changed.notify_all();
-            drop(self.changed.wait_timeout_while(state, timeout, pending));
-        }
     }
 }
 
