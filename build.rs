@@ -54,7 +54,7 @@ fn rbd(out: &std::path::Path) {
         "shutdown",
         "connect",
         "conf_read_file",
-        "conf_parse_env",
+        "conf_parse_argv",
         "conf_set",
         "conf_get",
         "get_instance_id",

@@ -6,12 +6,18 @@
 use std::ffi::{c_char, CStr, CString};
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::OnceLock;
 
+use super::queue::SubmitQueue;
 use crate::errno::Errno;
 use crate::sys::rados::{
-    rados_blocklist_add, rados_conf_get, rados_conf_read_file, rados_conf_set, rados_connect, rados_create,
-    rados_get_instance_id, rados_shutdown, rados_t, rados_wait_for_latest_osdmap,
+    rados_blocklist_add, rados_conf_get, rados_conf_parse_argv, rados_conf_read_file, rados_conf_set,
+    rados_connect, rados_create, rados_get_instance_id, rados_shutdown, rados_t,
+    rados_wait_for_latest_osdmap,
 };
+
+/// The limits at which the library blocks the thread that submits; 0 is none. It reads them once, when it connects.
+const LIMITS: [&CStr; 2] = [c"objecter_inflight_ops", c"objecter_inflight_op_bytes"];
 
 /// A client of a cluster, connected or about to be.
 ///
@@ -21,6 +27,8 @@ use crate::sys::rados::{
 pub struct Cluster {
     raw: NonNull<std::ffi::c_void>,
     blocklisted: AtomicBool,
+    /// Set when the client connects, if the library limits what is in flight.
+    queue: OnceLock<SubmitQueue>,
 }
 
 // SAFETY: a rados_t may be used on any thread, says its header.
@@ -40,7 +48,7 @@ impl Cluster {
         Errno::check(ret.into())?;
         // INVARIANT: the library has just made it.
         let raw = NonNull::new(raw).ok_or(Errno::ENOMEM)?;
-        Ok(Self { raw, blocklisted: AtomicBool::new(false) })
+        Ok(Self { raw, blocklisted: AtomicBool::new(false), queue: OnceLock::new() })
     }
 
     /// Reads a configuration file; without a name, those in the default places.
@@ -63,6 +71,20 @@ impl Cluster {
         Errno::check(ret.into()).map(drop)
     }
 
+    /// Changes the default of a setting. Unlike [`Cluster::set`] this loses against the monitors, the configuration file and `set`. A setting
+    /// that doesn't exist is ignored.
+    ///
+    /// # Errors
+    /// `EINVAL` for a value that it can't have.
+    pub fn set_default(&self, key: &CStr, value: &CStr) -> Result<(), Errno> {
+        let argument = [b"--default-", key.to_bytes(), b"=", value.to_bytes()].concat();
+        let argument = CString::new(argument).map_err(|_| Errno::EINVAL)?;
+        let mut arguments = [c"qemu".as_ptr(), argument.as_ptr()];
+        // SAFETY: the cluster is valid (type invariant), and the library copies the two strings.
+        let ret = unsafe { rados_conf_parse_argv(self.raw.as_ptr(), 2, arguments.as_mut_ptr()) };
+        Errno::check(ret.into()).map(drop)
+    }
+
     /// A setting, also one that only other clients know; `None` if there is no such setting.
     #[must_use]
     pub fn get(&self, key: &CStr) -> Option<CString> {
@@ -79,11 +101,23 @@ impl Cluster {
     /// Connects. Blocks until there is a monitor, or until `client_mount_timeout`.
     ///
     /// # Errors
-    /// `ETIMEDOUT` if there is none, `EACCES` or `EPERM` if it doesn't let us in, `ENOENT` without a key or an address.
+    /// `ETIMEDOUT` if there is none, `EACCES` or `EPERM` if it doesn't let us in, `ENOENT` without a key or an address;
+    /// the system's if it has no threads.
     pub fn connect(&self) -> Result<(), Errno> {
         // SAFETY: the cluster is valid (type invariant).
         let ret = unsafe { rados_connect(self.raw.as_ptr()) };
-        Errno::check(ret.into()).map(drop)
+        Errno::check(ret.into())?;
+        // Only now the settings of the monitors are known.
+        if LIMITS.iter().any(|limit| self.get(limit).is_some_and(|value| value.as_c_str() != c"0")) {
+            let queue = SubmitQueue::start()?;
+            self.queue.get_or_init(|| queue);
+        }
+        Ok(())
+    }
+
+    /// The queue through which operations have to be submitted, if there is one.
+    pub(super) fn queue(&self) -> Option<&SubmitQueue> {
+        self.queue.get()
     }
 
     /// The number by which the cluster knows this client.
@@ -127,6 +161,9 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
+        if let Some(queue) = self.queue() {
+            queue.flush();
+        }
         // SAFETY: nobody else has it any more (type invariant).
         unsafe { rados_shutdown(self.raw.as_ptr()) }
     }

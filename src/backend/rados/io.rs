@@ -10,6 +10,7 @@ use std::ptr;
 use std::task::{Context, Poll};
 
 use super::pool::PoolHandle;
+use super::queue::SubmitQueue;
 use crate::errno::Errno;
 use crate::host::{unwind, Completion, Request, Token};
 use crate::iov::Span;
@@ -28,6 +29,8 @@ use crate::sys::rados::{
 pub struct Operation {
     landing: Completion,
     completion: rados_completion_t,
+    /// The queue in which the operation may still wait for its submission.
+    queue: Option<Box<SubmitQueue>>,
 }
 
 // SAFETY: a completion may be released on any thread.
@@ -55,95 +58,135 @@ impl Operation {
 
 impl Drop for Operation {
     fn drop(&mut self) {
-        if !self.completion.is_null() {
-            // SAFETY: our share of it, which nobody else gives back; the library keeps its own until it has called back.
-            unsafe { rados_aio_release(self.completion) }
+        let completion = self.completion;
+        if completion.is_null() {
+            return;
+        }
+        // SAFETY: our share of it, which nobody else gives back; the library keeps its own until it has called back.
+        let release = move || unsafe { rados_aio_release(completion) };
+        match &self.queue {
+            // SAFETY: a completion may be released on any thread, and only this call releases it, behind the submission.
+            Some(queue) => unsafe { queue.push(release) },
+            None => release(),
         }
     }
 }
+
+/// A call of the library that submits an operation. It gets the pool handle, the object's name and the completion, and returns 0 or `-errno`.
+///
+/// It may run later, on the thread of a [`SubmitQueue`]. So it owns what it uses, or points to what stays valid until the operation has
+/// completed.
+pub(super) trait Submit:
+    FnOnce(*mut c_void, *const c_char, rados_completion_t) -> c_int + 'static
+{
+}
+
+impl<F: FnOnce(*mut c_void, *const c_char, rados_completion_t) -> c_int + 'static> Submit for F {}
 
 impl PoolHandle {
     /// Reads from `offset` on as many bytes as `to` has; the result is how many there were before the object's end.
     ///
     /// A read of nothing is refused with `EINVAL`: the library would take it for the whole object.
     pub fn read(&self, rq: &Request, object: &CStr, to: Span<'_>, offset: u64) -> Operation {
-        self.submit(rq, |io, completion| {
-            if to.length() == 0 {
+        let (place, length) = (to.as_ptr().cast::<c_char>(), to.length());
+        self.submit(rq, object, move |io, object, completion| {
+            if length == 0 {
                 return Errno::EINVAL.to_ret();
             }
-            let place: *mut c_char = to.as_ptr().cast();
             // SAFETY: the handle is valid, the name is copied, and a span stays valid until the operation has completed.
-            unsafe { rados_aio_read(io, object.as_ptr(), completion, place, to.length(), offset) }
+            unsafe { rados_aio_read(io, object, completion, place, length, offset) }
         })
     }
 
-    /// Writes at `offset`. The library copies the bytes before this returns.
+    /// Writes at `offset`.
     pub fn write(&self, rq: &Request, object: &CStr, from: Span<'_>, offset: u64) -> Operation {
-        self.submit(rq, |io, completion| {
-            let place: *const c_char = from.as_ptr().cast_const().cast();
-            // SAFETY: the handle and the span are valid, and the library copies name and bytes.
-            unsafe { rados_aio_write(io, object.as_ptr(), completion, place, from.length(), offset) }
+        let (place, length) = (from.as_ptr().cast_const().cast::<c_char>(), from.length());
+        // SAFETY: as in `read`.
+        self.submit(rq, object, move |io, object, completion| unsafe {
+            rados_aio_write(io, object, completion, place, length, offset)
         })
     }
 
-    /// Writes the whole object, which then has this length. The library copies the bytes before this returns.
+    /// Writes the whole object, which then has this length.
     pub fn write_full(&self, rq: &Request, object: &CStr, from: Span<'_>) -> Operation {
-        self.submit(rq, |io, completion| {
-            let place: *const c_char = from.as_ptr().cast_const().cast();
-            // SAFETY: the handle and the span are valid, and the library copies name and bytes.
-            unsafe { rados_aio_write_full(io, object.as_ptr(), completion, place, from.length()) }
+        let (place, length) = (from.as_ptr().cast_const().cast::<c_char>(), from.length());
+        // SAFETY: as in `read`.
+        self.submit(rq, object, move |io, object, completion| unsafe {
+            rados_aio_write_full(io, object, completion, place, length)
         })
     }
 
     /// Removes the object; `ENOENT` if it isn't there.
     pub fn remove(&self, rq: &Request, object: &CStr) -> Operation {
         // SAFETY: the handle is valid, and the library copies the name.
-        self.submit(rq, |io, completion| unsafe { rados_aio_remove(io, object.as_ptr(), completion) })
+        self.submit(rq, object, |io, object, completion| unsafe { rados_aio_remove(io, object, completion) })
     }
 
     /// Whether the object exists: 0, or `ENOENT`.
     pub fn exists(&self, rq: &Request, object: &CStr) -> Operation {
-        self.submit(rq, |io, completion| {
+        self.submit(rq, object, |io, object, completion| {
             // SAFETY: the handle is valid, the library copies the name, and it may be told nothing of size and time.
-            unsafe { rados_aio_stat(io, object.as_ptr(), completion, ptr::null_mut(), ptr::null_mut()) }
+            unsafe { rados_aio_stat(io, object, completion, ptr::null_mut(), ptr::null_mut()) }
         })
     }
 
     /// Submits one operation.
-    pub(super) fn submit(
-        &self,
-        rq: &Request,
-        call: impl FnOnce(*mut c_void, rados_completion_t) -> c_int,
-    ) -> Operation {
+    pub(super) fn submit(&self, rq: &Request, object: &CStr, call: impl Submit) -> Operation {
         let mut completion = ptr::null_mut();
         let landing = rq.submit(|token| {
-            completion = new_completion(token.as_raw(), completed)?;
-            Errno::check(call(self.as_raw(), completion).into()).map(drop)
+            let token = token.as_raw();
+            completion = new_completion(token, completed)?;
+            // SAFETY: the pointer is the token's.
+            let refused = move |errno: Errno| unsafe { Token::complete(token, errno.to_ret().into()) };
+            self.call(object, completion, call, refused)
         });
-        Operation { landing, completion }
+        Operation { landing, completion, queue: self.cluster().queue().cloned().map(Box::new) }
     }
-}
 
-impl PoolHandle {
     /// Submits one operation that no request waits for. If that fails `ended` is dropped, else it is called once: see
     /// [`PoolHandle::change_alone`].
     pub(super) fn submit_alone<F: FnOnce(Result<(), Errno>) + Send + 'static>(
         &self,
+        object: &CStr,
         ended: F,
-        call: impl FnOnce(*mut c_void, rados_completion_t) -> c_int,
+        call: impl Submit,
     ) -> Result<(), Errno> {
         let ended = Box::into_raw(Box::new(ended));
-        let submitted = new_completion(ended.cast(), completed_alone::<F>).and_then(|completion| {
-            let submitted = Errno::check(call(self.as_raw(), completion).into()).map(drop);
-            submitted.inspect_err(|_| {
-                // SAFETY: our share of it, which the callback would have given back.
-                unsafe { rados_aio_release(completion) }
-            })
-        });
-        submitted.inspect_err(|_| {
-            // SAFETY: it was made above, and the library does not call back for what it has refused.
-            drop(unsafe { Box::from_raw(ended) });
-        })
+        // SAFETY: it was made above. This runs only if the library has refused the operation, and so does not call back.
+        let take_back = move || unsafe { Box::from_raw(ended) };
+        let completion =
+            new_completion(ended.cast(), completed_alone::<F>).inspect_err(|_| drop(take_back()))?;
+        let give_up = move || {
+            // SAFETY: our share of it, which the callback would have given back.
+            unsafe { rados_aio_release(completion) };
+            take_back()
+        };
+        self.call(object, completion, call, move |errno| give_up()(Err(errno)))
+            .inspect_err(|_| drop(give_up()))
+    }
+
+    /// Makes a call now, or has the client's queue make it. If the library refuses the operation, the error is returned in the first case, and
+    /// passed to `refused` in the second.
+    fn call(
+        &self,
+        object: &CStr,
+        completion: rados_completion_t,
+        call: impl Submit,
+        refused: impl FnOnce(Errno) + 'static,
+    ) -> Result<(), Errno> {
+        let io = self.as_raw();
+        let Some(queue) = self.cluster().queue() else {
+            return Errno::check(call(io, object.as_ptr(), completion).into()).map(drop);
+        };
+        let object = object.to_owned();
+        let later = move || {
+            if let Err(errno) = Errno::check(call(io, object.as_ptr(), completion).into()) {
+                refused(errno);
+            }
+        };
+        // SAFETY: handle and completion may be used on any thread, and end through the same queue; `Submit` promises the rest.
+        unsafe { queue.push(later) };
+        Ok(())
     }
 }
 

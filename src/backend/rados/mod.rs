@@ -10,6 +10,7 @@ mod cluster;
 mod io;
 mod op;
 mod pool;
+mod queue;
 mod watch;
 
 pub use cluster::Cluster;

@@ -7,16 +7,16 @@ use std::ffi::{c_char, c_int, c_void, CStr};
 use std::mem::ManuallyDrop;
 use std::ptr::{self, NonNull};
 
-use super::io::Operation;
+use super::io::{Operation, Submit};
 use super::pool::PoolHandle;
 use crate::errno::Errno;
 use crate::host::Request;
 use crate::iov::Span;
 use crate::sys::rados::{
     rados_aio_ioctx_selfmanaged_snap_create, rados_aio_ioctx_selfmanaged_snap_remove, rados_aio_notify,
-    rados_aio_read_op_operate, rados_aio_write_op_operate, rados_buffer_free, rados_completion_t,
-    rados_create_read_op, rados_create_write_op, rados_read_op_assert_exists, rados_read_op_exec,
-    rados_read_op_read, rados_release_read_op, rados_release_write_op, rados_write_op_assert_exists,
+    rados_aio_read_op_operate, rados_aio_write_op_operate, rados_buffer_free, rados_create_read_op,
+    rados_create_write_op, rados_read_op_assert_exists, rados_read_op_exec, rados_read_op_read,
+    rados_release_read_op, rados_release_write_op, rados_write_op_assert_exists,
     rados_write_op_assert_version, rados_write_op_create, rados_write_op_exec, rados_write_op_remove,
     rados_write_op_truncate, rados_write_op_write, rados_write_op_write_full, rados_write_op_zero,
     LIBRADOS_CREATE_EXCLUSIVE, LIBRADOS_CREATE_IDEMPOTENT, LIBRADOS_OPERATION_FULL_TRY,
@@ -98,6 +98,15 @@ impl ReadOp {
         }
         // In a full pool the library holds back what is in order with changes, unless it is to be tried.
         c_int::try_from(LIBRADOS_OPERATION_ORDER_READS_WRITES | LIBRADOS_OPERATION_FULL_TRY).unwrap_or(0)
+    }
+
+    /// The call that submits the operation. The caller keeps the outputs until it has completed.
+    fn into_call(self) -> impl Submit {
+        move |io, object, completion| {
+            let flags = self.flags();
+            // SAFETY: handle and operation are valid, the library copies the name, and the places of the operation outlive it.
+            unsafe { rados_aio_read_op_operate(self.raw.as_ptr(), io, completion, object, flags) }
+        }
     }
 
     /// The object must exist: `ENOENT`.
@@ -204,6 +213,16 @@ impl WriteOp {
     pub fn new() -> Result<Self, Errno> {
         // SAFETY: no precondition.
         NonNull::new(unsafe { rados_create_write_op() }).map(Self).ok_or(Errno::ENOMEM)
+    }
+
+    /// The call that submits the operation.
+    fn into_call(self) -> impl Submit {
+        move |io, object, completion| {
+            // All of it, so that the operation is released after the call, and not before.
+            let op = self;
+            // SAFETY: handle and operation are valid, and the library copies the name.
+            unsafe { rados_aio_write_op_operate(op.0.as_ptr(), io, completion, object, ptr::null_mut(), 0) }
+        }
     }
 
     /// The object must not exist, and is created: `EEXIST`.
@@ -332,15 +351,9 @@ impl<T> Pending<T> {
 }
 
 impl PoolHandle {
-    /// Submits an operation that writes to `places`.
-    fn submit_with<T>(
-        &self,
-        rq: &Request,
-        mut places: T,
-        call: impl FnOnce(*mut c_void, rados_completion_t, &mut T) -> c_int,
-    ) -> Pending<T> {
-        let operation = self.submit(rq, |io, completion| call(io, completion, &mut places));
-        Pending { operation, places: ManuallyDrop::new(places) }
+    /// Submits an operation that writes to `places`, whose memory is on the heap.
+    fn submit_with<T>(&self, rq: &Request, object: &CStr, places: T, call: impl Submit) -> Pending<T> {
+        Pending { operation: self.submit(rq, object, call), places: ManuallyDrop::new(places) }
     }
 
     /// Asks; the whole operation fails with the error of its first member that fails.
@@ -349,13 +362,8 @@ impl PoolHandle {
     /// The server's: `ENOENT` without the object, `EOPNOTSUPP` for a method that it doesn't have.
     pub async fn ask(&self, rq: &Request, object: &CStr, mut op: ReadOp) -> Result<Replies, Errno> {
         let outputs = std::mem::take(&mut op.outputs);
-        let pending = self.submit_with(rq, outputs, |io, completion, _| {
-            let (raw, object, flags) = (op.raw.as_ptr(), object.as_ptr(), op.flags());
-            // SAFETY: handle and operation are valid, the library copies the name, and the places of the operation outlive it.
-            unsafe { rados_aio_read_op_operate(raw, io, completion, object, flags) }
-        });
-        drop(op);
-        let (outputs, operation, result) = pending.complete().await;
+        let (outputs, operation, result) =
+            self.submit_with(rq, object, outputs, op.into_call()).complete().await;
         result?;
         for output in &outputs {
             Errno::check(output.result.into())?;
@@ -368,23 +376,12 @@ impl PoolHandle {
     /// # Errors
     /// `ENOMEM`.
     pub fn exists_in_order(&self, rq: &Request, object: &CStr) -> Result<Operation, Errno> {
-        let op = ReadOp::new()?.in_order().assert_exists();
-        Ok(self.submit(rq, |io, completion| {
-            let (raw, object, flags) = (op.raw.as_ptr(), object.as_ptr(), op.flags());
-            // SAFETY: handle and operation are valid, the library copies the name, and the operation brings nothing.
-            unsafe { rados_aio_read_op_operate(raw, io, completion, object, flags) }
-        }))
+        Ok(self.submit(rq, object, ReadOp::new()?.in_order().assert_exists().into_call()))
     }
 
     /// Submits changes.
     pub fn change(&self, rq: &Request, object: &CStr, op: WriteOp) -> Operation {
-        let done = self.submit(rq, |io, completion| {
-            let (op, object, now) = (op.0.as_ptr(), object.as_ptr(), ptr::null_mut());
-            // SAFETY: handle and operation are valid, and the library copies the name.
-            unsafe { rados_aio_write_op_operate(op, io, completion, object, now, 0) }
-        });
-        drop(op);
-        done
+        self.submit(rq, object, op.into_call())
     }
 
     /// Submits changes that no request waits for. `ended` is told how they have ended, on a thread of the library's: it must not block, nor
@@ -395,14 +392,10 @@ impl PoolHandle {
     pub fn change_alone(
         &self,
         object: &CStr,
-        op: &WriteOp,
+        op: WriteOp,
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Result<(), Errno> {
-        self.submit_alone(ended, |io, completion| {
-            let (op, object, now) = (op.0.as_ptr(), object.as_ptr(), ptr::null_mut());
-            // SAFETY: handle and operation are valid, and the library copies the name.
-            unsafe { rados_aio_write_op_operate(op, io, completion, object, now, 0) }
-        })
+        self.submit_alone(object, ended, op.into_call())
     }
 
     /// A new number for a snapshot of objects in this pool.
@@ -410,13 +403,16 @@ impl PoolHandle {
     /// # Errors
     /// The monitor's.
     pub async fn create_snapshot_id(&self, rq: &Request) -> Result<u64, Errno> {
-        let pending = self.submit_with(rq, Box::new(0), |io, completion, id| {
+        // A vector may be moved while there is a pointer to its memory.
+        let mut id = vec![0];
+        let place = id.as_mut_ptr();
+        let pending = self.submit_with(rq, c"", id, move |io, _, completion| {
             // SAFETY: the handle is valid, and the place outlives the operation.
-            unsafe { rados_aio_ioctx_selfmanaged_snap_create(io, &raw mut **id, completion) };
+            unsafe { rados_aio_ioctx_selfmanaged_snap_create(io, place, completion) };
             0
         });
-        let (id, _, result) = pending.complete().await;
-        result.map(|_| *id)
+        let (mut id, _, result) = pending.complete().await;
+        result.and_then(|_| id.pop().ok_or(Errno::EIO))
     }
 
     /// Gives the number of a snapshot back, and what its objects keep for it.
@@ -424,7 +420,7 @@ impl PoolHandle {
     /// # Errors
     /// The monitor's.
     pub async fn remove_snapshot_id(&self, rq: &Request, id: u64) -> Result<(), Errno> {
-        let done = self.submit(rq, |io, completion| {
+        let done = self.submit(rq, c"", move |io, _, completion| {
             // SAFETY: the handle is valid.
             unsafe { rados_aio_ioctx_selfmanaged_snap_remove(io, id, completion) };
             0
@@ -434,21 +430,15 @@ impl PoolHandle {
 
     /// Tells all who watch the object, and waits for their acknowledgements or for the timeout. What those who did acknowledge it have
     /// answered, also if somebody didn't.
-    pub async fn notify(&self, rq: &Request, object: &CStr, message: &[u8], timeout_ms: u64) -> Answers {
+    pub async fn notify(&self, rq: &Request, object: &CStr, message: Vec<u8>, timeout_ms: u64) -> Answers {
         let length = c_int::try_from(message.len()).unwrap_or(c_int::MAX);
-        let pending = self.submit_with(rq, Output::new(Vec::new()), |io, completion, reply| {
+        let mut reply = Output::new(Vec::new());
+        let (data, data_length) = (&raw mut reply.data, &raw mut reply.length);
+        let pending = self.submit_with(rq, object, reply, move |io, object, completion| {
+            let message = message.as_ptr().cast();
             // SAFETY: the handle is valid, the library copies name and message, and the places outlive the operation.
             unsafe {
-                rados_aio_notify(
-                    io,
-                    object.as_ptr(),
-                    completion,
-                    message.as_ptr().cast(),
-                    length,
-                    timeout_ms,
-                    &raw mut reply.data,
-                    &raw mut reply.length,
-                )
+                rados_aio_notify(io, object, completion, message, length, timeout_ms, data, data_length)
             }
         });
         let (answers, ..) = pending.complete().await;

@@ -150,7 +150,13 @@ impl PoolHandle {
 
 impl Drop for PoolHandle {
     fn drop(&mut self) {
+        let raw = self.raw.as_ptr();
         // SAFETY: the handle is valid (type invariant), and no call of ours uses it any more.
-        unsafe { rados_ioctx_destroy(self.raw.as_ptr()) }
+        let destroy = move || unsafe { rados_ioctx_destroy(raw) };
+        match self.cluster.queue() {
+            // SAFETY: the handle may be used on any thread, and only this call ends it, behind those that still use it.
+            Some(queue) => unsafe { queue.push(destroy) },
+            None => destroy(),
+        }
     }
 }

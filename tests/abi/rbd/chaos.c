@@ -746,6 +746,8 @@ CHAOS(rbd)
     ceph_fates(choose_fate);
     /* Without it librados never gives up. */
     ceph_configure("rados_osd_op_timeout", next_rarity ? "1" : "0");
+    /* With a limit, even one that nobody reaches, another thread submits. */
+    ceph_configure("objecter_inflight_ops", chaos_one_in(4) ? "100000" : "0");
     /* With a small cache writes wait for room. With that, and with a low age, the image's thread writes beside the requests. */
     if (!whole_objects && chaos_one_in(2)) {
         ceph_configure("rbd_cache_max_dirty", chaos_one_in(2) ? "8192" : "65536");

@@ -4,11 +4,10 @@
 
 #include "rbd.h"
 
-/* What the driver itself sets first: that no submission waits, and how much a connection receives at once. */
-#define LIMITS "set objecter_inflight_ops=0\nset objecter_inflight_op_bytes=0\n"
-#define TUNED LIMITS "set ms_tcp_prefetch_max_size=16384\n"
+/* The driver's own defaults: that no submission waits, and how much a connection receives at once. */
+#define TUNED "default objecter_inflight_ops=0\ndefault objecter_inflight_op_bytes=0\ndefault ms_tcp_prefetch_max_size=16384\n"
 /* How long several monitors are asked at the same time. */
-#define FIRST "set client_mount_timeout=3\n"
+#define FIRST "default client_mount_timeout=3\n"
 
 TEST(rbd_open_makes_the_settings_in_their_order)
 {
@@ -38,19 +37,78 @@ TEST(rbd_open_without_a_configuration_file_goes_on)
     rbd_open_fails(IMAGE_OPTIONS ",conf=/no.conf", 0, ENOENT, "/no.conf");
 }
 
-TEST(rbd_open_keeps_what_was_configured)
+static void check_settings_are_kept(void (*set)(const char *key, const char *value))
 {
+    static const char *const settings[][2] = {
+        { "objecter_inflight_ops", "100" }, { "objecter_inflight_op_bytes", "104857600" },
+        { "ms_tcp_prefetch_max_size", "65536" }, { "client_mount_timeout", "20" }, { "mon_client_hunt_parallel", "2" },
+    };
     BlockDriverState bs = { 0 };
+    unsigned i, timeouts;
 
     ceph_image(IMAGE, OBJECT, ORDER, 0);
-    ceph_configure("ms_tcp_prefetch_max_size", "65536");
-    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
-    CHECK_TEXT(ceph_client_log(), "create (default)\nconf (default)\n" LIMITS FIRST);
+    for (i = 0; i < sizeof(settings) / sizeof(settings[0]); i++) {
+        set(settings[i][0], settings[i][1]);
+    }
+    for (timeouts = 0; timeouts < 2; timeouts++) {
+        ceph_fail_some(CEPH_CONNECT, 0, timeouts, ETIMEDOUT);
+        rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
+        for (i = 0; i < sizeof(settings) / sizeof(settings[0]); i++) {
+            CHECK_TEXT(ceph_client_setting(settings[i][0]), settings[i][1]);
+        }
+        rbd_close(&bs);
+    }
+}
+
+TEST(rbd_open_keeps_what_was_configured)
+{
+    check_settings_are_kept(ceph_configure);
+}
+
+TEST(rbd_open_keeps_what_the_monitors_say)
+{
+    check_settings_are_kept(ceph_monitor_setting);
+}
+
+TEST(rbd_limit_of_operations_in_flight_blocks_no_event_loop)
+{
+    enum { COUNT = 8 };
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(512, 0);
+    struct rbd_request *writes[COUNT];
+    unsigned i;
+
+    ceph_monitor_setting("objecter_inflight_ops", "2");
+    rbd_node(&bs);
+    ceph_mode(CEPH_WRITE, CEPH_WHEN_RELEASED);
+    for (i = 0; i < COUNT; i++) {
+        writes[i] = rbd_start_write(&bs, i * OBJECT, qiov);
+    }
+    CHECK_INT(ceph_wait_for_held(2), 2);
+    /* In the same event loop, behind all writes. */
+    CHECK_INT(rbd_run((struct rbd_request) { .op = R_LENGTH, .bs = &bs }), OBJECTS * OBJECT);
+    ceph_mode(CEPH_WRITE, CEPH_ON_THREAD);
+    ceph_release_all();
+    for (i = 0; i < COUNT; i++) {
+        CHECK_INT(rbd_finish(writes[i]), 0);
+        check_image(&bs, i * OBJECT, 512, 0);
+    }
     rbd_close(&bs);
-    ceph_configure("objecter_inflight_ops", "100");
-    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
-    CHECK_TEXT(ceph_client_log(), "create (default)\nconf (default)\nset objecter_inflight_op_bytes=0\n" FIRST);
+    qiov_free(qiov);
+}
+
+TEST(rbd_operation_that_the_library_refuses_behind_a_limit_fails)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(512, 0);
+
+    ceph_monitor_setting("objecter_inflight_ops", "2");
+    rbd_node(&bs);
+    ceph_fail_some(CEPH_WRITE, 0, 1, ENOMEM);
+    CHECK_INT(rbd_write(&bs, 0, qiov), -ENOMEM);
+    CHECK_INT(rbd_write(&bs, 0, qiov), 0);
     rbd_close(&bs);
+    qiov_free(qiov);
 }
 
 /* What is usual may change with the library. */
@@ -69,10 +127,10 @@ TEST(rbd_open_changes_settings_that_nobody_configured_whatever_they_are)
 TEST(rbd_open_that_no_monitor_answers_soon_asks_one_after_the_other)
 {
     static const char *const timeouts[][2] = {
-        { "300", "set mon_client_hunt_parallel=1\nset client_mount_timeout=297\n" },
-        { "4.000000", "set mon_client_hunt_parallel=1\nset client_mount_timeout=1\n" },
+        { "300", "default mon_client_hunt_parallel=1\ndefault client_mount_timeout=297\n" },
+        { "4.000000", "default mon_client_hunt_parallel=1\ndefault client_mount_timeout=1\n" },
         /* For ever. */
-        { "0", "set mon_client_hunt_parallel=1\n" },
+        { "0", "default mon_client_hunt_parallel=1\n" },
     };
     BlockDriverState bs = { 0 };
     unsigned i;
@@ -121,7 +179,7 @@ TEST(rbd_parse_filename_gives_options_that_open)
     CHECK_TEXT(options_get(options, "user"), "vm");
     CHECK_INT(rbd.open(&bs, as_qdict(options), 0, &error), 0);
     CHECK_INT(options_left(options), 0);
-    CHECK_TEXT(ceph_client_log(), "create vm\nconf /x.conf\n" TUNED "set client_mount_timeout=5\n" FIRST);
+    CHECK_TEXT(ceph_client_log(), "create vm\nconf /x.conf\n" TUNED "set client_mount_timeout=5\n" FIRST "set client_mount_timeout=3\n");
     rbd_close(&bs);
     options_free(options);
 }

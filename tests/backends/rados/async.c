@@ -323,6 +323,9 @@ static int submit(enum ceph_call call, rados_ioctx_t io, rados_completion_t c, s
     snprintf(op->name, sizeof(op->name), "%s", name);
     ceph_acquire();
     ceph_usable(handle);
+    while (handle->client->most_in_flight && handle->client->in_flight >= handle->client->most_in_flight) {
+        pthread_cond_wait(&ceph_changed, &ceph_lock);
+    }
     handle->used = true;
     handle->client->in_flight++;
     op->client = handle->client;

@@ -48,6 +48,9 @@ static struct {
 /* What the configuration files say of them; may be nothing. */
 static char configured[DEFAULTS][128];
 
+/* The same for the monitors, which a client hears when it connects. */
+static char central[DEFAULTS][128];
+
 static int default_of(const char *key)
 {
     unsigned i;
@@ -74,10 +77,26 @@ void ceph_configure(const char *key, const char *value)
     ceph_release_lock();
 }
 
+void ceph_monitor_setting(const char *key, const char *value)
+{
+    ceph_acquire();
+    snprintf(central[default_of(key)], sizeof(central[0]), "%s", value);
+    ceph_release_lock();
+}
+
+/* Whether a setting may be changed while the client is connected. */
+static bool is_runtime(const char *key)
+{
+    return !strcmp(key, "client_mount_timeout") || !strcmp(key, "mon_client_hunt_parallel");
+}
+
 static void told(struct client *client, const char *what, const char *a, const char *b)
 {
     size_t used = strlen(client->log);
 
+    if (client->connected && is_runtime(a)) {
+        return;
+    }
     if (client->connected || client->ended) {
         ceph_violate("a client was configured after it had connected");
     }
@@ -115,43 +134,72 @@ int rados_conf_read_file(rados_t cluster, const char *path)
     return ret;
 }
 
-int rados_conf_set(rados_t cluster, const char *option, const char *value)
+static int set(struct client *client, const char *option, const char *value, bool is_default)
 {
-    struct client *client = cluster;
     int ret = ceph_begin(CEPH_CONF_SET);
 
     ceph_acquire();
-    told(client, "set", option, value);
+    told(client, is_default ? "default" : "set", option, value);
     if (!ret && default_of(option) < 0) {
         ret = -ENOENT;
     }
     if (!ret && client->settings < 64) {
         snprintf(client->setting[client->settings].key, 64, "%s", option);
         snprintf(client->setting[client->settings].value, 512, "%s", value);
-        client->settings++;
+        client->setting[client->settings++].is_default = is_default;
     }
     ceph_release_lock();
     return ret;
 }
 
-int rados_conf_get(rados_t cluster, const char *option, char *buf, size_t len)
+int rados_conf_set(rados_t cluster, const char *option, const char *value)
 {
-    struct client *client = cluster;
-    int index = default_of(option);
-    const char *value;
-    unsigned i;
-    int ret = 0;
+    return set(cluster, option, value, false);
+}
 
-    if (index < 0) {
-        return -ENOENT;
+int rados_conf_parse_argv(rados_t cluster, int argc, const char **argv)
+{
+    char key[64], value[512];
+
+    if (argc != 2 || sscanf(argv[1], "--default-%63[^=]=%511s", key, value) != 2) {
+        abort();
     }
-    ceph_acquire();
-    value = client->configured && *configured[index] ? configured[index] : defaults[index].value;
+    return set(cluster, key, value, true);
+}
+
+/* What the client has set last, at one of the two levels; else @value. */
+static const char *own_value(const struct client *client, const char *option, bool is_default, const char *value)
+{
+    unsigned i;
+
     for (i = 0; i < client->settings; i++) {
-        if (!strcmp(client->setting[i].key, option)) {
+        if (!strcmp(client->setting[i].key, option) && client->setting[i].is_default == is_default) {
             value = client->setting[i].value;
         }
     }
+    return value;
+}
+
+static const char *ceph_value(const struct client *client, const char *option)
+{
+    int index = default_of(option);
+    const char *value = own_value(client, option, true, defaults[index].value);
+
+    value = client->connected && *central[index] ? central[index] : value;
+    value = client->configured && *configured[index] ? configured[index] : value;
+    return own_value(client, option, false, value);
+}
+
+int rados_conf_get(rados_t cluster, const char *option, char *buf, size_t len)
+{
+    const char *value;
+    int ret = 0;
+
+    if (default_of(option) < 0) {
+        return -ENOENT;
+    }
+    ceph_acquire();
+    value = ceph_value(cluster, option);
     if (strlen(value) >= len) {
         ret = -ENAMETOOLONG;
     } else {
@@ -173,6 +221,7 @@ int rados_connect(rados_t cluster)
         ceph_violate("a client was connected twice, or after its end");
     }
     client->connected = !ret;
+    client->most_in_flight = atoi(ceph_value(client, "objecter_inflight_ops"));
     ceph_release_lock();
     return ret;
 }
@@ -447,6 +496,11 @@ void ceph_wait_for_no_client(void)
 uint64_t ceph_last_client(void)
 {
     return clients ? clients->number : 0;
+}
+
+const char *ceph_client_setting(const char *key)
+{
+    return ceph_value(clients, key);
 }
 
 const char *ceph_client_log(void)

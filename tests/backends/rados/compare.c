@@ -865,6 +865,11 @@ static void settings(void)
     printf("set = %d\n", rados_conf_set(cluster, "rbd_default_order", "20"));
     printf("set unknown = %d\n", rados_conf_set(cluster, "no_such_setting", "20"));
     printf("get = %d %s\n", rados_conf_get(cluster, "rbd_default_order", value, sizeof(value)), value);
+    /* A default loses against what was set, and counts otherwise. */
+    printf("default = %d\n", rados_conf_parse_argv(cluster, 2, (const char *[]) { "", "--default-rbd_default_order=19" }));
+    printf("get = %d %s\n", rados_conf_get(cluster, "rbd_default_order", value, sizeof(value)), value);
+    printf("default = %d\n", rados_conf_parse_argv(cluster, 2, (const char *[]) { "", "--default-objecter_inflight_ops=0" }));
+    printf("get = %d %s\n", rados_conf_get(cluster, "objecter_inflight_ops", value, sizeof(value)), value);
 }
 
 int main(int argc, char **argv)

@@ -296,6 +296,10 @@ void ceph_forget(void);
 uint64_t ceph_last_client(void);
 /* What the client that was made last was told before it connected, a line per call. */
 const char *ceph_client_log(void);
+/* The value that a setting has for that client now. */
+const char *ceph_client_setting(const char *key);
+/* A setting of the monitors (ceph config set). */
+void ceph_monitor_setting(const char *key, const char *value);
 /* A setting of all clients that are made from now on. */
 void ceph_setting(const char *key, const char *value);
 /* A setting of the configuration files. */

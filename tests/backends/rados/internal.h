@@ -66,10 +66,13 @@ struct client {
     bool blocked;
     unsigned handles;
     unsigned in_flight;
+    /* A submission blocks while so many are in flight; 0: never. */
+    unsigned most_in_flight;
     unsigned settings;
     struct {
         char key[64];
         char value[512];
+        bool is_default;
     } setting[64];
     char log[4096];
 };

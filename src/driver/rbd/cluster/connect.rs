@@ -43,18 +43,35 @@ pub(crate) fn connect(options: &Options, key: Option<&CString>) -> Result<Cluste
     // 0 is for ever.
     let timeout = seconds(&cluster).filter(|timeout| *timeout == 0.0 || *timeout > FIRST_TIMEOUT);
     let Some(timeout) = timeout else { return cluster.connect().map(|()| cluster).map_err(failed) };
-    set_seconds(&cluster, FIRST_TIMEOUT);
-    match cluster.connect() {
+    match connect_with(&cluster, &[(TIMEOUT, whole_seconds(FIRST_TIMEOUT))]) {
         Err(errno) if errno.code() == libc::ETIMEDOUT => {}
         done => return done.map(|()| cluster).map_err(failed),
     }
     drop(cluster);
     let cluster = configure(options, key)?;
-    ignore(cluster.set(MONITORS, c"1"));
-    if timeout > 0.0 {
-        set_seconds(&cluster, timeout - FIRST_TIMEOUT);
+    let rest = if timeout > 0.0 { timeout - FIRST_TIMEOUT } else { timeout };
+    let settings = [(MONITORS, c"1".to_owned()), (TIMEOUT, whole_seconds(rest))];
+    connect_with(&cluster, &settings).map(|()| cluster).map_err(failed)
+}
+
+/// Connects with settings that hold for that call only. Only a library that doesn't know a setting refuses it.
+fn connect_with(cluster: &Cluster, settings: &[(&CStr, CString)]) -> Result<(), Errno> {
+    let mut changed = Vec::new();
+    for (name, value) in settings {
+        let Some(before) = cluster.get(name).filter(|before| before != value) else { continue };
+        // librados can't take `set` back, and that would hide the monitors' value for good. So it is only for a setting that is configured
+        // on this host, which hides that value anyway.
+        ignore(cluster.set_default(name, value));
+        let is_configured = cluster.get(name).as_ref() == Some(&before);
+        let set = if is_configured { Cluster::set } else { Cluster::set_default };
+        if is_configured {
+            ignore(set(cluster, name, value));
+        }
+        changed.push((set, name, before));
     }
-    cluster.connect().map(|()| cluster).map_err(failed)
+    cluster.connect()?;
+    changed.into_iter().for_each(|(set, name, before)| ignore(set(cluster, name, &before)));
+    Ok(())
 }
 
 /// How long connecting may take.
@@ -62,27 +79,22 @@ fn seconds(cluster: &Cluster) -> Option<f64> {
     cluster.get(TIMEOUT)?.to_str().ok()?.parse().ok()
 }
 
-/// Says how long connecting may take, in whole seconds.
-fn set_seconds(cluster: &Cluster, seconds: f64) {
-    // Only a library that doesn't know the setting refuses it.
-    ignore(
-        CString::new(format!("{seconds:.0}"))
-            .map_err(|_| Errno::EINVAL)
-            .and_then(|text| cluster.set(TIMEOUT, &text)),
-    );
+/// A time as a setting.
+fn whole_seconds(seconds: f64) -> CString {
+    CString::new(format!("{:.0}", seconds.ceil())).unwrap_or_default()
 }
 
 /// A client with the settings of the configuration file, then those of the options in their order.
 fn configure(options: &Options, key: Option<&CString>) -> Result<Cluster, Error> {
     let user = options.user.as_deref();
     let cluster = Cluster::new(user).map_err(|errno| Error::Connect { user: user_name(user), errno })?;
-    let usual = TUNED.map(|(name, _)| cluster.get(name));
     let read = cluster.read_conf(options.conf.as_deref());
     // Without a name it is no error that there is no file: everything may stand in the options.
     if let (Some(file), Err(errno)) = (&options.conf, read) {
         return Err(Error::Conf { file: text(file), errno });
     }
-    tune(&cluster, &usual);
+    // Only a library that doesn't know a setting refuses it.
+    TUNED.iter().for_each(|(name, value)| ignore(cluster.set_default(name, value)));
     for (name, value) in options.settings(key) {
         cluster.set(name, value).map_err(|errno| {
             // As in the C driver a key/value pair that can't be set is a wrong argument, whatever the library says.
@@ -93,26 +105,15 @@ fn configure(options: &Options, key: Option<&CString>) -> Result<Cluster, Error>
     Ok(cluster)
 }
 
-/// Settings that suit a block driver better than those of the library.
+/// Defaults that suit a block driver better than those of the library. Whatever an operator sets wins over them.
 const TUNED: [(&CStr, &CStr); 3] = [
-    // A guest's own queue is the limit of what is in flight: at its own limit the library has whoever submits wait, which would be an
-    // event loop.
+    // A guest's own queue limits what is in flight. With a limit of the library every operation has to go through another thread.
     (c"objecter_inflight_ops", c"0"),
     (c"objecter_inflight_op_bytes", c"0"),
     // How many bytes a connection receives at once, of small messages: a reply with 4 KiB of data then takes one call of the kernel
     // instead of two or three, and often brings the next one along. The library has a buffer of twice that size per connection.
     (c"ms_tcp_prefetch_max_size", c"16384"),
 ];
-
-/// Makes those settings that the configuration has left as is `usual`. What is set here would win over it; those of the node come
-/// later, and win. Only a library that doesn't know one refuses it.
-fn tune(cluster: &Cluster, usual: &[Option<CString>; TUNED.len()]) {
-    for ((name, value), usual) in TUNED.iter().zip(usual) {
-        if cluster.get(name) == *usual {
-            ignore(cluster.set(name, value));
-        }
-    }
-}
 
 /// The pool of the options; in the default namespace.
 pub(crate) fn pool(cluster: &Arc<Cluster>, options: &Options) -> Result<PoolHandle, Error> {

@@ -122,7 +122,7 @@ impl Header {
     /// Tells all clients that watch the image, and waits until each has acknowledged it, or for `timeout` milliseconds. What they
     /// have answered, also if the time was over.
     pub(crate) async fn notify(&self, rq: &Request, message: &Message, timeout: u64) -> Answers {
-        self.pool.notify(rq, &self.object, &message.encode(), timeout).await
+        self.pool.notify(rq, &self.object, message.encode(), timeout).await
     }
 
     /// This client, as the image's other clients know it; `watch` is the handle of its watch.

@@ -414,7 +414,7 @@ impl Image {
         &self,
         context: &WriteContext,
         object: u64,
-        op: &WriteOp,
+        op: WriteOp,
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Option<Result<(), Errno>> {
         let timed_out = Arc::clone(&self.timed_out);

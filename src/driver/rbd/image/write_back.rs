@@ -238,7 +238,7 @@ impl Image {
         let op = if self.has_parent_data(number) { WriteOp::new()?.assert_exists() } else { WriteOp::new()? };
         let op = Change::WriteAll(sending.layers()).add_to(op, &range, &self.data)?;
         let ended = move |result: Result<(), Errno>| sending.note(result.is_ok());
-        self.submit_alone(context, number, &op, ended).unwrap_or(Ok(()))
+        self.submit_alone(context, number, op, ended).unwrap_or(Ok(()))
     }
 
     /// The image's thread: writes what has waited long enough.

@@ -53,7 +53,7 @@ impl Image {
             drop(share);
             drop(write);
         };
-        self.submit_alone(&context, number, &op, ended)?.ok()?;
+        self.submit_alone(&context, number, op, ended)?.ok()?;
         self.note_changed(number, true);
         Some(())
     }

@@ -1,0 +1,56 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! A thread that submits the operations of one client, in their order.
+//!
+//! At `objecter_inflight_ops` or `objecter_inflight_op_bytes` librados blocks the thread that submits, which must not be an event loop. A client
+//! without these limits has no queue, and submits in the caller's thread.
+
+use std::sync::mpsc::{channel, Sender};
+
+use crate::errno::Errno;
+use crate::host::{spawn_thread, unwind};
+
+/// Calls of the library.
+struct Job(Box<dyn FnOnce()>);
+
+// SAFETY: promised by the caller of `SubmitQueue::push`.
+unsafe impl Send for Job {}
+
+/// The way to the thread, which ends with the last clone of this.
+#[derive(Debug, Clone)]
+pub(super) struct SubmitQueue(Sender<Job>);
+
+impl SubmitQueue {
+    /// Starts the thread.
+    ///
+    /// # Errors
+    /// The system's if it has no threads.
+    pub(super) fn start() -> Result<Self, Errno> {
+        let (queue, jobs) = channel::<Job>();
+        spawn_thread("qbr-rbd-submit", move || {
+            for Job(call) in jobs {
+                // A panic has been printed, and there is nothing else to be done about it here.
+                let _printed = unwind::catch(call);
+            }
+        })?;
+        Ok(Self(queue))
+    }
+
+    /// Has the thread make a call, after all that were pushed before. Does not block.
+    ///
+    /// # Safety
+    /// `call` may run on another thread, and what it points to stays valid until it has run.
+    pub(super) unsafe fn push(&self, call: impl FnOnce() + 'static) {
+        // The thread receives as long as there is a sender.
+        drop(self.0.send(Job(Box::new(call))));
+    }
+
+    /// Blocks until the thread has made all calls that were pushed before.
+    pub(super) fn flush(&self) {
+        let (done, wait) = channel::<()>();
+        // SAFETY: the call owns a sender, and points to nothing.
+        unsafe { self.push(move || drop(done)) };
+        wait.recv().unwrap_or_default();
+    }
+}
