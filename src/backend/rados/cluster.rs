@@ -138,14 +138,19 @@ impl Cluster {
         self.blocklisted.load(Ordering::Acquire)
     }
 
-    /// Shuts a client out, by its address: from here on nothing that it has sent, or will send, has an effect. Blocks on the
-    /// network.
+    /// Shuts a client out, by its address: from here on nothing that it has sent, or will send, has an effect, for
+    /// `rbd_blocklist_expire_seconds`. Blocks on the network.
     ///
     /// # Errors
     /// `EACCES` without the right to do that, `EINVAL` for what is no address.
     pub fn blocklist(&self, address: &CStr) -> Result<(), Errno> {
-        // SAFETY: the cluster is valid (type invariant), and the library only reads the string. 0 is the monitors' own duration.
-        let ret = unsafe { rados_blocklist_add(self.raw.as_ptr(), address.as_ptr().cast_mut(), 0) };
+        // 0 is the monitors' own duration.
+        let seconds = self
+            .get(c"rbd_blocklist_expire_seconds")
+            .and_then(|text| text.to_str().ok()?.parse::<u64>().ok());
+        let seconds = u32::try_from(seconds.unwrap_or(0)).unwrap_or(u32::MAX);
+        // SAFETY: the cluster is valid (type invariant), and the library only reads the string.
+        let ret = unsafe { rados_blocklist_add(self.raw.as_ptr(), address.as_ptr().cast_mut(), seconds) };
         Errno::check(ret.into())?;
         // What we do next must not be handled by a server that doesn't know of it yet.
         // SAFETY: as above.

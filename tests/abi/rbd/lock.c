@@ -1278,3 +1278,15 @@ TEST(rbd_writes_succeed_while_the_watch_is_lost_again_and_again)
     CHECK_INT(ret, 0);
     rbd_close(&bs);
 }
+
+TEST(rbd_dead_owner_is_blocklisted_for_as_long_as_is_configured)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_configure("rbd_blocklist_expire_seconds", "86400");
+    locked_node(&bs);
+    ceph_lock_as(IMAGE, CEPH_STRANGER, COOKIE, TAG);
+    CHECK_INT(write_one(&bs), 0);
+    CHECK_INT(ceph_log_count("for 86400 s"), 1);
+    rbd_close(&bs);
+}

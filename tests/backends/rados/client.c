@@ -27,6 +27,7 @@ static struct {
     { "objecter_inflight_op_bytes", "104857600" },
     { "ms_tcp_prefetch_max_size", "4096" },
     { "rados_osd_op_timeout", "0" },
+    { "rbd_blocklist_expire_seconds", "0" },
     { "rbd_cache_max_dirty", "25165824" },
     { "rbd_cache_max_dirty_age", "1.000000" },
     { "rbd_cache_policy", "writearound" },
@@ -268,7 +269,6 @@ int rados_blocklist_add(rados_t cluster, char *client_address, uint32_t expire_s
     int ret;
 
     (void)cluster;
-    (void)expire_seconds;
     ceph_blocks("a callback shuts a client out");
     ret = ceph_begin(CEPH_BLOCKLIST);
     if (ret) {
@@ -278,7 +278,7 @@ int rados_blocklist_add(rados_t cluster, char *client_address, uint32_t expire_s
         return -EINVAL;
     }
     ceph_acquire();
-    ceph_note("blocklist %s\n", client_address);
+    ceph_note("blocklist %s\nfor %u s\n", client_address, expire_seconds);
     for (client = clients; client; client = client->next) {
         client->blocked |= client->number == strtoull(number + 1, NULL, 10);
     }
