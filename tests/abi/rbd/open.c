@@ -70,6 +70,17 @@ TEST(rbd_open_keeps_what_the_monitors_say)
     check_settings_are_kept(ceph_monitor_setting);
 }
 
+TEST(rbd_reads_go_to_the_primary_whatever_the_policy_of_librados_is)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_monitor_setting("rados_replica_read_policy", "balance");
+    rbd_node(&bs);
+    CHECK_TEXT(ceph_client_setting("rados_replica_read_policy"), "default");
+    CHECK_CONTAINS(warning_take(), "rados_replica_read_policy=balance is not followed");
+    rbd_close(&bs);
+}
+
 TEST(rbd_limit_of_operations_in_flight_blocks_no_event_loop)
 {
     enum { COUNT = 8 };

@@ -27,6 +27,8 @@ static struct {
     { "objecter_inflight_op_bytes", "104857600" },
     { "ms_tcp_prefetch_max_size", "4096" },
     { "rados_osd_op_timeout", "0" },
+    /* Only libraries after Ceph 18 have it. */
+    { "rados_replica_read_policy", "default" },
     { "rbd_blocklist_expire_seconds", "0" },
     { "rbd_cache_max_dirty", "25165824" },
     { "rbd_cache_max_dirty_age", "1.000000" },
@@ -88,7 +90,7 @@ void ceph_monitor_setting(const char *key, const char *value)
 /* Whether a setting may be changed while the client is connected. */
 static bool is_runtime(const char *key)
 {
-    return !strcmp(key, "client_mount_timeout") || !strcmp(key, "mon_client_hunt_parallel");
+    return !strcmp(key, "client_mount_timeout") || !strcmp(key, "mon_client_hunt_parallel") || !strcmp(key, "rados_replica_read_policy");
 }
 
 static void told(struct client *client, const char *what, const char *a, const char *b)

@@ -10,6 +10,7 @@ use crate::backend::rados::{Cluster, PoolHandle};
 use crate::driver::rbd::error::{ignore, Error};
 use crate::driver::rbd::options::Options;
 use crate::errno::Errno;
+use crate::host::qemu;
 
 /// How long a header may be read, in bytes; far above what any has.
 pub(crate) const HEADER_SIZE: usize = 1 << 20;
@@ -31,13 +32,36 @@ const MONITORS: &CStr = c"mon_client_hunt_parallel";
 /// How long several of them are: a cluster that is well answers sooner.
 const FIRST_TIMEOUT: f64 = 3.0;
 
+/// The setting by which librados after Ceph 18 sends all reads of a client to replicas.
+const READ_POLICY: &CStr = c"rados_replica_read_policy";
+
 /// Connects as the options say. `key` is the secret key, in base64.
+///
+/// # Errors
+/// A setting that the library refuses; why no monitor lets this client in.
+pub(crate) fn connect(options: &Options, key: Option<&CString>) -> Result<Cluster, Error> {
+    let cluster = reach_monitors(options, key)?;
+    // Reads of headers, and the wait for writes that have timed out, rely on the order that only the primary OSD keeps.
+    let Some(policy) = cluster.get(READ_POLICY) else { return Ok(cluster) };
+    // Also if it is the default now: the monitors may change it later.
+    cluster.set(READ_POLICY, c"default").map_err(|errno| Error::Setting { key: text(READ_POLICY), errno })?;
+    if policy.as_c_str() != c"default" {
+        qemu::report_warning(&format!(
+            "rbd: {}={} is not followed; all reads go to the primary OSD",
+            text(READ_POLICY),
+            text(&policy)
+        ));
+    }
+    Ok(cluster)
+}
+
+/// Makes a client, and connects it.
 ///
 /// The library asks several monitors at the same time, and is refused only if all of them refuse. If one of them is away a wrong key
 /// would end in an error only after [`TIMEOUT`], 5 minutes; and one address can stand for two, one for each version of the protocol, of
 /// which only one answers. So after [`FIRST_TIMEOUT`] the monitors are asked one after the other, and the first one that answers decides.
 // DIVERGES: a wrong key is told within seconds; the C driver waits for the monitors that are away.
-pub(crate) fn connect(options: &Options, key: Option<&CString>) -> Result<Cluster, Error> {
+fn reach_monitors(options: &Options, key: Option<&CString>) -> Result<Cluster, Error> {
     let failed = |errno| Error::Connect { user: user_name(options.user.as_deref()), errno };
     let cluster = configure(options, key)?;
     // 0 is for ever.
