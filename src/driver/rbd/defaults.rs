@@ -69,26 +69,40 @@ impl<'a> Defaults<'a> {
         self.of_pool(key).or_else(|| self.cluster.get(key))
     }
 
-    /// A setting that is a number.
-    pub(super) fn number<T: TryFrom<u64>>(&self, key: &CStr) -> Option<T> {
-        // One of the pool's that is none has no effect.
-        let of_pool = self.of_pool(key).and_then(|text| number(&text));
-        T::try_from(of_pool.or_else(|| number(&self.cluster.get(key)?))?).ok()
+    /// A setting that is a number; `parse` is [`uint`] or [`size`], as its type is in Ceph.
+    pub(super) fn number<T: TryFrom<u64>>(&self, key: &CStr, parse: fn(&CStr) -> Option<u64>) -> Option<T> {
+        // A value of the pool that is no number has no effect.
+        let of_pool = self.of_pool(key).and_then(|text| parse(&text));
+        T::try_from(of_pool.or_else(|| parse(&self.cluster.get(key)?))?).ok()
     }
 }
 
-/// A number as Ceph writes it, or as its user has: sizes may have a unit.
-pub(super) fn number(text: &CStr) -> Option<u64> {
+/// Parses a setting of Ceph's type `uint`, whose units are powers of 1000.
+pub(super) fn uint(text: &CStr) -> Option<u64> {
+    let (number, unit) = split_unit(text)?;
+    number.checked_mul(1000_u64.checked_pow(exponent(unit)?)?)
+}
+
+/// Parses a setting of Ceph's type `size`, whose units are powers of 1024, with or without an `i` or a `B` behind them.
+pub(super) fn size(text: &CStr) -> Option<u64> {
+    let (number, unit) = split_unit(text)?;
+    let prefix =
+        unit.strip_suffix('B').or_else(|| unit.strip_suffix('i').filter(|prefix| !prefix.is_empty()));
+    number.checked_mul(1024_u64.checked_pow(exponent(prefix.unwrap_or(unit))?)?)
+}
+
+fn split_unit(text: &CStr) -> Option<(u64, &str)> {
     let text = text.to_str().ok()?.trim();
     let digits = text.trim_end_matches(|unit: char| unit.is_ascii_alphabetic());
-    let shift = match text.get(digits.len()..)? {
-        "" | "B" => 0,
-        "K" | "Ki" => 10,
-        "M" | "Mi" => 20,
-        "G" | "Gi" => 30,
-        _ => return None,
-    };
-    digits.parse::<u64>().ok()?.checked_mul(1 << shift)
+    Some((digits.parse().ok()?, text.get(digits.len()..)?))
+}
+
+fn exponent(prefix: &str) -> Option<u32> {
+    ["", "K", "M", "G", "T", "P", "E"]
+        .into_iter()
+        .zip(0..)
+        .find(|(known, _)| *known == prefix)
+        .map(|(_, power)| power)
 }
 
 /// Whether nothing was configured, or this client may not ask, as one that may only use a namespace.
@@ -105,10 +119,16 @@ mod tests {
         let rows =
             [(c"22", Some(22)), (c" 65536 ", Some(65536)), (c"64K", Some(65536)), (c"64Ki", Some(65536))];
         for (text, expected) in rows.into_iter().chain([(c"4M", Some(4 << 20)), (c"512B", Some(512))]) {
-            assert_eq!(number(text), expected, "{text:?}");
+            assert_eq!(size(text), expected, "{text:?}");
         }
         for text in [c"", c"K", c"4 K", c"-1", c"64k", c"4Mx", c"18446744073709551615K"] {
-            assert_eq!(number(text), None, "{text:?}");
+            assert_eq!(size(text), None, "{text:?}");
         }
+    }
+
+    #[test]
+    fn units_of_a_uint_are_decimal() {
+        assert_eq!([c"22", c"2K", c"3M"].map(uint), [Some(22), Some(2000), Some(3_000_000)]);
+        assert_eq!([c"2Ki", c"2B", c"20E"].map(uint), [None; 3]);
     }
 }

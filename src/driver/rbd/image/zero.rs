@@ -8,7 +8,7 @@ use std::ffi::CStr;
 use super::context::Purpose;
 use super::Image;
 use crate::backend::rados::Cluster;
-use crate::driver::rbd::defaults::number;
+use crate::driver::rbd::defaults::uint;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::host::Request;
@@ -27,7 +27,7 @@ pub(super) fn discard_granularity(cluster: &Cluster) -> u64 {
     if cluster.get(SKIP_PARTIAL).is_some_and(|value| value.as_c_str() == c"false") {
         return 0;
     }
-    cluster.get(GRANULARITY).and_then(|value| number(&value)).unwrap_or(DISCARD_GRANULARITY)
+    cluster.get(GRANULARITY).and_then(|value| uint(&value)).unwrap_or(DISCARD_GRANULARITY)
 }
 
 impl Image {
