@@ -54,9 +54,9 @@
 #define QBR_HAS_VARIABLE_LENGTH .has_variable_length = true,
 #endif
 
-/* --- Block status: a boolean until 10.0, a set of flags since 10.2 ---------------------------------------------------------- */
+/* --- Block status: a boolean until 10.0, a set of flags since 10.1 ---------------------------------------------------------- */
 
-#if QBR_QEMU_AT_LEAST(10, 2)
+#if QBR_QEMU_AT_LEAST(10, 1)
 #define QBR_BLOCK_STATUS_MODE(mode) (mode)
 #define QBR_CO_BLOCK_STATUS(driver) qbr_##driver##_co_block_status
 #define QBR_DEFINE_CO_BLOCK_STATUS(driver)
@@ -82,7 +82,7 @@
 #endif
 
 /* The children of @bs change, with no request in flight: its flush goes through their list, and sleeps in between. */
-#if QBR_QEMU_AT_LEAST(10, 2)
+#if QBR_QEMU_AT_LEAST(10, 1)
 #define qbr_graph_wrlock_drained(bs) ((void)(bs), bdrv_graph_wrlock_drained())
 #define qbr_graph_wrunlock_drained(bs) ((void)(bs), bdrv_graph_wrunlock())
 #elif QBR_QEMU_AT_LEAST(10, 0)
@@ -203,8 +203,8 @@
 #define qbr_op_unblock_dataplane(bs, reason) bdrv_op_unblock(bs, BLOCK_OP_TYPE_DATAPLANE, reason)
 #endif
 
-/* The options of a backup that came later: 10.2 what happens to a guest if it fails, 9.1 whether the source is emptied. */
-#if QBR_QEMU_AT_LEAST(10, 2)
+/* The options of a backup that came later: 10.1 what happens to a guest if it fails, 9.1 whether the source is emptied. */
+#if QBR_QEMU_AT_LEAST(10, 1)
 #define qbr_backup_job_create(bs, target, perf, cb, opaque, errp)                                              \
     backup_job_create(NULL, bs, target, 0, MIRROR_SYNC_MODE_NONE, NULL, 0, false, false, NULL, perf,          \
                       BLOCKDEV_ON_ERROR_REPORT, BLOCKDEV_ON_ERROR_REPORT, ON_CBW_ERROR_BREAK_GUEST_WRITE,    \

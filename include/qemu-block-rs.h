@@ -81,12 +81,12 @@ typedef struct QemuOpts QemuOpts;
 #define QBR_BLOCK_OFFSET_VALID 4
 
 /*
- `BDRV_WANT_ZERO` (QEMU 10.2): the caller wants to know where zeroes are. Older QEMU passes a boolean instead.
+ `BDRV_WANT_ZERO` (QEMU 10.1): the caller wants to know where zeroes are. Older QEMU passes a boolean instead.
  */
 #define QBR_WANT_ZERO 2
 
 /*
- `BDRV_WANT_PRECISE` (QEMU 10.2): the caller wants to know where zeroes are, and where data is stored, as with the boolean of older QEMU.
+ `BDRV_WANT_PRECISE` (QEMU 10.1): the caller wants to know where zeroes are, and where data is stored, as with the boolean of older QEMU.
  */
 #define QBR_WANT_PRECISE 6
 
@@ -318,7 +318,7 @@ int qbr_gluster_co_flush_to_os(BlockDriverState *bs);
 
 /*
  `.bdrv_co_block_status`. What the range holds: @pnum bytes that are alike, stored at @map in @file. Coroutine.
- @mode is `BDRV_WANT_*` of QEMU 10.2 (older: `BDRV_WANT_PRECISE` for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno.
+ @mode is `BDRV_WANT_*` of QEMU 10.1 (older: `BDRV_WANT_PRECISE` for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno.
 
  # Safety
  Pointers as the block layer passes them.
@@ -454,7 +454,7 @@ int qbr_quorum_co_flush(BlockDriverState *bs);
 
 /*
  `.bdrv_co_block_status`. What the @bytes bytes from @offset on are, and for how many of them (@pnum) that holds. Coroutine.
- @mode is `BDRV_WANT_*` of QEMU 10.2 (older: 2 for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno; @map and @file stay as they
+ @mode is `BDRV_WANT_*` of QEMU 10.1 (older: 2 for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno; @map and @file stay as they
  are.
 
  # Safety
@@ -695,7 +695,7 @@ int qbr_rbd_co_flush_to_disk(BlockDriverState *bs);
 
 /*
  `.bdrv_co_block_status`. What the range holds: @pnum bytes that are alike, stored at @map in @file. Coroutine.
- @mode is `BDRV_WANT_*` of QEMU 10.2 (older: `BDRV_WANT_PRECISE` for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno.
+ @mode is `BDRV_WANT_*` of QEMU 10.1 (older: `BDRV_WANT_PRECISE` for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno.
 
  # Safety
  Pointers as the block layer passes them.

@@ -360,7 +360,7 @@ unsafe fn name(bs: *mut BlockDriverState) -> String {
 }
 
 /// `.bdrv_co_block_status`. What the range holds: @pnum bytes that are alike, stored at @map in @file. Coroutine.
-/// @mode is `BDRV_WANT_*` of QEMU 10.2 (older: `BDRV_WANT_PRECISE` for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno.
+/// @mode is `BDRV_WANT_*` of QEMU 10.1 (older: `BDRV_WANT_PRECISE` for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.

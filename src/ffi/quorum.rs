@@ -287,7 +287,7 @@ pub unsafe extern "C" fn qbr_quorum_co_flush(bs: *mut BlockDriverState) -> c_int
 }
 
 /// `.bdrv_co_block_status`. What the @bytes bytes from @offset on are, and for how many of them (@pnum) that holds. Coroutine.
-/// @mode is `BDRV_WANT_*` of QEMU 10.2 (older: 2 for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno; @map and @file stay as they
+/// @mode is `BDRV_WANT_*` of QEMU 10.1 (older: 2 for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno; @map and @file stay as they
 /// are.
 ///
 /// # Safety
