@@ -6,7 +6,7 @@ import random
 from lib.harness import cases, check, test
 from lib.model import compare
 from lib.nbd import WRITE
-from lib.rbd import DATA_POOL, MIB, POOL, SPACE, Served, c_cell, exported, fill, make, plain, read, some_bytes, spec, url
+from lib.rbd import DATA_POOL, MIB, POOL, SPACE, Served, c_cell, exported, features, fill, make, plain, read, some_bytes, spec, url
 from lib.virtio import UNIT, Mix, storm
 from test_rbd_failures import Chaos
 from test_rbd_threads import attach, guest
@@ -196,3 +196,24 @@ def first_writes_in_flight_when_the_client_is_killed_are_whole_or_not_there(t):
             data, old = found[at * block:][:block], content[at * block:][:block]
             wanted = [new[at]] if at in written else [old, new[at]] if at in sent.values() else [old]
             check(data in wanted, f"round {round_}: block {at} is neither the parent's nor what was written")
+
+
+@test(core=True)
+def snapshots_in_the_trash_go_with_the_last_snapshot_that_needs_them(t):
+    """Without deep-flatten the snapshots of a flattened clone keep its parent."""
+    ceph, shallow = plain(t), features(("layering", "exclusive-lock", "object-map", "fast-diff"))
+    ceph.load(spec(t, "a"), some_bytes(MIB))
+    for parent, child in ("ab", "bc"):
+        ceph.rbd("snap", "create", "--no-progress", spec(t, parent) + "@s")
+        ceph.rbd("clone", "--rbd-default-clone-format", "2", *shallow, spec(t, parent) + "@s", spec(t, child))
+    ceph.rbd("snap", "create", "--no-progress", spec(t, "c") + "@s")
+    for parent, child in ("bc", "ab"):
+        ceph.rbd("flatten", "--no-progress", spec(t, child))
+        ceph.rbd("snap", "rm", "--no-progress", spec(t, parent) + "@s")
+
+    def left():
+        return [len(ceph.rbd_json("snap", "ls", "--all", spec(t, name))) for name in "abc"]
+
+    check(left() == [1, 1, 1], left())
+    snapshot(t, "-d", "s", url(t, "c"))
+    check(left() == [0, 0, 0], left())

@@ -18,10 +18,12 @@ mod defaults;
 mod encryption;
 mod error;
 mod image;
+mod load;
 mod new_encryption;
 mod node;
 mod open;
 mod owner;
+mod trash;
 
 pub use create::create;
 pub use error::Error;

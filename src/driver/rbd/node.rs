@@ -12,6 +12,7 @@ use super::format::encryption::Probe;
 use super::image::{BlockStatus, Image, Listed, SingleRead, SingleWrite};
 use super::options::Options;
 use super::refusal::Access;
+use super::trash::remove_orphans;
 use crate::errno::Errno;
 use crate::host::Request;
 use crate::iov::GuestIov;
@@ -249,7 +250,9 @@ impl Rbd {
         id: Option<&[u8]>,
         name: Option<&[u8]>,
     ) -> Result<(), Error> {
-        self.image.snapshot_delete(rq, id, name).await
+        let orphan = self.image.snapshot_delete(rq, id, name).await?;
+        remove_orphans(&self.origin.options, self.origin.key.as_ref(), orphan);
+        Ok(())
     }
 
     /// Gives the image the content and the size of a snapshot. Main loop; blocks on the network.

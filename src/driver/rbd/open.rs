@@ -8,19 +8,17 @@ use std::sync::Arc;
 
 use super::cluster::connect::{pool, text, Key};
 use super::cluster::header::Header;
-use super::cluster::lookup::{Kind, Lookup};
+use super::cluster::lookup::Lookup;
 use super::cluster::run;
 use super::cluster::share::Connection;
-use super::encryption::EncryptionError;
 use super::error::Error;
 use super::filename::FileName;
 use super::format::encryption::Probe;
-use super::format::features::{Features, OpFeatures};
-use super::format::striping::check_size;
-use super::image::{has_same_key, unlock, DataObjects, Image, ParentLink, Parents, Passphrase, WriteContext};
+use super::image::{Image, Passphrase};
+use super::load::{load, Keys};
 use super::node::{Mode, Origin, Rbd};
 use super::options::{Encryption, Options, OptionsError, LEGACY_WARNING};
-use super::refusal::{self, Access};
+use super::refusal::Access;
 use crate::backend::crypto::{CryptoError, Secret};
 use crate::backend::rados::PoolHandle;
 use crate::errno::{Errno, ToErrno};
@@ -99,14 +97,6 @@ pub fn reopen(old: &Rbd, mode: Mode) -> Result<Rbd, Error> {
     Ok(new)
 }
 
-/// How an encrypted image is opened.
-enum Keys {
-    /// By these; none for an image that is taken as it is.
-    Passphrases(Vec<Passphrase>),
-    /// As it was opened before. It has to be the same image.
-    Known(Arc<Image>),
-}
-
 /// What the options name as passphrases.
 fn passphrases(
     options: &Options,
@@ -175,76 +165,9 @@ async fn find(
 ) -> Result<Image, Error> {
     let name = &options.image;
     let meta = enter_namespace(rq, pool, options).await?;
-    let failed = |what| {
-        move |error| match error {
-            Error::Errno(errno) => open_error(options, what, errno),
-            other => other,
-        }
-    };
     let kind = Lookup { rq, pool: &meta }.find(name).await?;
     let header = Header::new(name.clone(), kind, meta)?;
-    let identity = header.lookup(rq).identity(&header.kind, &header.object).await;
-    let identity = identity.map_err(failed("reading its header"))?;
-    let state = header.state(rq, &identity, access == Access::Read).await;
-    let (state, snapshots) = state.map_err(failed("reading its header"))?;
-    refusal::check_open(access, state.features, state.incompatible)?;
-    let mut operations = OpFeatures::default();
-    if matches!(header.kind, Kind::Format2(_)) && state.features.contains(Features::OPERATIONS) {
-        operations = header.operations(rq).await.map_err(failed("reading its header"))?;
-    }
-    let pool = match identity.data_pool {
-        Some(id) => {
-            let cluster = header.pool.cluster();
-            let opened =
-                PoolHandle::open_by_id(cluster, id).and_then(|pool| pool.in_namespace(&options.namespace));
-            opened.map_err(|errno| Error::Pool { pool: format!("number {id}, with the data"), errno })?
-        }
-        None => header.pool.in_namespace(&options.namespace)?,
-    };
-    let known = match encryption {
-        Keys::Known(old) => old.layers(),
-        Keys::Passphrases(_) => Arc::default(),
-    };
-    let mut data = DataObjects { identity, pool, snapshot: None, layer: known.own() };
-    let (mut size, mut overlap) = (state.size, state.parent_overlap);
-    if let Some(wanted) = &options.snapshot {
-        let found = snapshots.iter().find(|snap| snap.is_users() && snap.info.name == wanted.to_bytes());
-        let found = found.ok_or_else(|| Error::NoSnapshot { image: text(name), snapshot: text(wanted) })?;
-        overlap = found.parent_overlap;
-        size = check_size(found.info.size)?;
-        data.pool = data.pool.at_snapshot(found.info.id)?;
-        data.snapshot = Some(found.info.id);
-    }
-    let replaced = |what| Error::Replaced { image: text(name), what };
-    if matches!(encryption, Keys::Known(old) if !old.is_same(&data)) {
-        return Err(replaced("another image or snapshot has its name now"));
-    }
-    let mut parents = match ParentLink::new(state.parent.as_ref(), overlap) {
-        Some(link) => {
-            let parents = Parents::open(rq, header.pool.cluster(), &link, &known).await?;
-            Some((link, parents))
-        }
-        None => None,
-    };
-    let layers = match encryption {
-        Keys::Passphrases(passphrases) if !passphrases.is_empty() => {
-            if state.features.contains(Features::JOURNALING) {
-                return Err(Error::Encryption { image: text(name), source: EncryptionError::Journal });
-            }
-            Arc::new(unlock(rq, &text(name), passphrases, &mut data, size, &mut parents).await?)
-        }
-        Keys::Passphrases(_) => known,
-        Keys::Known(_) => {
-            let is_same = has_same_key(rq, &data, parents.as_ref()).await;
-            if !is_same.map_err(|errno| open_error(options, "reading its first bytes", errno))? {
-                return Err(replaced("it was encrypted anew"));
-            }
-            known
-        }
-    };
-    let (writer, remover) = data.writers(&state)?;
-    let context = WriteContext { writer, remover, state, snapshots, operations, map: None };
-    Ok(Image::new(header, data, parents, layers, context, access, size))
+    load(rq, header, options.snapshot.as_deref(), encryption, access).await
 }
 
 /// The pool as seen in the namespace of the options.

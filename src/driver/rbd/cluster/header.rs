@@ -10,13 +10,15 @@ use std::sync::Arc;
 
 use super::lookup::{Kind, Lookup};
 use super::readiness::{Readiness, Reason};
-use crate::backend::rados::{Answers, PoolHandle, Replies, WriteOp};
+use crate::backend::rados::{Answers, Cluster, PoolHandle, Replies, WriteOp};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::calls::Call;
 use crate::driver::rbd::format::features::OpFeatures;
 use crate::driver::rbd::format::header::{Identity, Snapshot, State};
 use crate::driver::rbd::format::lock::{self, Info};
+use crate::driver::rbd::format::names::ImageId;
 use crate::driver::rbd::format::notify::{ClientId, Message};
+use crate::driver::rbd::format::records::ParentSpec;
 use crate::errno::Errno;
 use crate::host::{qemu, Request};
 
@@ -43,6 +45,17 @@ impl Header {
     pub(crate) fn new(name: CString, kind: Kind, pool: PoolHandle) -> Result<Self, Error> {
         let object = kind.header()?;
         Ok(Self { name, kind, object, pool: Arc::new(pool), readiness: Readiness::default() })
+    }
+
+    /// The header of the image that a clone names as its parent. Blocks on a monitor if the pool isn't known.
+    ///
+    /// # Errors
+    /// `ENOENT` without the pool; an id or a namespace that can't be one.
+    pub(crate) fn of_parent(cluster: &Arc<Cluster>, spec: &ParentSpec) -> Result<Self, Error> {
+        let namespace = CString::new(spec.namespace.clone()).map_err(|_| Errno::EINVAL)?;
+        let pool = PoolHandle::open_by_id(cluster, spec.pool)?.in_namespace(&namespace)?.also_when_full();
+        let id = ImageId::parse(&spec.image_id)?;
+        Self::new(CString::new(id.as_str()).unwrap_or_default(), Kind::Format2(id), pool)
     }
 
     /// The name of the image, for messages.

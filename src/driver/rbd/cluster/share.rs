@@ -58,12 +58,8 @@ impl Connection {
     /// # Errors
     /// As [`connect`].
     pub(crate) fn new(options: &Options, key: Option<&Key>) -> Result<Self, Error> {
-        let new = || {
-            let cluster = Arc::new(connect(options, key.map(|key| &key.0))?);
-            Ok(Self { cluster, image: Arc::default() })
-        };
         if env::var_os(VARIABLE).is_none_or(|value| value != "1") {
-            return new();
+            return Self::private(options, key);
         }
         let image = (options.pool.clone(), options.namespace.clone(), options.image.clone());
         let way = Way {
@@ -88,10 +84,19 @@ impl Connection {
                 return Ok(connection);
             }
         }
-        let connection = new()?;
+        let connection = Self::private(options, key)?;
         let images = vec![(image, Arc::downgrade(&connection.image))];
         shared.push(Entry { way, cluster: Arc::downgrade(&connection.cluster), images });
         Ok(connection)
+    }
+
+    /// Makes a connection that no node shares. Blocks on the network.
+    ///
+    /// # Errors
+    /// As [`connect`].
+    pub(crate) fn private(options: &Options, key: Option<&Key>) -> Result<Self, Error> {
+        let cluster = Arc::new(connect(options, key.map(|key| &key.0))?);
+        Ok(Self { cluster, image: Arc::default() })
     }
 
     /// Whether nodes of other images use the connection.

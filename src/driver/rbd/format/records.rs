@@ -127,6 +127,12 @@ pub struct SnapshotInfo {
 }
 
 impl SnapshotInfo {
+    /// Whether the snapshot is in the trash, and has no clone for which it would have to stay.
+    #[must_use]
+    pub fn is_orphan(&self) -> bool {
+        matches!(self.kind, SnapshotKind::Trash { .. }) && self.child_count == 0
+    }
+
     /// Reads one.
     ///
     /// # Errors

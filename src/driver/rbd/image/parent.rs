@@ -23,10 +23,9 @@ use super::data::DataObjects;
 use super::layer::{Layer, Layers};
 use crate::backend::rados::{Cluster, PoolHandle};
 use crate::driver::rbd::cluster::header::Header;
-use crate::driver::rbd::cluster::lookup::{Kind, Lookup};
+use crate::driver::rbd::cluster::lookup::Lookup;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::header::{Snapshot, State};
-use crate::driver::rbd::format::names::ImageId;
 use crate::driver::rbd::format::object_map::{ObjectMap, State as ObjectState};
 use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::format::striping::check_size;
@@ -227,15 +226,12 @@ impl Parent {
         spec: &ParentSpec,
         layer: Option<Arc<Layer>>,
     ) -> Result<Self, Error> {
-        let namespace = CString::new(spec.namespace.clone()).map_err(|_| Errno::EINVAL)?;
-        let pool = PoolHandle::open_by_id(cluster, spec.pool)?.in_namespace(&namespace)?.also_when_full();
-        let id = ImageId::parse(&spec.image_id)?;
-        let name = CString::new(id.as_str()).unwrap_or_default();
-        let header = Header::new(name, Kind::Format2(id), pool)?;
+        let header = Header::of_parent(cluster, spec)?;
+        let namespace = header.pool.namespace();
         let identity = header.lookup(rq).identity(&header.kind, &header.object).await?;
         let data_pool = match identity.data_pool {
-            Some(id) => PoolHandle::open_by_id(cluster, id)?.in_namespace(&namespace)?,
-            None => header.pool.in_namespace(&namespace)?,
+            Some(id) => PoolHandle::open_by_id(cluster, id)?.in_namespace(namespace)?,
+            None => header.pool.in_namespace(namespace)?,
         };
         let pool = data_pool.at_snapshot(spec.snapshot)?;
         let data = DataObjects { identity, pool, snapshot: Some(spec.snapshot), layer };

@@ -13,7 +13,7 @@ use crate::driver::rbd::error::{ignore, is_refusal, Error};
 use crate::driver::rbd::format::calls;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::header::Snapshot;
-use crate::driver::rbd::format::records::SnapshotKind;
+use crate::driver::rbd::format::records::{ParentSpec, SnapshotKind};
 use crate::driver::rbd::format::replies::{self, Protection};
 use crate::driver::rbd::format::{format1, names};
 use crate::driver::rbd::owner::lock::State as Lock;
@@ -167,13 +167,13 @@ impl Image {
         Ok(())
     }
 
-    /// See `Rbd::snapshot_delete`.
+    /// See `Rbd::snapshot_delete`. Returns the parent's snapshot if that is an orphan now.
     pub(crate) async fn snapshot_delete(
         &self,
         rq: &Request,
         id: Option<&[u8]>,
         name: Option<&[u8]>,
-    ) -> Result<(), Error> {
+    ) -> Result<Option<ParentSpec>, Error> {
         let Some(name) = name else {
             return Err(failed("delete", id.unwrap_or_default(), Errno::EINVAL));
         };
@@ -181,10 +181,27 @@ impl Image {
             return Err(failed("delete", name, Errno::EINVAL));
         }
         let remove = async |context: &mut WriteContext| {
+            // One that is in the trash is there because an earlier attempt came to no end.
+            let found = users_snapshot(&context.snapshots, name)
+                .or_else(|| removed_snapshot(&context.snapshots, name));
+            let snapshot = found.cloned().ok_or(Errno::ENOENT)?;
             // How far a removal came that has failed only the header knows.
-            self.remove_snapshot(rq, context, name).await.inspect_err(|_| self.need_refresh())
+            self.remove_snapshot(rq, context, &snapshot).await.inspect_err(|_| self.need_refresh())
         };
         self.change_header(rq, remove).await.map_err(|error| failed_by("delete", name, error))
+    }
+
+    /// Removes a snapshot from the trash, unless it has a clone or is gone. Returns the parent's snapshot if that is an orphan now.
+    ///
+    /// # Errors
+    /// As for [`Image::snapshot_delete`].
+    pub(crate) async fn remove_from_trash(&self, rq: &Request, id: u64) -> Result<Option<ParentSpec>, Error> {
+        let remove = async |context: &mut WriteContext| {
+            let is_it = |snapshot: &&Snapshot| snapshot.info.id == id && snapshot.info.is_orphan();
+            let Some(snapshot) = context.snapshots.iter().find(is_it).cloned() else { return Ok(None) };
+            self.remove_snapshot(rq, context, &snapshot).await
+        };
+        self.change_header(rq, remove).await
     }
 
     /// Takes a snapshot out of the header and has the pool forget it.
@@ -192,21 +209,17 @@ impl Image {
         &self,
         rq: &Request,
         context: &mut WriteContext,
-        name: &[u8],
-    ) -> Result<(), Error> {
-        // One that is in the trash is there because an earlier attempt came to no end.
-        let found =
-            users_snapshot(&context.snapshots, name).or_else(|| removed_snapshot(&context.snapshots, name));
-        let snapshot = found.ok_or(Errno::ENOENT)?;
+        snapshot: &Snapshot,
+    ) -> Result<Option<ParentSpec>, Error> {
         let id = snapshot.info.id;
         if snapshot.protection != Protection::Unprotected {
             return Err(Errno::EBUSY.into());
         }
-        let is_last_clone = is_last_clone(context, snapshot);
+        let mut orphan = None;
         match &self.header().kind {
             Kind::Format1 { .. } => {
                 // Format 1 has no trash, and nobody may open a snapshot whose data the OSDs are removing.
-                self.header().call(rq, &format1::snap_remove(name)).await?;
+                self.header().call(rq, &format1::snap_remove(&snapshot.info.name)).await?;
                 self.data.pool.remove_snapshot_id(rq, id).await?;
             }
             Kind::Format2(_) => {
@@ -219,10 +232,10 @@ impl Image {
                 }
                 if self.has_clones(rq, id).await? {
                     // It stays in the trash until its last clone goes.
-                    return self.read_header(rq, context).await;
+                    return self.read_header(rq, context).await.map(|()| None);
                 }
-                if is_last_clone {
-                    self.detach_from_parent(rq, context).await?;
+                if is_last_clone(context, snapshot) {
+                    orphan = self.detach_from_parent(rq, context).await?;
                 }
                 self.unmap_snapshot(rq, context, id).await?;
                 self.data.pool.remove_snapshot_id(rq, id).await?;
@@ -232,7 +245,7 @@ impl Image {
                 }
             }
         }
-        self.read_header(rq, context).await
+        self.read_header(rq, context).await.map(|()| orphan)
     }
 
     /// Whether a snapshot has clones that are registered with it.
