@@ -157,7 +157,7 @@ class Cell:
         if self.suite:
             if not self.is_stock:
                 variables.setdefault("QEMU_MODULE_DIR", self.folder)
-            return Tree.get(self.suite).argv(cwd, variables, [program, *args])
+            return Tree.get(self.suite).argv(cwd, variables, [*self.prefix, program, *args])
         path = os.path.join(self.folder, program)
         if self.is_c:
             variables["QEMU_MODULE_DIR"] = self.c_modules()
