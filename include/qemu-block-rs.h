@@ -301,7 +301,7 @@ int qbr_gluster_co_pwrite_zeroes(BlockDriverState *bs,
 int qbr_gluster_co_pdiscard(BlockDriverState *bs, int64_t offset, int64_t bytes);
 
 /*
- `.bdrv_co_flush_to_disk`. Makes acknowledged writes durable. Coroutine. 0 or -errno; once it failed it fails for ever.
+ `.bdrv_co_flush_to_disk`. Makes acknowledged writes durable. Coroutine. 0 or -errno; after a loss it fails for ever.
 
  # Safety
  Pointers as the block layer passes them.

@@ -322,7 +322,7 @@ pub unsafe extern "C" fn qbr_gluster_co_pdiscard(
     unsafe { guard::request(c"qbr_gluster_co_pdiscard", bs, body) }
 }
 
-/// `.bdrv_co_flush_to_disk`. Makes acknowledged writes durable. Coroutine. 0 or -errno; once it failed it fails for ever.
+/// `.bdrv_co_flush_to_disk`. Makes acknowledged writes durable. Coroutine. 0 or -errno; after a loss it fails for ever.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.

@@ -6,7 +6,6 @@
 //! The synchronous calls block on the network; a driver runs them through `host::spawn_blocking` wherever the caller may be a
 //! coroutine.
 
-use std::cell::Cell;
 use std::ffi::{c_int, c_void, CStr};
 use std::mem::MaybeUninit;
 use std::ptr::{self, NonNull};
@@ -19,6 +18,7 @@ use once_cell::sync::OnceCell;
 
 use super::calls::Call;
 use super::connection::Connection;
+use super::durability::Change;
 use super::error::Error;
 use super::last_hole::{LastHole, Moment};
 use super::state::{State, Unblock};
@@ -141,21 +141,41 @@ impl File {
         self.state.unflushed_by_all()
     }
 
-    /// What was written to this file, but may not be on the bricks yet, or more.
+    /// Whether a change was acknowledged that is not durable yet.
     #[must_use]
-    pub fn unflushed(&self) -> Span {
-        self.state.unflushed.span()
+    pub fn is_at_risk(&self) -> bool {
+        self.state.durability.is_at_risk()
+    }
+
+    /// Takes over the changes that are at risk in `old`, the same image before a reopen. Closing a file makes nothing durable.
+    pub fn inherit(&self, old: &Self) {
+        if old.is_at_risk() {
+            self.state.durability.inherit();
+        }
+    }
+
+    /// Begins a request that changes the file, before its first call.
+    pub fn begin_change(&self) -> Change {
+        self.state.durability.begin()
+    }
+
+    /// Ends a change whose calls have succeeded. The change is at risk until the next fsync.
+    ///
+    /// # Errors
+    /// That of an fsync or a close that has failed since the change began: the client may have dropped the change.
+    pub fn acknowledge(&self, change: &Change) -> Result<(), Errno> {
+        self.state.durability.acknowledge(change)
     }
 
     /// Why acknowledged writes are lost, if they are.
     #[must_use]
     pub fn lost(&self) -> Option<Errno> {
-        self.state.lost()
+        self.state.durability.lost()
     }
 
     /// Notes that acknowledged writes are lost.
     pub fn lose(&self, errno: Errno) {
-        self.state.lose(errno);
+        self.state.durability.lose(errno);
     }
 
     /// Looks for data or a hole from `offset` on; the result is in bytes from the beginning of the file. One search at a time.
@@ -265,7 +285,7 @@ impl File {
     }
 
     /// Says that a call begins that changes the file, but is no write; it has ended when the answer is dropped.
-    fn begin_change(&self) -> Call<'_> {
+    fn begin_changing_call(&self) -> Call<'_> {
         self.state.note_change();
         begin_call(&self.state)
     }
@@ -275,7 +295,7 @@ impl File {
     /// # Errors
     /// The server's.
     pub fn truncate(&self, length: i64) -> Result<(), Error> {
-        let _call = self.begin_change();
+        let _call = self.begin_changing_call();
         self.known_length.fetch_min(length, Ordering::Relaxed);
         // SAFETY: `fd` is valid (type invariant); the attributes are not wanted.
         let ret = unsafe { glfs_ftruncate(self.fd.as_ptr(), length, ptr::null_mut(), ptr::null_mut()) };
@@ -287,7 +307,7 @@ impl File {
     /// # Errors
     /// The server's; `ENOTSUP` where a brick can't.
     pub fn allocate(&self, range: ByteRange) -> Result<(), Error> {
-        let _call = self.begin_change();
+        let _call = self.begin_changing_call();
         // SAFETY: `fd` is valid (type invariant).
         let ret = unsafe { glfs_fallocate(self.fd.as_ptr(), 0, range.offset(), range.len()) };
         Error::check("glfs_fallocate", ret.into()).map(drop)
@@ -298,7 +318,7 @@ impl File {
     /// # Errors
     /// The server's.
     pub fn zero(&self, range: ByteRange) -> Result<(), Error> {
-        let _call = self.begin_change();
+        let _call = self.begin_changing_call();
         // SAFETY: `fd` is valid (type invariant).
         let ret = unsafe { glfs_zerofill(self.fd.as_ptr(), range.offset(), range.bytes()) };
         Error::check("glfs_zerofill", ret.into()).map(drop)
@@ -380,16 +400,28 @@ impl File {
     /// Makes everything durable that was acknowledged.
     ///
     /// # Errors
-    /// The reason why some of it is lost, if it is: now and for ever. `ENOMEM` if nobody could be asked; then nothing is lost.
+    /// The server's; `ENOMEM` if nobody could be asked. Once acknowledged changes may be lost ([`File::lost`]), always the reason for that.
     pub async fn fsync(&self, request: &Request) -> Result<(), Errno> {
-        if let Some(errno) = self.lost() {
-            return Err(errno);
-        }
+        self.check_lost()?;
         let _call = begin_call(&self.state);
         let flush = self.state.unflushed.begin_flush();
-        let is_submitted = Cell::new(false);
+        let covered = self.state.durability.completed();
+        let synced = self.sync_once(request).await;
+        self.check_lost()?;
+        synced?;
+        self.state.durability.mark_synced(covered);
+        self.state.unflushed.end_flush(flush);
+        Ok(())
+    }
+
+    /// Fails if acknowledged changes may be lost.
+    fn check_lost(&self) -> Result<(), Errno> {
+        self.lost().map_or(Ok(()), Err)
+    }
+
+    /// Calls fsync, and waits for the answers to all other calls that may tell of lost writes.
+    async fn sync_once(&self, request: &Request) -> Result<(), Errno> {
         let synced = request.submit(|token| {
-            is_submitted.set(true);
             let data = token.as_raw();
             State::ask(&self.state, data.addr());
             // SAFETY: `fd` is valid (type invariant).
@@ -399,24 +431,13 @@ impl File {
             }
             result
         });
-        match synced.await.and_then(Errno::check) {
-            // The error may be in the answer to another flush, or to somebody who closes the file.
-            Ok(_) => {
-                let answered = request.submit(|token| {
-                    State::when_answered(&self.state, token.signal());
-                    Ok(())
-                });
-                answered.await?;
-            }
-            Err(errno) if is_submitted.get() => self.lose(errno),
-            // Without memory for another operation the client was not asked, and has lost nothing.
-            Err(errno) => return Err(errno),
-        }
-        if let Some(errno) = self.lost() {
-            return Err(errno);
-        }
-        self.state.unflushed.end_flush(flush);
-        Ok(())
+        Errno::check(synced.await?)?;
+        // The error may be in the answer to another flush, or to somebody who closes the file.
+        let answered = request.submit(|token| {
+            State::when_answered(&self.state, token.signal());
+            Ok(())
+        });
+        answered.await.map(drop)
     }
 
     /// Gives back the space of a range.
@@ -424,7 +445,7 @@ impl File {
     /// # Errors
     /// The server's.
     pub async fn discard(&self, request: &Request, range: ByteRange) -> Result<(), Errno> {
-        let _call = self.begin_change();
+        let _call = self.begin_changing_call();
         let discarded = self.submit(request, |fd, data| {
             // SAFETY: `fd` is valid (type invariant).
             unsafe { glfs_discard_async(fd, range.offset(), range.len(), COMPLETED, data) }
@@ -437,7 +458,7 @@ impl File {
     /// # Errors
     /// The server's; `ENOTSUP` where a brick can't.
     pub async fn zerofill(&self, request: &Request, range: ByteRange) -> Result<(), Errno> {
-        let _call = self.begin_change();
+        let _call = self.begin_changing_call();
         let zeroed = self.submit(request, |fd, data| {
             // SAFETY: `fd` is valid (type invariant).
             unsafe { glfs_zerofill_async(fd, range.offset(), range.bytes(), COMPLETED, data) }
@@ -494,7 +515,7 @@ impl Drop for File {
     fn drop(&mut self) {
         // SAFETY: no descriptor is used again.
         let mut closed = self.ask_by(|| unsafe { self.close_descriptors() });
-        if !self.unflushed().is_empty() {
+        if self.is_at_risk() {
             State::wait_for_answers(&self.state);
             if let (Ok(()), Some(errno)) = (&closed, self.lost()) {
                 closed = Err(Error { op: "glfs_close", errno });

@@ -5,6 +5,7 @@
 
 mod calls;
 mod connection;
+mod durability;
 mod error;
 mod exit;
 mod file;
@@ -18,6 +19,7 @@ mod volume;
 mod watch;
 
 pub use connection::Connection;
+pub use durability::Change;
 pub use error::Error;
 pub use file::{File, Size, Target};
 pub use unflushed::Span;

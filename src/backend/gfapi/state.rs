@@ -12,9 +12,8 @@ use std::fmt::Debug;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{mpsc, Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use once_cell::sync::OnceCell;
-
 use super::calls::Calls;
+use super::durability::Durability;
 use super::unflushed::{Span, Unflushed};
 use crate::errno::Errno;
 use crate::host::Signal;
@@ -41,8 +40,8 @@ pub(super) struct State {
     path: CString,
     /// Its number in the volume; 0 until its size is asked for.
     pub(super) number: AtomicU64,
-    /// The reason why acknowledged writes are lost, if they are.
-    lost: OnceCell<Errno>,
+    /// Which changes a failure loses.
+    pub(super) durability: Durability,
     /// Whether a thread is in [`Unblock::retry_writes`].
     pub(super) is_retried: AtomicBool,
     /// Whether a thread is in [`Unblock::give_up_writes`].
@@ -122,7 +121,7 @@ impl State {
             connection,
             path: path.to_owned(),
             number: AtomicU64::new(0),
-            lost: OnceCell::new(),
+            durability: Durability::default(),
             is_retried: AtomicBool::new(false),
             is_given_up: AtomicBool::new(false),
         }
@@ -161,17 +160,16 @@ impl State {
         files.questions.push(Question { id, number, state: Arc::clone(this) });
     }
 
-    /// Says how such a call has ended. An error counts for this file, and for whoever else has written to it since his last flush. Any
-    /// thread; never blocks for long. An answer that nobody waits for is ignored.
+    /// Says how such a call has ended. An error counts for all open files of the same image. Any thread; never blocks for long. An
+    /// answer that nobody waits for is ignored.
     pub(super) fn answer(id: usize, error: Option<Errno>) {
         let mut files = files();
         let Some(index) = files.questions.iter().position(|question| question.id == id) else { return };
         let question = files.questions.swap_remove(index);
         if let Some(errno) = error {
-            question.state.lose(errno);
-            for other in question.state.others(&files.open).filter(|other| !other.unflushed.span().is_empty())
-            {
-                other.lose(errno);
+            question.state.durability.fail(errno);
+            for other in question.state.others(&files.open) {
+                other.durability.fail(errno);
             }
         }
         let waiters = std::mem::take(&mut files.waiters);
@@ -201,16 +199,6 @@ impl State {
         Self::when_answered(this, wake);
         // Nobody sends anything: this ends when the sender is dropped.
         for () in woken {}
-    }
-
-    /// Why acknowledged writes are lost, if they are.
-    pub(super) fn lost(&self) -> Option<Errno> {
-        self.lost.get().copied()
-    }
-
-    /// Notes that acknowledged writes are lost. Only the first reason counts.
-    pub(super) fn lose(&self, errno: Errno) {
-        self.lost.get_or_init(|| errno);
     }
 
     /// Whether both are the same file of the same client.

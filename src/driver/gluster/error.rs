@@ -75,7 +75,7 @@ pub enum Error {
         /// What requests would have to be multiples of.
         alignment: u32,
     },
-    /// An fsync failed before: what was acknowledged may be lost, and the node is of no use any more.
+    /// An fsync has failed while acknowledged changes were not durable: they may be lost, and the node is of no use any more.
     #[error("the node is unusable because writing back its data failed")]
     Failed,
     /// Anything else that a library call answered.

@@ -14,7 +14,7 @@ impl Gluster {
     /// Reads a range. What lies beyond the end of the file reads as zeroes.
     ///
     /// # Errors
-    /// The server's; `ENOMEDIUM` after a failed fsync.
+    /// The server's; `ENOMEDIUM` after a loss.
     pub async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         self.check_usable()?;
         range.check_memory(iov.bytes())?;
@@ -37,13 +37,14 @@ impl Gluster {
     /// Writes a range.
     ///
     /// # Errors
-    /// The server's; `ENOMEDIUM` after a failed fsync.
+    /// The server's; `ENOMEDIUM` after a loss.
     pub async fn write(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         self.check_usable()?;
         range.check_memory(iov.bytes())?;
         if range.is_empty() {
             return Ok(());
         }
+        let change = self.file.begin_change();
         let mut rest = range;
         // DIVERGES: a short write goes on and so finds out what stopped it; the C driver says EIO.
         while !rest.is_empty() {
@@ -53,13 +54,13 @@ impl Gluster {
                 done => rest = rest.advance(done),
             }
         }
-        Ok(())
+        Ok(self.file.acknowledge(&change)?)
     }
 
     /// Writes zeroes.
     ///
     /// # Errors
-    /// The server's, `ENOTSUP` if a brick can't (the block layer then writes a buffer); `ENOMEDIUM` after a failed fsync.
+    /// The server's, `ENOTSUP` if a brick can't (the block layer then writes a buffer); `ENOMEDIUM` after a loss.
     pub async fn write_zeroes(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
         self.check_usable()?;
         if range.is_empty() {
@@ -68,28 +69,32 @@ impl Gluster {
         // DIVERGES: one request at a time, and none during a search. Where a brick's file system can't fill a range with zeroes, the brick
         // sets the position of its descriptor and writes there; another such request or a search moves it meanwhile.
         let _alone = self.data_after_hole.write(rq).await?;
-        Ok(self.file.zerofill(rq, range).await?)
+        let change = self.file.begin_change();
+        self.file.zerofill(rq, range).await?;
+        Ok(self.file.acknowledge(&change)?)
     }
 
     /// Gives back the space of a range, which then reads as zeroes.
     ///
     /// # Errors
-    /// The server's; `ENOMEDIUM` after a failed fsync.
+    /// The server's; `ENOMEDIUM` after a loss.
     pub async fn discard(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
         self.check_usable()?;
         if range.is_empty() {
             return Ok(());
         }
-        Ok(self.file.discard(rq, range).await?)
+        let change = self.file.begin_change();
+        self.file.discard(rq, range).await?;
+        Ok(self.file.acknowledge(&change)?)
     }
 
     /// Makes everything that was acknowledged durable.
     ///
-    /// After one failure the data in the client's cache can't be trusted to reach the disk, so no later flush of this node
-    /// succeeds, and no other request is taken.
+    /// If that fails while acknowledged changes are not durable yet, they may be lost: no later flush of this node succeeds, and no other
+    /// request is taken. Any other failure concerns only this flush and the changes in flight.
     ///
     /// # Errors
-    /// The server's; later on always that of the first failure. `ENOMEM` if it could not be asked; then nothing is lost.
+    /// The server's; after a loss always its reason. `ENOMEM` if the client could not be asked; then nothing is lost.
     pub async fn flush(&self, rq: &Request, name: impl FnOnce() -> String) -> Result<(), Error> {
         // DIVERGES: the C driver takes the node away, whose flushes then succeed, and closes the file under requests in
         // flight. Here the file stays open until the node is closed, when nothing is in flight any more.

@@ -62,7 +62,7 @@ pub fn open(
 /// Makes the node that takes `old`'s place, with other access to the same file.
 ///
 /// # Errors
-/// The server's; `ENOMEDIUM` after a failed fsync.
+/// The server's; `ENOMEDIUM` after a loss.
 // DIVERGES: options can't be changed by a reopen, so it needs no second connection, and nothing is left behind when it fails.
 pub fn reopen(old: &Gluster, access: Access) -> Result<Gluster, Error> {
     old.check_usable()?;

@@ -56,18 +56,20 @@ impl Gluster {
     ///
     /// # Errors
     /// The server's; `ENOTSUP` for preallocation when it shrinks; `EINVAL` for a length that requests don't fit; `ENOMEDIUM` after a
-    /// failed fsync.
+    /// loss.
     pub async fn truncate(&self, rq: &Request, truncate: Truncate) -> Result<(), Error> {
         self.check_usable()?;
         // DIVERGES: the event loop goes on meanwhile; the C driver stops it. So it is with every other call that waits for a server
         // while the node is open.
         let (file, alignment) = (Arc::clone(&self.file), self.alignment);
+        let change = self.file.begin_change();
         spawn_blocking(rq, move || {
             let old = file.size()?.length;
             let length = fitting(old, truncate.length, alignment, truncate.exact)?;
             resize(&file, old, length, truncate.preallocation)
         })
-        .await?
+        .await??;
+        Ok(self.file.acknowledge(&change)?)
     }
 }
 

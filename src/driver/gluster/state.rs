@@ -94,6 +94,7 @@ impl Gluster {
     /// As [`Gluster::close`], for a node whose place `new` has taken: where something got lost that is of no use either, as after a
     /// failed fsync.
     pub fn close_for(self, new: &Self, name: impl FnOnce() -> String) {
+        new.file.inherit(&self.file);
         if let Some(errno) = self.end(name, NO_MORE_REQUESTS) {
             new.file.lose(errno);
             new.is_loss_reported.store(true, Ordering::Relaxed);
@@ -102,13 +103,13 @@ impl Gluster {
 
     /// Closes the file; the error if something got lost, by now or before.
     ///
-    /// A question for the size on disk may still wait for its answer, and has the file open. Where nothing was written since the
-    /// last flush the file is left to it: nothing can get lost, and while a brick is away the answer may take long.
+    /// A question for the size on disk may still wait for its answer, and has the file open. Where all acknowledged changes
+    /// are durable the file is left to it: nothing can get lost, and while a brick is away the answer may take long.
     fn end(self, name: impl FnOnce() -> String, consequence: &str) -> Option<Errno> {
         let Self { file, options, is_loss_reported, .. } = self;
         let lost = file.lost();
         // DIVERGES: an error of closing counts, as writes that the client held back failed; the C driver ignores it.
-        let closed = if file.unflushed().is_empty() { Ok(()) } else { file.close() };
+        let closed = if file.is_at_risk() { file.close() } else { Ok(()) };
         let errno = lost.or_else(|| Some(closed.err()?.errno()))?;
         if !is_loss_reported.into_inner() {
             report_loss(&name(), &options, "closing", errno, consequence);

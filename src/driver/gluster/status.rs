@@ -30,7 +30,7 @@ impl Gluster {
     /// Length of the file in bytes.
     ///
     /// # Errors
-    /// The server's; `ENOMEDIUM` after a failed fsync.
+    /// The server's; `ENOMEDIUM` after a loss.
     pub async fn length(&self, rq: &Request) -> Result<i64, Error> {
         self.check_usable()?;
         let file = Arc::clone(&self.file);
@@ -70,7 +70,7 @@ impl Gluster {
     /// Without `want_zero`, and where the library can't tell, everything is data; so is what may not have been written back yet.
     ///
     /// # Errors
-    /// `ENOMEDIUM` after a failed fsync; `ENOMEM`. What a server can't tell is data.
+    /// `ENOMEDIUM` after a loss; `ENOMEM`. What a server can't tell is data.
     pub async fn block_status(
         &self,
         rq: &Request,

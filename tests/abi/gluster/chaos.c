@@ -5,7 +5,7 @@
  * loops, while the library answers late, in another order, with less than it was asked for, with errors, or only when another call comes.
  *
  * Every sector that is read is compared with what it may hold. When a flush or a close has succeeded, what the node has written has to be
- * on disk. A node may only fail if its client has lost writes to its image.
+ * on disk. A node may only fail if its client has lost writes to its image while the node had unflushed changes.
  */
 
 #include <pthread.h>
@@ -49,6 +49,8 @@ struct node {
     bool is_writable;
     /* How often its client had lost writes to the image when it was opened. */
     unsigned losses;
+    /* Whether it may have acknowledged a change that is not durable. */
+    atomic_bool is_at_risk;
     /* For each sector that it has written since its last flush, when that began; else 0. */
     _Atomic uint64_t written[ROOM];
 };
@@ -87,7 +89,7 @@ static bool succeeded(const struct node *node, const char *what, int64_t ret)
         }
     }
     /* The client may have told of a loss before the node was opened, in an answer that came afterwards. */
-    if (ret == -ENOMEDIUM && fake_image_losses(node->image->path, clients[node->connection])) {
+    if (ret == -ENOMEDIUM && node->is_at_risk && fake_image_losses(node->image->path, clients[node->connection])) {
         return false;
     }
     if (ret) {
@@ -197,6 +199,7 @@ static void write_sectors(struct node *node, unsigned sector, unsigned count)
     history_fill(bytes, there, count, value);
     qiov_copy_in(qiov, bytes);
     begun = history_begin(there, count, value);
+    node->is_at_risk = true;
     done = succeeded(node, "a write", gluster.co_pwritev(&node->bs, (int64_t)sector * SECTOR, count * SECTOR, qiov, 0));
     history_end(there, count, begun, done);
     for (i = sector; done && i < sector + count; i++) {
@@ -224,9 +227,11 @@ static void zero_sectors(struct node *node, unsigned sector, unsigned count)
 {
     uint64_t begun = history_begin(node->image->first + sector, count, 0);
     int64_t offset = (int64_t)sector * SECTOR;
-    int64_t ret = chaos_one_in(2) ? gluster.co_pdiscard(&node->bs, offset, count * SECTOR)
-                                  : gluster.co_pwrite_zeroes(&node->bs, offset, count * SECTOR, 0);
+    int64_t ret;
 
+    node->is_at_risk = true;
+    ret = chaos_one_in(2) ? gluster.co_pdiscard(&node->bs, offset, count * SECTOR)
+                          : gluster.co_pwrite_zeroes(&node->bs, offset, count * SECTOR, 0);
     history_end(node->image->first + sector, count, begun, succeeded(node, "zeroes", ret));
 }
 
@@ -353,6 +358,7 @@ static void open_node(struct node *node)
         losses = 0;
     }
     node->losses = losses;
+    node->is_at_risk = false;
     node->is_open = succeeded(node, "an open", ret);
     node->is_writable = flags & QBR_O_RDWR;
     CHECK(!error == node->is_open);
@@ -405,6 +411,16 @@ static void reopen(struct node *node)
     gate_let_go(&node->gate);
 }
 
+/* After a flush without other requests beside it, no failure may end the node until its next change. */
+static void flush_alone(struct node *node)
+{
+    gate_hold(&node->gate);
+    if (node->is_open && succeeded(node, "a flush", do_flush(&node->bs))) {
+        node->is_at_risk = false;
+    }
+    gate_let_go(&node->gate);
+}
+
 static void hold_image(const struct image *image, void (*change)(struct gate *))
 {
     unsigned i;
@@ -430,6 +446,7 @@ static void resize(struct node *node)
         return;
     }
     hold_image(image, gate_hold);
+    node->is_at_risk = true;
     begun = history_begin(image->first + old - cut, cut, 0);
     succeeded(node, "a resize", request_run((struct request) { .op = OP_TRUNCATE, .bs = &node->bs, .offset = (int64_t)size * SECTOR,
                                                                .prealloc = cut ? 0 : ways[chaos_below(3)], .errp = &error }));
@@ -524,7 +541,7 @@ static void check_all(void)
 
 CHAOS(gluster)
 {
-    static void (*const changes[])(struct node *) = { resize, reopen, reopen, renew, renew, create, ask_sizes };
+    static void (*const changes[])(struct node *) = { resize, reopen, reopen, renew, renew, create, ask_sizes, flush_alone };
     struct loop *loops[LOOPS];
     struct co *workers[NODES][WORKERS];
     pthread_t troublemaker, answerers[ANSWERERS];

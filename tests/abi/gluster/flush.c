@@ -10,8 +10,18 @@
 #include "../host/memory.h"
 #include "../host/thread.h"
 
+static void write_a_sector(BlockDriverState *bs)
+{
+    QEMUIOVector *qiov = qiov_flat(512);
+
+    CHECK_INT(do_write(bs, 0, qiov), 0);
+    qiov_free(qiov);
+}
+
+/* A flush fails, and loses a write. */
 static void fail_flush(BlockDriverState *bs, int error)
 {
+    write_a_sector(bs);
     fake_next_error(FAKE_FSYNC, error);
     CHECK_INT(do_flush(bs), -error);
 }
@@ -61,6 +71,7 @@ TEST(a_flush_that_cannot_be_submitted_is_a_failed_one)
     BlockDriverState bs = { 0 };
 
     node_with_image(&bs, 4096);
+    write_a_sector(&bs);
     fake_fail_some(FAKE_FSYNC, 0, 1, ENOMEM);
     CHECK_INT(do_flush(&bs), -ENOMEM);
     CHECK_INT(do_flush(&bs), -ENOMEM);
@@ -86,7 +97,8 @@ TEST(after_a_failed_flush_all_other_requests_are_enomedium)
     CHECK_INT(request_run((struct request) { .op = OP_TRUNCATE, .bs = &bs, .offset = 512, .errp = &error }), -ENOMEDIUM);
     CHECK(error);
     error_free(error);
-    CHECK_INT(fake_count(FAKE_PREADV) + fake_count(FAKE_PWRITEV), 0);
+    CHECK_INT(fake_count(FAKE_PREADV), 0);
+    CHECK_INT(fake_count(FAKE_PWRITEV), 1);
     gluster.close(&bs);
     qiov_free(qiov);
 }
@@ -187,6 +199,7 @@ TEST(requests_in_flight_at_a_failed_flush_are_settled_before_the_file_is_closed)
     unsigned i;
 
     node_with_image(&bs, 65536);
+    write_a_sector(&bs);
     fake_mode(FAKE_WHEN_RELEASED);
     for (i = 0; i < COUNT; i++) {
         qiovs[i] = qiov_flat(4096);
@@ -244,6 +257,7 @@ TEST(a_flush_in_flight_while_another_fails_does_not_claim_success)
     struct request *first, *second;
 
     node_with_image(&bs, 4096);
+    write_a_sector(&bs);
     fake_mode(FAKE_WHEN_RELEASED);
     first = request_start(loop_default(), (struct request) { .op = OP_FLUSH, .bs = &bs });
     fake_wait_for_held(1);
@@ -385,6 +399,7 @@ TEST(a_request_that_waits_behind_lost_writes_ends_and_the_node_has_failed)
         test_skip("it takes 12 seconds, and its point is not memory");
     }
     node_with_image(&bs, 4096);
+    write_a_sector(&bs);
     fake_mode(FAKE_WHEN_RELEASED);
     closed = fake_count(FAKE_CLOSE);
     write = request_start(loop_default(), (struct request) { .op = OP_WRITE, .bs = &bs, .bytes = 512, .qiov = qiov });
@@ -532,6 +547,8 @@ TEST(a_close_beside_a_flush_of_the_same_image_reports_what_that_hears)
     CHECK(fake_release(0));
     CHECK_INT(request_finish(flush), -ENOSPC);
     CHECK_INT(pthread_join(thread, NULL), 0);
-    CHECK_INT(errors_reported(), 2);
+    /* The reader has lost nothing. */
+    CHECK_INT(errors_reported(), 1);
+    CHECK_CONTAINS(last_error_reported(), "disk0");
     gluster.close(&reader);
 }

@@ -1,0 +1,144 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Which changes of an open file are durable, and what a failed fsync or close means for the others.
+//!
+//! Only a successful fsync makes a change durable. `O_DIRECT` doesn't: a brick that loses power forgets the blocks that it has just
+//! allocated, and the cache of its disk. `O_SYNC` and `O_DSYNC` don't either: Gluster applies them to the first shard of a file only.
+//!
+//! So any change that was not synced may be gone after a failure. If the driver has acknowledged such a change, data is lost for good.
+//! If the change is still in flight, its request fails, and the caller can repeat it.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use once_cell::sync::OnceCell;
+
+use crate::errno::Errno;
+
+/// A request in flight that changes the file: a write, a write of zeroes, a discard or a resize.
+#[derive(Debug)]
+#[must_use]
+pub struct Change {
+    /// [`Counts::failures`] when the request began.
+    failures: u64,
+}
+
+/// The place of a change in the order in which the client has completed changes, from 1.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Sequence(u64);
+
+#[derive(Debug, Default)]
+struct Counts {
+    /// The last change that the client has completed.
+    completed: Sequence,
+    /// The last change that was acknowledged before it was durable.
+    acknowledged: Sequence,
+    /// The last change that was complete when a successful fsync began.
+    synced: Sequence,
+    /// How many failures have lost nothing that was acknowledged.
+    failures: u64,
+    /// The error of the last one.
+    last_failure: Option<Errno>,
+}
+
+impl Counts {
+    fn check(&self, change: &Change) -> Result<(), Errno> {
+        self.last_failure.filter(|_| self.failures != change.failures).map_or(Ok(()), Err)
+    }
+
+    fn complete(&mut self) -> Sequence {
+        self.completed = Sequence(self.completed.0.saturating_add(1));
+        self.completed
+    }
+
+    fn is_at_risk(&self) -> bool {
+        self.acknowledged > self.synced
+    }
+}
+
+/// The durability of one open file's changes. Any thread; no method waits for the network.
+#[derive(Debug, Default)]
+pub(super) struct Durability {
+    counts: Mutex<Counts>,
+    /// Why acknowledged changes may be lost. Every request reads it, so the mutex doesn't guard it.
+    lost: OnceCell<Errno>,
+}
+
+impl Durability {
+    fn lock(&self) -> MutexGuard<'_, Counts> {
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Begins a change, before the client gets any part of it.
+    pub(super) fn begin(&self) -> Change {
+        Change { failures: self.lock().failures }
+    }
+
+    /// Fails if the client may have dropped the change: an fsync or a close has failed since the change began.
+    pub(super) fn check(&self, change: &Change) -> Result<(), Errno> {
+        self.lock().check(change)
+    }
+
+    /// Records that the client has completed a change which is acknowledged without an fsync. Fails as [`Durability::check`] does.
+    pub(super) fn acknowledge(&self, change: &Change) -> Result<(), Errno> {
+        let mut counts = self.lock();
+        counts.check(change)?;
+        counts.acknowledged = counts.complete();
+        drop(counts);
+        Ok(())
+    }
+
+    /// Records that changes were acknowledged through another descriptor, and are not durable yet.
+    pub(super) fn inherit(&self) {
+        let mut counts = self.lock();
+        counts.acknowledged = counts.complete();
+    }
+
+    /// Records that the client has completed a change which is acknowledged only after an fsync.
+    pub(super) fn complete(&self) -> Sequence {
+        self.lock().complete()
+    }
+
+    /// The last change that an fsync covers if it begins now.
+    pub(super) fn completed(&self) -> Sequence {
+        self.lock().completed
+    }
+
+    /// Records that an fsync has succeeded which covers the changes up to `sequence`.
+    pub(super) fn mark_synced(&self, sequence: Sequence) {
+        let mut counts = self.lock();
+        counts.synced = counts.synced.max(sequence);
+    }
+
+    /// Whether a successful fsync has covered that change.
+    pub(super) fn is_synced(&self, sequence: Sequence) -> bool {
+        self.lock().synced >= sequence
+    }
+
+    /// Whether an acknowledged change is not durable yet.
+    pub(super) fn is_at_risk(&self) -> bool {
+        self.lock().is_at_risk()
+    }
+
+    /// Records that an fsync or a close of the same image has failed, through whichever descriptor of the client.
+    // DIVERGES: a failed fsync ends a node only if acknowledged changes were not durable yet. The C driver ends the node in any case.
+    pub(super) fn fail(&self, errno: Errno) {
+        let mut counts = self.lock();
+        if counts.is_at_risk() {
+            self.lose(errno);
+        } else {
+            counts.failures = counts.failures.saturating_add(1);
+            counts.last_failure = Some(errno);
+        }
+    }
+
+    /// Why acknowledged changes may be lost, if they may.
+    pub(super) fn lost(&self) -> Option<Errno> {
+        self.lost.get().copied()
+    }
+
+    /// Records that acknowledged changes may be lost. Only the first reason counts.
+    pub(super) fn lose(&self, errno: Errno) {
+        self.lost.get_or_init(|| errno);
+    }
+}

@@ -1,0 +1,206 @@
+/* SPDX-License-Identifier: GPL-2.0-or-later */
+/* Copyright (c) 2026 The qemu-block-rs authors */
+/* Which failed flushes a node survives: those that can't have lost an acknowledged change. */
+
+#include "../request.h"
+
+/* A request for the first sector; a resize makes the image twice as long. The memory of a write lives as long as the test. */
+static struct request change(BlockDriverState *bs, enum op op)
+{
+    static QEMUIOVector *qiov;
+
+    qiov = qiov ? qiov : qiov_flat(512);
+    return (struct request) { .op = op, .bs = bs, .offset = op == OP_TRUNCATE ? 8192 : 0, .bytes = 512, .qiov = qiov };
+}
+
+static void fail_flush(BlockDriverState *bs)
+{
+    fake_next_error(FAKE_FSYNC, ENOTCONN);
+    CHECK_INT(do_flush(bs), -ENOTCONN);
+}
+
+/* Checks that the node takes requests and has reported no loss, and closes it. */
+static void check_goes_on(BlockDriverState *bs)
+{
+    fake_mode(FAKE_ON_THREAD);
+    CHECK_INT(request_run(change(bs, OP_FLUSH_TO_OS)), 0);
+    CHECK_INT(request_run(change(bs, OP_READ)), 0);
+    CHECK_INT(request_run(change(bs, OP_WRITE)), 0);
+    CHECK_INT(do_flush(bs), 0);
+    gluster.close(bs);
+    CHECK_INT(errors_reported(), 0);
+}
+
+/* Checks that the node takes no requests, and closes it. */
+static void check_has_ended(BlockDriverState *bs)
+{
+    fake_mode(FAKE_ON_THREAD);
+    CHECK_INT(request_run(change(bs, OP_READ)), -ENOMEDIUM);
+    CHECK_INT(do_flush(bs), -ENOTCONN);
+    gluster.close(bs);
+}
+
+static void reopen(BlockDriverState *bs, int flags)
+{
+    BDRVReopenState state = { .bs = bs, .flags = flags };
+
+    CHECK_INT(gluster.reopen_prepare(&state, NULL, NULL), 0);
+    gluster.reopen_commit(&state);
+}
+
+TEST(a_node_without_unflushed_changes_survives_a_failed_flush)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, 4096);
+    fail_flush(&bs);
+    CHECK_INT(request_run(change(&bs, OP_WRITE)), 0);
+    CHECK_INT(do_flush(&bs), 0);
+    fail_flush(&bs);
+    fake_fail_some(FAKE_FSYNC, 0, 1, ENOMEM);
+    CHECK_INT(do_flush(&bs), -ENOMEM);
+    check_goes_on(&bs);
+}
+
+/* As with werror=stop: a request fails, and the pause flushes. */
+TEST(a_node_whose_changes_have_all_failed_survives_a_failed_flush)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, 4096);
+    fake_next_error(FAKE_PWRITEV, ENOTCONN);
+    CHECK_INT(request_run(change(&bs, OP_WRITE)), -ENOTCONN);
+    fake_next_error(FAKE_ZEROFILL_ASYNC, ENOTCONN);
+    CHECK_INT(request_run(change(&bs, OP_ZERO)), -ENOTCONN);
+    fake_next_error(FAKE_DISCARD, ENOTCONN);
+    CHECK_INT(request_run(change(&bs, OP_DISCARD)), -ENOTCONN);
+    fail_flush(&bs);
+    check_goes_on(&bs);
+}
+
+/* Also past the page caches: a brick that loses power forgets the blocks that it has just allocated. */
+TEST(a_failed_flush_ends_a_node_after_any_kind_of_unflushed_change)
+{
+    static const enum op ops[] = { OP_WRITE, OP_ZERO, OP_DISCARD, OP_TRUNCATE };
+    unsigned i;
+
+    fake_image(IMAGE, 4096);
+    for (i = 0; i < sizeof(ops) / sizeof(ops[0]); i++) {
+        BlockDriverState bs = { 0 };
+
+        node_open_ok(&bs, IMAGE_URI, QBR_O_RDWR | QBR_O_NOCACHE);
+        CHECK_INT(request_run(change(&bs, ops[i])), 0);
+        fail_flush(&bs);
+        check_has_ended(&bs);
+    }
+}
+
+/* The client may have dropped the change, and would not tell the next flush. */
+TEST(a_change_in_flight_at_a_failed_flush_fails_and_the_node_survives)
+{
+    static const enum op ops[] = { OP_WRITE, OP_ZERO, OP_DISCARD };
+    unsigned i;
+
+    fake_image(IMAGE, 4096);
+    for (i = 0; i < sizeof(ops) / sizeof(ops[0]); i++) {
+        BlockDriverState bs = { 0 };
+        struct request *rq;
+
+        node_open_ok(&bs, IMAGE_URI, QBR_O_RDWR);
+        fake_mode(FAKE_WHEN_RELEASED);
+        rq = request_start(loop_default(), change(&bs, ops[i]));
+        fake_wait_for_held(1);
+        fake_mode(FAKE_ON_THREAD);
+        fail_flush(&bs);
+        fake_release_all();
+        CHECK_INT(request_finish(rq), -ENOTCONN);
+        check_goes_on(&bs);
+    }
+}
+
+TEST(a_write_that_is_acknowledged_during_a_flush_that_fails_ends_the_node)
+{
+    BlockDriverState bs = { 0 };
+    struct request *flush;
+
+    node_with_image(&bs, 4096);
+    fake_mode(FAKE_WHEN_RELEASED);
+    flush = request_start(loop_default(), change(&bs, OP_FLUSH));
+    fake_wait_for_held(1);
+    fake_mode(FAKE_ON_THREAD);
+    CHECK_INT(request_run(change(&bs, OP_WRITE)), 0);
+    fake_next_error(FAKE_FSYNC, ENOTCONN);
+    fake_release_all();
+    CHECK_INT(request_finish(flush), -ENOTCONN);
+    check_has_ended(&bs);
+}
+
+TEST(a_write_that_is_acknowledged_during_a_successful_flush_is_still_at_risk)
+{
+    BlockDriverState bs = { 0 };
+    struct request *flush;
+
+    node_with_image(&bs, 4096);
+    fake_mode(FAKE_WHEN_RELEASED);
+    flush = request_start(loop_default(), change(&bs, OP_FLUSH));
+    fake_wait_for_held(1);
+    fake_mode(FAKE_ON_THREAD);
+    CHECK_INT(request_run(change(&bs, OP_WRITE)), 0);
+    fake_release_all();
+    CHECK_INT(request_finish(flush), 0);
+    fail_flush(&bs);
+    check_has_ended(&bs);
+}
+
+TEST(a_failed_flush_ends_only_those_nodes_of_an_image_that_have_unflushed_changes)
+{
+    BlockDriverState flusher = { 0 }, zeroer = { 0 };
+
+    node_with_image(&flusher, 4096);
+    node_open_ok(&zeroer, IMAGE_URI, QBR_O_RDWR);
+    CHECK_INT(request_run(change(&zeroer, OP_ZERO)), 0);
+    fail_flush(&flusher);
+    check_goes_on(&flusher);
+    check_has_ended(&zeroer);
+}
+
+TEST(a_write_in_flight_fails_if_a_close_of_another_node_hears_of_an_error)
+{
+    BlockDriverState writer = { 0 }, reader = { 0 };
+    struct request *write;
+
+    node_with_image(&writer, 4096);
+    node_open_ok(&reader, IMAGE_URI, 0);
+    fake_mode(FAKE_WHEN_RELEASED);
+    write = request_start(loop_default(), change(&writer, OP_WRITE));
+    fake_wait_for_held(1);
+    fake_fail_some(FAKE_CLOSE, 0, 1, ENOSPC);
+    gluster.close(&reader);
+    fake_release_all();
+    CHECK_INT(request_finish(write), -ENOSPC);
+    check_goes_on(&writer);
+}
+
+TEST(a_reopen_after_a_failed_write_survives_a_failed_close)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, 4096);
+    fake_next_error(FAKE_PWRITEV, ENOTCONN);
+    CHECK_INT(request_run(change(&bs, OP_WRITE)), -ENOTCONN);
+    fake_fail_some(FAKE_CLOSE, 0, 1, ENOTCONN);
+    reopen(&bs, QBR_O_RDWR);
+    check_goes_on(&bs);
+}
+
+/* With cache.no-flush the block layer doesn't flush before a reopen. */
+TEST(unflushed_changes_are_still_at_risk_after_a_reopen)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, 4096);
+    CHECK_INT(request_run(change(&bs, OP_WRITE)), 0);
+    reopen(&bs, QBR_O_RDWR);
+    fail_flush(&bs);
+    check_has_ended(&bs);
+}
