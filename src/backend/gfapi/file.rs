@@ -406,7 +406,13 @@ impl File {
         let _call = begin_call(&self.state);
         let flush = self.state.unflushed.begin_flush();
         let covered = self.state.durability.completed();
-        let synced = self.sync_once(request).await;
+        // DIVERGES: an fsync that overlaps an earlier one is repeated. Gluster skips the shards that the earlier one is syncing, even if
+        // they were written since it began. When the repetition begins, every fsync under way began after the changes in `covered`.
+        let overlaps = self.state.is_answer_missing();
+        let mut synced = self.sync_once(request).await;
+        if overlaps && synced.is_ok() && self.lost().is_none() {
+            synced = self.sync_once(request).await;
+        }
         self.check_lost()?;
         synced?;
         self.state.durability.mark_synced(covered);

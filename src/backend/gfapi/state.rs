@@ -181,6 +181,11 @@ impl State {
         drop(done);
     }
 
+    /// Whether an answer about the file is missing.
+    pub(super) fn is_answer_missing(&self) -> bool {
+        files().is_asked(self, u64::MAX)
+    }
+
     /// Has somebody woken when all answers about the file have come that are missing now; at once if there are none.
     pub(super) fn when_answered(this: &Arc<Self>, wake: impl Wake + 'static) {
         let mut files = files();

@@ -503,6 +503,22 @@ TEST(a_flush_waits_for_the_answer_to_one_that_is_under_way)
     gluster.close(&bs[1]);
 }
 
+/* Gluster skips the shards that an earlier fsync is busy with. */
+TEST(a_flush_that_overlaps_an_earlier_one_syncs_again_after_it)
+{
+    BlockDriverState bs[2] = { 0 };
+    struct request *flushes[2];
+
+    flush_both(bs, loop_default(), flushes);
+    fake_mode(FAKE_ON_THREAD);
+    fake_release_all();
+    CHECK_INT(request_finish(flushes[0]), 0);
+    CHECK_INT(request_finish(flushes[1]), 0);
+    CHECK_INT(fake_count(FAKE_FSYNC), 3);
+    gluster.close(&bs[0]);
+    gluster.close(&bs[1]);
+}
+
 static void *close_node(void *bs)
 {
     gluster.close(bs);
