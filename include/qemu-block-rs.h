@@ -46,6 +46,11 @@ typedef struct QemuOpts QemuOpts;
 #define QBR_O_NOCACHE 32
 
 /*
+ `BDRV_O_NO_FLUSH`: nothing has to be made durable (`cache.no-flush=on`).
+ */
+#define QBR_O_NO_FLUSH 512
+
+/*
  `PREALLOC_MODE_OFF`: no preallocation.
  */
 #define QBR_PREALLOC_OFF 0
@@ -270,7 +275,7 @@ int qbr_gluster_co_preadv(BlockDriverState *bs,
                           unsigned int _flags);
 
 /*
- `.bdrv_co_pwritev`. Writes @bytes bytes of @qiov from @offset on. Coroutine. 0 or -errno.
+ `.bdrv_co_pwritev`. Writes @bytes bytes of @qiov from @offset on; durably if @flags has `BDRV_REQ_FUA`. Coroutine. 0 or -errno.
 
  # Safety
  Pointers as the block layer passes them.
@@ -279,10 +284,10 @@ int qbr_gluster_co_pwritev(BlockDriverState *bs,
                            int64_t offset,
                            int64_t bytes,
                            QEMUIOVector *qiov,
-                           unsigned int _flags);
+                           unsigned int flags);
 
 /*
- `.bdrv_co_pwrite_zeroes`. Writes @bytes zero bytes from @offset on. Coroutine. 0 or -errno.
+ `.bdrv_co_pwrite_zeroes`. Writes @bytes zero bytes from @offset on; durably if @flags has `BDRV_REQ_FUA`. Coroutine. 0 or -errno.
 
  # Safety
  Pointers as the block layer passes them.
@@ -290,7 +295,7 @@ int qbr_gluster_co_pwritev(BlockDriverState *bs,
 int qbr_gluster_co_pwrite_zeroes(BlockDriverState *bs,
                                  int64_t offset,
                                  int64_t bytes,
-                                 unsigned int _flags);
+                                 unsigned int flags);
 
 /*
  `.bdrv_co_pdiscard`. Gives back the space of @bytes bytes from @offset on. Coroutine. 0 or -errno.

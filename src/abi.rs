@@ -15,6 +15,8 @@ pub const QBR_ABI_VERSION: u32 = 2;
 pub const QBR_O_RDWR: i32 = 0x0002;
 /// `BDRV_O_NOCACHE`: the host's page cache is bypassed (`cache.direct=on`).
 pub const QBR_O_NOCACHE: i32 = 0x0020;
+/// `BDRV_O_NO_FLUSH`: nothing has to be made durable (`cache.no-flush=on`).
+pub const QBR_O_NO_FLUSH: i32 = 0x0200;
 
 /// `PREALLOC_MODE_OFF`: no preallocation.
 pub const QBR_PREALLOC_OFF: u32 = 0;

@@ -10,13 +10,15 @@ use super::arg;
 use super::guard::{self, Explain};
 use super::reopen;
 use crate::abi::{
-    QBR_BLOCK_DATA, QBR_BLOCK_OFFSET_VALID, QBR_BLOCK_ZERO, QBR_O_NOCACHE, QBR_O_RDWR, QBR_PREALLOC_FALLOC,
-    QBR_PREALLOC_FULL, QBR_PREALLOC_METADATA, QBR_PREALLOC_OFF, QBR_WANT_ZERO,
+    QBR_BLOCK_DATA, QBR_BLOCK_OFFSET_VALID, QBR_BLOCK_ZERO, QBR_O_NOCACHE, QBR_O_NO_FLUSH, QBR_O_RDWR,
+    QBR_PREALLOC_FALLOC, QBR_PREALLOC_FULL, QBR_PREALLOC_METADATA, QBR_PREALLOC_OFF, QBR_REQ_FUA,
+    QBR_WANT_ZERO,
 };
 use crate::driver::gluster::{self, Access, Error as GlusterError, Gluster, Preallocation, Truncate};
 use crate::errno::{Errno, ToErrno};
 use crate::host::options::{from_create_options, take_from_qdict, CreateOpts};
 use crate::host::qemu::Bs;
+use crate::host::Flags;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::host::{
@@ -40,7 +42,11 @@ impl Explain for GlusterError {
 
 /// Access that the flags of an open or a reopen ask for.
 fn access(flags: c_int) -> Access {
-    Access { writable: flags & QBR_O_RDWR != 0, direct: flags & QBR_O_NOCACHE != 0 }
+    Access {
+        writable: flags & QBR_O_RDWR != 0,
+        direct: flags & QBR_O_NOCACHE != 0,
+        no_flush: flags & QBR_O_NO_FLUSH != 0,
+    }
 }
 
 /// `.bdrv_open` (7.2: `.bdrv_file_open`). Opens the image that @options name and takes them out of the dictionary.
@@ -69,6 +75,7 @@ pub unsafe extern "C" fn qbr_gluster_open(
             map.extend(members);
         }
         let state = gluster::open(map, access(flags), |reason| bs.apply_auto_read_only(reason))?;
+        bs.set_flags(Flags { write: QBR_REQ_FUA, zero: QBR_REQ_FUA, truncate: 0 });
         // SAFETY: the place is the node's own, and NULL before open.
         unsafe { guard::store(bs.state(), state) };
         Ok::<_, GlusterError>(0)
@@ -265,7 +272,7 @@ pub unsafe extern "C" fn qbr_gluster_co_preadv(
     unsafe { guard::request(c"qbr_gluster_co_preadv", bs, body) }
 }
 
-/// `.bdrv_co_pwritev`. Writes @bytes bytes of @qiov from @offset on. Coroutine. 0 or -errno.
+/// `.bdrv_co_pwritev`. Writes @bytes bytes of @qiov from @offset on; durably if @flags has `BDRV_REQ_FUA`. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -275,19 +282,19 @@ pub unsafe extern "C" fn qbr_gluster_co_pwritev(
     offset: i64,
     bytes: i64,
     qiov: *mut QEMUIOVector,
-    _flags: c_uint,
+    flags: c_uint,
 ) -> c_int {
     let body = async |rq: &_, state: &Gluster| -> Result<c_int, GlusterError> {
         let range = ByteRange::new(offset, bytes)?;
         // SAFETY: the vector and its memory are valid until the request ends, which `block_on` sees to.
         let iov = unsafe { GuestIov::from_raw(arg::not_null(qiov)?) };
-        state.write(rq, &iov, range).await.map(|()| 0)
+        state.write(rq, &iov, range, flags & QBR_REQ_FUA != 0).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::request(c"qbr_gluster_co_pwritev", bs, body) }
 }
 
-/// `.bdrv_co_pwrite_zeroes`. Writes @bytes zero bytes from @offset on. Coroutine. 0 or -errno.
+/// `.bdrv_co_pwrite_zeroes`. Writes @bytes zero bytes from @offset on; durably if @flags has `BDRV_REQ_FUA`. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -296,10 +303,10 @@ pub unsafe extern "C" fn qbr_gluster_co_pwrite_zeroes(
     bs: *mut BlockDriverState,
     offset: i64,
     bytes: i64,
-    _flags: c_uint,
+    flags: c_uint,
 ) -> c_int {
     let body = async |rq: &_, state: &Gluster| -> Result<c_int, GlusterError> {
-        state.write_zeroes(rq, ByteRange::new(offset, bytes)?).await.map(|()| 0)
+        state.write_zeroes(rq, ByteRange::new(offset, bytes)?, flags & QBR_REQ_FUA != 0).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::request(c"qbr_gluster_co_pwrite_zeroes", bs, body) }

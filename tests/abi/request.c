@@ -11,9 +11,9 @@ static int64_t call(struct request *rq)
     case OP_READ:
         return gluster.co_preadv(rq->bs, rq->offset, rq->bytes, rq->qiov, 0);
     case OP_WRITE:
-        return gluster.co_pwritev(rq->bs, rq->offset, rq->bytes, rq->qiov, 0);
+        return gluster.co_pwritev(rq->bs, rq->offset, rq->bytes, rq->qiov, rq->flags);
     case OP_ZERO:
-        return gluster.co_pwrite_zeroes(rq->bs, rq->offset, rq->bytes, 0);
+        return gluster.co_pwrite_zeroes(rq->bs, rq->offset, rq->bytes, rq->flags);
     case OP_DISCARD:
         return gluster.co_pdiscard(rq->bs, rq->offset, rq->bytes);
     case OP_FLUSH:

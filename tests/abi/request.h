@@ -32,6 +32,8 @@ struct request {
     int64_t offset;
     int64_t bytes;
     QEMUIOVector *qiov;
+    /* Writes and zeroes. */
+    unsigned flags;
     /* Block status: what is wanted, and where to put the answer. */
     unsigned mode;
     int64_t *pnum;

@@ -25,7 +25,7 @@ use super::state::{State, Unblock};
 use super::unflushed::Span;
 use super::watch::begin_call;
 use crate::errno::Errno;
-use crate::host::{block_on, Completion, Request, Token};
+use crate::host::{block_on, Completion, Request, RwLock, Token};
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::gfapi::{
@@ -69,6 +69,8 @@ pub struct File {
     known_length: AtomicI64,
     /// The last hole that was confirmed.
     last_hole: Mutex<Option<LastHole>>,
+    /// Held during the fsync of [`File::commit`], so that the changes which complete meanwhile share the next one.
+    committing: RwLock<()>,
     state: Arc<State>,
     /// How closing it went.
     closed: Arc<OnceCell<Result<(), Error>>>,
@@ -115,6 +117,7 @@ impl File {
             seeker: None,
             known_length: AtomicI64::new(0),
             last_hole: Mutex::new(None),
+            committing: RwLock::new(()),
             state: Arc::new(State::new(connection.name(), path)),
             closed: Arc::default(),
             connection: connection.share(),
@@ -165,6 +168,22 @@ impl File {
     /// That of an fsync or a close that has failed since the change began: the client may have dropped the change.
     pub fn acknowledge(&self, change: &Change) -> Result<(), Errno> {
         self.state.durability.acknowledge(change)
+    }
+
+    /// Ends a change whose calls have succeeded, and makes it durable. The change is never at risk.
+    ///
+    /// # Errors
+    /// As for [`File::acknowledge`] and [`File::fsync`].
+    pub async fn commit(&self, request: &Request, change: &Change) -> Result<(), Errno> {
+        let durability = &self.state.durability;
+        let sequence = durability.complete();
+        let _guard = self.committing.write(request).await?;
+        // Changes that queue up during an outage don't each wait for an fsync of their own.
+        durability.check(change)?;
+        if !durability.is_synced(sequence) {
+            self.fsync(request).await?;
+        }
+        durability.check(change)
     }
 
     /// Why acknowledged writes are lost, if they are.

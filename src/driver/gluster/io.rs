@@ -3,8 +3,11 @@
 
 //! Reads, writes, write-zeroes, discards and flushes. Runs in coroutines, on any thread.
 
+use std::sync::atomic::Ordering;
+
 use super::error::Error;
 use super::state::Gluster;
+use crate::backend::gfapi::Change;
 use crate::errno::Errno;
 use crate::host::Request;
 use crate::iov::GuestIov;
@@ -34,11 +37,17 @@ impl Gluster {
         Ok(())
     }
 
-    /// Writes a range.
+    /// Writes a range; with `fua` it is durable when this returns.
     ///
     /// # Errors
     /// The server's; `ENOMEDIUM` after a loss.
-    pub async fn write(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
+    pub async fn write(
+        &self,
+        rq: &Request,
+        iov: &GuestIov<'_>,
+        range: ByteRange,
+        fua: bool,
+    ) -> Result<(), Error> {
         self.check_usable()?;
         range.check_memory(iov.bytes())?;
         if range.is_empty() {
@@ -54,24 +63,25 @@ impl Gluster {
                 done => rest = rest.advance(done),
             }
         }
-        Ok(self.file.acknowledge(&change)?)
+        self.end_change(rq, &change, self.note_fua(fua)).await
     }
 
-    /// Writes zeroes.
+    /// Writes zeroes; with `fua` they are durable when this returns.
     ///
     /// # Errors
     /// The server's, `ENOTSUP` if a brick can't (the block layer then writes a buffer); `ENOMEDIUM` after a loss.
-    pub async fn write_zeroes(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
+    pub async fn write_zeroes(&self, rq: &Request, range: ByteRange, fua: bool) -> Result<(), Error> {
         self.check_usable()?;
         if range.is_empty() {
             return Ok(());
         }
         // DIVERGES: one request at a time, and none during a search. Where a brick's file system can't fill a range with zeroes, the brick
         // sets the position of its descriptor and writes there; another such request or a search moves it meanwhile.
-        let _alone = self.data_after_hole.write(rq).await?;
+        let alone = self.data_after_hole.write(rq).await?;
         let change = self.file.begin_change();
         self.file.zerofill(rq, range).await?;
-        Ok(self.file.acknowledge(&change)?)
+        drop(alone);
+        self.end_change(rq, &change, self.note_fua(fua)).await
     }
 
     /// Gives back the space of a range, which then reads as zeroes.
@@ -85,7 +95,29 @@ impl Gluster {
         }
         let change = self.file.begin_change();
         self.file.discard(rq, range).await?;
-        Ok(self.file.acknowledge(&change)?)
+        self.end_change(rq, &change, self.is_write_through.load(Ordering::Relaxed)).await
+    }
+
+    /// Records whether a write has the flag FUA, and returns whether the flag applies: `cache.no-flush` overrides it.
+    fn note_fua(&self, fua: bool) -> bool {
+        let fua = fua && !self.no_flush;
+        self.is_write_through.store(fua, Ordering::Relaxed);
+        fua
+    }
+
+    /// Ends a change whose calls have succeeded; with `is_durable` after an fsync.
+    // DIVERGES: the driver implements FUA. QEMU's emulation is a write and then a flush, and a driver can't tell that the failure of that
+    // flush concerns only a write that the guest will repeat.
+    pub(super) async fn end_change(
+        &self,
+        rq: &Request,
+        change: &Change,
+        is_durable: bool,
+    ) -> Result<(), Error> {
+        if is_durable {
+            return Ok(self.file.commit(rq, change).await?);
+        }
+        Ok(self.file.acknowledge(change)?)
     }
 
     /// Makes everything that was acknowledged durable.

@@ -20,6 +20,8 @@ pub struct Access {
     pub writable: bool,
     /// Past the page caches (`cache.direct=on`).
     pub direct: bool,
+    /// Without any fsync (`cache.no-flush=on`).
+    pub no_flush: bool,
 }
 
 impl Access {
@@ -147,7 +149,7 @@ fn open_file(connection: &Connection, options: &Options, access: Access) -> Resu
 fn node(file: Arc<File>, options: Options, access: Access) -> Result<Gluster, Error> {
     let size = file.size()?;
     let alignment = if access.direct { direct_alignment(&file) } else { 1 };
-    Ok(Gluster::new(file, options, alignment, size.allocated))
+    Ok(Gluster::new(file, options, alignment, access.no_flush, size.allocated))
 }
 
 /// What requests must be multiples of when the bricks bypass their page cache, in bytes.

@@ -3,6 +3,7 @@
 
 //! Changing the length of a file, with and without preallocation. Everything here blocks.
 
+use std::sync::atomic::Ordering;
 use std::sync::Arc;
 
 use super::error::Error;
@@ -69,7 +70,7 @@ impl Gluster {
             resize(&file, old, length, truncate.preallocation)
         })
         .await??;
-        Ok(self.file.acknowledge(&change)?)
+        self.end_change(rq, &change, self.is_write_through.load(Ordering::Relaxed)).await
     }
 }
 

@@ -19,6 +19,11 @@ pub struct Gluster {
     pub(super) options: Options,
     /// Bytes; requests must be multiples of it.
     pub(super) alignment: u32,
+    /// `cache.no-flush`: FUA is ignored. QEMU 7.2 leaves that to the driver, and so do later versions for writes of zeroes.
+    pub(super) no_flush: bool,
+    /// Whether the last write had FUA. Discards and resizes have no such flag, and a guest without a write cache never flushes them. So
+    /// the node syncs them while this is set.
+    pub(super) is_write_through: AtomicBool,
     /// Who searches is alone here, so that a silent server keeps one thread per node; and so is who writes zeroes. Where the last hole
     /// that was found ended, and data began, in bytes; a hint, which may have become wrong.
     pub(super) data_after_hole: RwLock<i64>,
@@ -74,12 +79,20 @@ fn report_loss(name: &str, options: &Options, work: &str, errno: Errno, conseque
 
 impl Gluster {
     /// A node that has just been opened.
-    pub(super) fn new(file: Arc<File>, options: Options, alignment: u32, allocated: i64) -> Self {
+    pub(super) fn new(
+        file: Arc<File>,
+        options: Options,
+        alignment: u32,
+        no_flush: bool,
+        allocated: i64,
+    ) -> Self {
         let allocated = Arc::new(Allocated { bytes: AtomicI64::new(allocated), ..Allocated::default() });
         Self {
             file,
             options,
             alignment,
+            no_flush,
+            is_write_through: AtomicBool::new(false),
             data_after_hole: RwLock::new(-1),
             allocated,
             is_loss_reported: AtomicBool::new(false),

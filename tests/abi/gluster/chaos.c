@@ -4,7 +4,7 @@
  * Random trials of the gluster driver: several nodes of two images, through one connection or two, each with requests in several event
  * loops, while the library answers late, in another order, with less than it was asked for, with errors, or only when another call comes.
  *
- * Every sector that is read is compared with what it may hold. When a flush or a close has succeeded, what the node has written has to be
+ * Every sector that is read is compared with what it may hold. When a flush, a close or a write with FUA has succeeded, what it covers has to be
  * on disk. A node may only fail if its client has lost writes to its image while the node had unflushed changes.
  */
 
@@ -47,6 +47,8 @@ struct node {
     unsigned connection;
     bool is_open;
     bool is_writable;
+    /* Whether all its writes have FUA, and it discards nothing; other nodes use FUA now and then. */
+    bool is_write_through;
     /* How often its client had lost writes to the image when it was opened. */
     unsigned losses;
     /* Whether it may have acknowledged a change that is not durable. */
@@ -187,10 +189,33 @@ static void *answer(void *opaque)
 
 /* --- Requests -------------------------------------------------------------------------------------------------------------- */
 
+/* The flags of a write that begins. */
+static unsigned write_flags(struct node *node)
+{
+    if (node->is_write_through || chaos_one_in(8)) {
+        return QBR_REQ_FUA;
+    }
+    node->is_at_risk = true;
+    return 0;
+}
+
+/* What a write with FUA has begun to write at that time has to be on disk. */
+static void check_durable(struct node *node, unsigned sector, unsigned count, uint64_t begun)
+{
+    unsigned char *bytes = malloc(ROOM * SECTOR);
+    unsigned i;
+
+    fake_image_disk(node->image->path, bytes, ROOM * SECTOR);
+    for (i = sector; i < sector + count; i++) {
+        history_check_disk("on disk after a write with FUA", bytes + i * SECTOR, node->image->first + i, begun);
+    }
+    free(bytes);
+}
+
 static void write_sectors(struct node *node, unsigned sector, unsigned count)
 {
     uint32_t value = ++last_value;
-    unsigned there = node->image->first + sector, i;
+    unsigned there = node->image->first + sector, flags = write_flags(node), i;
     QEMUIOVector *qiov = chaos_memory(count * SECTOR);
     unsigned char *bytes = malloc(count * SECTOR);
     uint64_t begun;
@@ -199,9 +224,11 @@ static void write_sectors(struct node *node, unsigned sector, unsigned count)
     history_fill(bytes, there, count, value);
     qiov_copy_in(qiov, bytes);
     begun = history_begin(there, count, value);
-    node->is_at_risk = true;
-    done = succeeded(node, "a write", gluster.co_pwritev(&node->bs, (int64_t)sector * SECTOR, count * SECTOR, qiov, 0));
+    done = succeeded(node, "a write", gluster.co_pwritev(&node->bs, (int64_t)sector * SECTOR, count * SECTOR, qiov, flags));
     history_end(there, count, begun, done);
+    if (done && flags) {
+        check_durable(node, sector, count, begun);
+    }
     for (i = sector; done && i < sector + count; i++) {
         node->written[i] = begun;
     }
@@ -229,9 +256,12 @@ static void zero_sectors(struct node *node, unsigned sector, unsigned count)
     int64_t offset = (int64_t)sector * SECTOR;
     int64_t ret;
 
-    node->is_at_risk = true;
-    ret = chaos_one_in(2) ? gluster.co_pdiscard(&node->bs, offset, count * SECTOR)
-                          : gluster.co_pwrite_zeroes(&node->bs, offset, count * SECTOR, 0);
+    if (node->is_write_through || chaos_one_in(2)) {
+        ret = gluster.co_pwrite_zeroes(&node->bs, offset, count * SECTOR, write_flags(node));
+    } else {
+        node->is_at_risk = true;
+        ret = gluster.co_pdiscard(&node->bs, offset, count * SECTOR);
+    }
     history_end(node->image->first + sector, count, begun, succeeded(node, "zeroes", ret));
 }
 
@@ -358,6 +388,7 @@ static void open_node(struct node *node)
         losses = 0;
     }
     node->losses = losses;
+    node->is_write_through = chaos_one_in(3);
     node->is_at_risk = false;
     node->is_open = succeeded(node, "an open", ret);
     node->is_writable = flags & QBR_O_RDWR;

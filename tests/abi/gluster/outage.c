@@ -13,6 +13,14 @@ static struct request change(BlockDriverState *bs, enum op op)
     return (struct request) { .op = op, .bs = bs, .offset = op == OP_TRUNCATE ? 8192 : 0, .bytes = 512, .qiov = qiov };
 }
 
+static struct request with_fua(BlockDriverState *bs, enum op op)
+{
+    struct request rq = change(bs, op);
+
+    rq.flags = QBR_REQ_FUA;
+    return rq;
+}
+
 static void fail_flush(BlockDriverState *bs)
 {
     fake_next_error(FAKE_FSYNC, ENOTCONN);
@@ -203,4 +211,123 @@ TEST(unflushed_changes_are_still_at_risk_after_a_reopen)
     reopen(&bs, QBR_O_RDWR);
     fail_flush(&bs);
     check_has_ended(&bs);
+}
+
+TEST(a_gluster_node_takes_fua)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, 4096);
+    CHECK_INT(bs.flags.write, QBR_REQ_FUA);
+    CHECK_INT(bs.flags.zero, QBR_REQ_FUA);
+    gluster.close(&bs);
+}
+
+TEST(a_node_that_writes_with_fua_survives_a_failed_fsync)
+{
+    static const enum op ops[] = { OP_WRITE, OP_ZERO };
+    BlockDriverState bs = { 0 };
+    unsigned i;
+
+    node_with_image(&bs, 4096);
+    for (i = 0; i < 2; i++) {
+        CHECK_INT(request_run(with_fua(&bs, ops[i])), 0);
+        fake_next_error(FAKE_FSYNC, ENOTCONN);
+        CHECK_INT(request_run(with_fua(&bs, ops[i])), -ENOTCONN);
+        fail_flush(&bs);
+    }
+    check_goes_on(&bs);
+}
+
+TEST(a_failed_fsync_for_fua_ends_a_node_with_other_unflushed_writes)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, 4096);
+    CHECK_INT(request_run(change(&bs, OP_WRITE)), 0);
+    fake_next_error(FAKE_FSYNC, ENOTCONN);
+    CHECK_INT(request_run(with_fua(&bs, OP_WRITE)), -ENOTCONN);
+    check_has_ended(&bs);
+    CHECK_INT(errors_reported(), 1);
+}
+
+TEST(a_discard_or_resize_after_a_write_with_fua_is_durable_too)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, 4096);
+    CHECK_INT(request_run(with_fua(&bs, OP_WRITE)), 0);
+    CHECK_INT(request_run(change(&bs, OP_DISCARD)), 0);
+    CHECK_INT(request_run(change(&bs, OP_TRUNCATE)), 0);
+    CHECK_INT(fake_count(FAKE_FSYNC), 3);
+    fail_flush(&bs);
+    /* Until a write comes without FUA. */
+    CHECK_INT(request_run(change(&bs, OP_WRITE)), 0);
+    CHECK_INT(request_run(change(&bs, OP_DISCARD)), 0);
+    CHECK_INT(fake_count(FAKE_FSYNC), 4);
+    check_goes_on(&bs);
+}
+
+TEST(no_flush_overrides_fua)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, 4096);
+    reopen(&bs, QBR_O_RDWR | QBR_O_NO_FLUSH);
+    CHECK_INT(request_run(with_fua(&bs, OP_WRITE)), 0);
+    CHECK_INT(request_run(with_fua(&bs, OP_ZERO)), 0);
+    CHECK_INT(fake_count(FAKE_FSYNC), 0);
+    gluster.close(&bs);
+}
+
+enum { WRITERS = 4 };
+
+/* Starts writes with FUA. The fsync of the first one is held; the others have been written since it began. */
+static void write_during_an_fsync(BlockDriverState *bs, struct request *writes[WRITERS])
+{
+    unsigned i;
+
+    fake_mode(FAKE_WHEN_RELEASED);
+    for (i = 0; i < WRITERS; i++) {
+        writes[i] = request_start(loop_default(), with_fua(bs, OP_WRITE));
+        fake_wait_for_held(i ? 2 : 1);
+        co_wait_parked(writes[i]->co, 1);
+        CHECK(fake_release(i ? 1 : 0));
+        co_wait_parked(writes[i]->co, 2);
+    }
+    CHECK_INT(fake_count(FAKE_FSYNC), 1);
+    fake_mode(FAKE_ON_THREAD);
+}
+
+TEST(writes_with_fua_that_complete_during_an_fsync_share_the_next_one)
+{
+    BlockDriverState bs = { 0 };
+    struct request *writes[WRITERS];
+    unsigned i;
+
+    node_with_image(&bs, 4096);
+    write_during_an_fsync(&bs, writes);
+    fake_release_all();
+    for (i = 0; i < WRITERS; i++) {
+        CHECK_INT(request_finish(writes[i]), 0);
+    }
+    CHECK_INT(fake_count(FAKE_FSYNC), 2);
+    gluster.close(&bs);
+}
+
+/* The next fsync would succeed, though the client has dropped them. */
+TEST(writes_with_fua_that_complete_during_a_failed_fsync_all_fail)
+{
+    BlockDriverState bs = { 0 };
+    struct request *writes[WRITERS];
+    unsigned i;
+
+    node_with_image(&bs, 4096);
+    write_during_an_fsync(&bs, writes);
+    fake_next_error(FAKE_FSYNC, ENOTCONN);
+    fake_release_all();
+    for (i = 0; i < WRITERS; i++) {
+        CHECK_INT(request_finish(writes[i]), -ENOTCONN);
+    }
+    check_goes_on(&bs);
 }
