@@ -255,7 +255,7 @@ int64_t qbr_gluster_getlength(BlockDriverState *bs);
 
 /*
  `.bdrv_co_get_allocated_file_size` (7.2: `.bdrv_get_allocated_file_size`). Bytes on disk, or -errno. In a coroutine or in
- the main loop; never waits long for a server that is away.
+ the main loop; answers from memory.
 
  # Safety
  Pointers as the block layer passes them.

@@ -15,7 +15,7 @@ use crate::abi::{
     QBR_WANT_ZERO,
 };
 use crate::driver::gluster::{self, Access, Error as GlusterError, Gluster, Preallocation, Truncate};
-use crate::errno::{Errno, ToErrno};
+use crate::errno::Errno;
 use crate::host::options::{from_create_options, take_from_qdict, CreateOpts};
 use crate::host::qemu::Bs;
 use crate::host::Flags;
@@ -238,14 +238,14 @@ pub unsafe extern "C" fn qbr_gluster_getlength(bs: *mut BlockDriverState) -> i64
 }
 
 /// `.bdrv_co_get_allocated_file_size` (7.2: `.bdrv_get_allocated_file_size`). Bytes on disk, or -errno. In a coroutine or in
-/// the main loop; never waits long for a server that is away.
+/// the main loop; answers from memory.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_gluster_get_allocated_file_size(bs: *mut BlockDriverState) -> i64 {
     let failed = |errno: Errno| i64::from(errno.to_ret());
-    let body = |_, state: &Gluster| state.allocated().unwrap_or_else(|error| failed(error.errno()));
+    let body = |_, state: &Gluster| state.allocated();
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::query(c"qbr_gluster_get_allocated_file_size", bs, failed, body) }
 }

@@ -4,6 +4,7 @@
 #include "request.h"
 
 #include <stdlib.h>
+#include <unistd.h>
 
 static int64_t call(struct request *rq)
 {
@@ -87,6 +88,7 @@ int64_t do_flush(BlockDriverState *bs)
 void wait_allocated(BlockDriverState *bs, int64_t expected)
 {
     while (gluster.get_allocated_file_size(bs) != expected) {
+        usleep(1000);
     }
 }
 

@@ -59,7 +59,7 @@ int64_t request_run(struct request request);
 int64_t do_read(BlockDriverState *bs, int64_t offset, QEMUIOVector *qiov);
 int64_t do_write(BlockDriverState *bs, int64_t offset, QEMUIOVector *qiov);
 int64_t do_flush(BlockDriverState *bs);
-/* Asks for the size on disk until that is the answer: on a busy machine the last known one may come first. */
+/* Asks for the size on disk until that is the answer: the last known one comes first. */
 void wait_allocated(BlockDriverState *bs, int64_t expected);
 
 /* The image that most tests use. */

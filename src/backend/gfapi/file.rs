@@ -23,7 +23,7 @@ use super::error::Error;
 use super::last_hole::{LastHole, Moment};
 use super::state::{State, Unblock};
 use super::unflushed::Span;
-use super::watch::begin_call;
+use super::watch::{begin_call, help};
 use crate::errno::Errno;
 use crate::host::{block_on, Completion, Request, RwLock, Token};
 use crate::iov::GuestIov;
@@ -46,15 +46,6 @@ pub enum Target {
     Hole,
 }
 
-/// How large a file is, in bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Size {
-    /// Where it ends.
-    pub length: i64,
-    /// What it occupies on its bricks, as the volume reports it.
-    pub allocated: i64,
-}
-
 /// An open file.
 ///
 /// # Invariants
@@ -67,6 +58,8 @@ pub struct File {
     seeker: Option<Mutex<NonNull<glfs_fd>>>,
     /// Bytes that the bricks have known of since the last time that they told the length; it may have grown.
     known_length: AtomicI64,
+    /// Bytes that the file occupied on its bricks at the last [`File::length`], and when that call began.
+    allocated: Mutex<Option<(i64, Moment)>>,
     /// The last hole that was confirmed.
     last_hole: Mutex<Option<LastHole>>,
     /// Held during the fsync of [`File::commit`], so that the changes which complete meanwhile share the next one.
@@ -116,6 +109,7 @@ impl File {
             fd,
             seeker: None,
             known_length: AtomicI64::new(0),
+            allocated: Mutex::new(None),
             last_hole: Mutex::new(None),
             committing: RwLock::new(()),
             state: Arc::new(State::new(connection.name(), path)),
@@ -207,7 +201,7 @@ impl File {
     pub fn seek(&self, offset: i64, target: Target) -> Result<i64, Error> {
         // DIVERGES: no search begins at the end of a file. On a dispersed volume it makes the client forget which bricks are good, and a
         // write that comes at the same moment is lost.
-        if offset >= self.known_length.load(Ordering::Relaxed) && offset >= self.size()?.length {
+        if offset >= self.known_length.load(Ordering::Relaxed) && offset >= self.length()? {
             return Err(Error { op: LSEEK, errno: Errno::ENXIO });
         }
         match target {
@@ -221,7 +215,7 @@ impl File {
         let is_hole =
             |result: &Result<i64, Error>| result.as_ref().is_err_and(|error| error.errno == Errno::ENXIO);
         // Both before the search, and in this order: a write that is counted is also in the span.
-        let now = Moment { time: Instant::now(), changes: self.state.changes_by_all() };
+        let now = self.now();
         let unflushed = self.unflushed_by_all();
         let first = self.search(offset, Target::Data);
         let last_hole = || self.last_hole.lock().unwrap_or_else(PoisonError::into_inner);
@@ -246,7 +240,7 @@ impl File {
     fn search_again(&self, offset: i64) -> Result<i64, Error> {
         if self.search(offset, Target::Hole).is_err() {
             // This tells the client of the move, unless it remembers the answer to an earlier call.
-            self.size()?;
+            self.length()?;
             let stale = |_| Error { op: LSEEK, errno: Errno::from_code(libc::ESTALE) };
             self.search(offset, Target::Hole).map_err(stale)?;
         }
@@ -269,14 +263,32 @@ impl File {
         result
     }
 
-    /// Length and size on disk.
+    /// The present moment.
+    fn now(&self) -> Moment {
+        Moment { time: Instant::now(), changes: self.state.changes_by_all() }
+    }
+
+    /// Bytes that the file occupied on its bricks at the last [`File::length`]; 0 before the first. Never waits for the network: if the
+    /// value is old, a thread refreshes it for later calls.
+    #[must_use]
+    pub fn allocated(self: &Arc<Self>) -> i64 {
+        let last = *self.allocated.lock().unwrap_or_else(PoisonError::into_inner);
+        if !last.is_some_and(|(_, asked)| asked.is_recent(self.now())) {
+            // After an error the old value stays, and the next call tries again.
+            help(&self.state, &Arc::downgrade(self), |state| &state.is_refreshed, |file| drop(file.length()));
+        }
+        last.map_or(0, |(bytes, _)| bytes)
+    }
+
+    /// The length in bytes. Also refreshes [`File::allocated`].
     ///
     /// # Errors
     /// The server's.
-    pub fn size(&self) -> Result<Size, Error> {
+    pub fn length(&self) -> Result<i64, Error> {
         /// `st_blocks` counts in these.
         const BLOCK: i64 = 512;
         let _call = begin_call(&self.state);
+        let asked = self.now();
         let mut stat = MaybeUninit::<libc::stat>::zeroed();
         // SAFETY: `fd` is valid (type invariant), and `stat` is a writable struct stat.
         let ret = unsafe { glfs_fstat(self.fd.as_ptr(), stat.as_mut_ptr()) };
@@ -285,7 +297,9 @@ impl File {
         let stat = unsafe { stat.assume_init() };
         self.known_length.store(stat.st_size, Ordering::Relaxed);
         self.state.number.store(stat.st_ino, Ordering::Relaxed);
-        Ok(Size { length: stat.st_size, allocated: stat.st_blocks.saturating_mul(BLOCK) })
+        let allocated = stat.st_blocks.saturating_mul(BLOCK);
+        *self.allocated.lock().unwrap_or_else(PoisonError::into_inner) = Some((allocated, asked));
+        Ok(stat.st_size)
     }
 
     /// Reads `bytes` bytes from the beginning of the file into memory of its own, which is thrown away: whether a request of that
@@ -519,7 +533,7 @@ impl Unblock for File {
     fn retry_writes(&self) {
         // Any call would do, and nobody wants the answer. If it gets none either, it counts as one that has to be helped: who closes the
         // file waits for it.
-        drop(self.size());
+        drop(self.length());
     }
 
     fn give_up_writes(&self) {

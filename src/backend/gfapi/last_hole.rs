@@ -5,16 +5,23 @@
 
 use std::time::{Duration, Instant};
 
-/// For so long a hole is one without being confirmed again. Other clients may write to it.
+/// For so long an answer of the bricks holds without being confirmed again. Other clients may write to the file.
 const TRUSTED: Duration = Duration::from_secs(1);
 
-/// When a search began.
+/// When a question to the bricks began.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Moment {
     /// The time.
     pub(super) time: Instant,
     /// How many changes of the file had begun in this process.
     pub(super) changes: u64,
+}
+
+impl Moment {
+    /// Whether the answer to a question of this moment still holds.
+    pub(super) fn is_recent(self, now: Self) -> bool {
+        now.changes == self.changes && now.time.saturating_duration_since(self.time) < TRUSTED
+    }
 }
 
 /// A hole that reaches to the end of the file.
@@ -29,9 +36,7 @@ pub(super) struct LastHole {
 impl LastHole {
     /// Whether there is still no data from `offset` on.
     pub(super) fn reaches(&self, offset: i64, now: Moment) -> bool {
-        offset >= self.start
-            && now.changes == self.found.changes
-            && now.time.saturating_duration_since(self.found.time) < TRUSTED
+        offset >= self.start && self.found.is_recent(now)
     }
 }
 

@@ -21,6 +21,6 @@ mod watch;
 pub use connection::Connection;
 pub use durability::Change;
 pub use error::Error;
-pub use file::{File, Size, Target};
+pub use file::{File, Target};
 pub use unflushed::Span;
 pub use volume::{Server, VolumeSpec};

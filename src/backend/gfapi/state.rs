@@ -44,6 +44,8 @@ pub(super) struct State {
     pub(super) durability: Durability,
     /// Whether a thread is in [`Unblock::retry_writes`].
     pub(super) is_retried: AtomicBool,
+    /// Whether a thread refreshes the size on disk.
+    pub(super) is_refreshed: AtomicBool,
     /// Whether a thread is in [`Unblock::give_up_writes`].
     pub(super) is_given_up: AtomicBool,
 }
@@ -123,6 +125,7 @@ impl State {
             number: AtomicU64::new(0),
             durability: Durability::default(),
             is_retried: AtomicBool::new(false),
+            is_refreshed: AtomicBool::new(false),
             is_given_up: AtomicBool::new(false),
         }
     }

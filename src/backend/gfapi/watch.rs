@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::calls::Call;
-use super::state::{open_files, State, Unblock};
+use super::state::{open_files, State};
 use crate::host::spawn_thread;
 
 /// How often the thread looks.
@@ -79,11 +79,11 @@ fn is_any_in_flight() -> bool {
 }
 
 /// Does something for a file on a thread of its own, as that may get no answer either; unless one is still at it.
-fn help(
+pub(super) fn help<F: Send + Sync + ?Sized + 'static>(
     state: &Arc<State>,
-    file: &Weak<dyn Unblock>,
+    file: &Weak<F>,
     is_running: fn(&State) -> &AtomicBool,
-    work: fn(&dyn Unblock),
+    work: fn(&F),
 ) {
     if is_running(state).swap(true, Ordering::Relaxed) {
         return;

@@ -80,9 +80,9 @@ fn create_now(create: &Create) -> Result<(), Error> {
     let (connection, (file, is_new)) =
         through_connection(&create.options, Connection::acquire_private, create_file)?;
     let result = file
-        .size()
+        .length()
         .map_err(Error::from)
-        .and_then(|size| resize(&file, size.length, create.length, create.preallocation));
+        .and_then(|length| resize(&file, length, create.length, create.preallocation));
     let result = result.and(file.close().map_err(|source| failed(create, source)));
     // DIVERGES: what could not be made as wanted is not left behind as an empty file.
     if result.is_err() && is_new {

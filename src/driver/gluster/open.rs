@@ -69,7 +69,7 @@ pub fn open(
 pub fn reopen(old: &Gluster, access: Access) -> Result<Gluster, Error> {
     old.check_usable()?;
     let file = open_file(old.file.connection(), &old.options, access)?;
-    let length = file.size()?.length;
+    let length = file.length()?;
     let new = node(file, old.options.clone(), access)?;
     check_sectors(old.alignment, new.alignment, length, access.writable)?;
     Ok(new)
@@ -147,9 +147,10 @@ fn open_file(connection: &Connection, options: &Options, access: Access) -> Resu
 
 /// The node of an open file: asks what the file can do.
 fn node(file: Arc<File>, options: Options, access: Access) -> Result<Gluster, Error> {
-    let size = file.size()?;
+    // From here on the file knows its size on disk.
+    file.length()?;
     let alignment = if access.direct { direct_alignment(&file) } else { 1 };
-    Ok(Gluster::new(file, options, alignment, access.no_flush, size.allocated))
+    Ok(Gluster::new(file, options, alignment, access.no_flush))
 }
 
 /// What requests must be multiples of when the bricks bypass their page cache, in bytes.

@@ -65,7 +65,7 @@ impl Gluster {
         let (file, alignment) = (Arc::clone(&self.file), self.alignment);
         let change = self.file.begin_change();
         spawn_blocking(rq, move || {
-            let old = file.size()?.length;
+            let old = file.length()?;
             let length = fitting(old, truncate.length, alignment, truncate.exact)?;
             resize(&file, old, length, truncate.preallocation)
         })

@@ -3,7 +3,7 @@
 
 //! What an open gluster node keeps.
 
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
 
 use super::error::Error;
@@ -27,42 +27,8 @@ pub struct Gluster {
     /// Who searches is alone here, so that a silent server keeps one thread per node; and so is who writes zeroes. Where the last hole
     /// that was found ended, and data began, in bytes; a hint, which may have become wrong.
     pub(super) data_after_hole: RwLock<i64>,
-    /// What the file was last known to occupy, in bytes.
-    pub(super) allocated: Arc<Allocated>,
     /// Whether a loss of acknowledged writes was reported.
     is_loss_reported: AtomicBool,
-}
-
-/// The last known size on disk, and whether somebody is asking for it.
-#[derive(Debug, Default)]
-pub(super) struct Allocated {
-    pub(super) bytes: AtomicI64,
-    is_asked: AtomicBool,
-}
-
-impl Allocated {
-    /// Takes the right to ask, unless somebody has it.
-    pub(super) fn ask(this: &Arc<Self>) -> Option<Asking> {
-        let is_asked = this.is_asked.swap(true, Ordering::Acquire);
-        (!is_asked).then(|| Asking(Arc::clone(this)))
-    }
-}
-
-/// The right to ask for the size on disk; given back when it is dropped.
-#[derive(Debug)]
-pub(super) struct Asking(Arc<Allocated>);
-
-impl Asking {
-    /// Notes the answer.
-    pub(super) fn answer(&self, bytes: i64) {
-        self.0.bytes.store(bytes, Ordering::Relaxed);
-    }
-}
-
-impl Drop for Asking {
-    fn drop(&mut self) {
-        self.0.is_asked.store(false, Ordering::Release);
-    }
 }
 
 /// What a node does after a loss, to be added to the report of it.
@@ -79,14 +45,7 @@ fn report_loss(name: &str, options: &Options, work: &str, errno: Errno, conseque
 
 impl Gluster {
     /// A node that has just been opened.
-    pub(super) fn new(
-        file: Arc<File>,
-        options: Options,
-        alignment: u32,
-        no_flush: bool,
-        allocated: i64,
-    ) -> Self {
-        let allocated = Arc::new(Allocated { bytes: AtomicI64::new(allocated), ..Allocated::default() });
+    pub(super) fn new(file: Arc<File>, options: Options, alignment: u32, no_flush: bool) -> Self {
         Self {
             file,
             options,
@@ -94,7 +53,6 @@ impl Gluster {
             no_flush,
             is_write_through: AtomicBool::new(false),
             data_after_hole: RwLock::new(-1),
-            allocated,
             is_loss_reported: AtomicBool::new(false),
         }
     }

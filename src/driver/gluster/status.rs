@@ -1,17 +1,15 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Length, size on disk and block status. No query waits long for a server that is away.
+//! Length, size on disk and block status. No query of the monitor waits for a server.
 
-use std::sync::atomic::Ordering;
-use std::sync::{mpsc, Arc};
-use std::time::Duration;
+use std::sync::Arc;
 
 use super::error::Error;
-use super::state::{Allocated, Asking, Gluster};
+use super::state::Gluster;
 use crate::backend::gfapi::{File, Span, Target};
 use crate::errno::{Errno, ToErrno};
-use crate::host::{spawn_blocking, spawn_thread, spawn_waiting, Request};
+use crate::host::{spawn_blocking, spawn_waiting, Request};
 use crate::range::ByteRange;
 
 /// What a range is.
@@ -23,46 +21,22 @@ pub struct BlockStatus {
     pub zero: bool,
 }
 
-/// How long a query for the size on disk waits for the server. QEMU asks in the middle of monitor commands.
-const ALLOCATED_TIMEOUT: Duration = Duration::from_millis(100);
-
 impl Gluster {
-    /// Length of the file in bytes.
+    /// Length of the file in bytes. QEMU remembers it for its queries, and asks only when it opens, resizes or activates the node.
     ///
     /// # Errors
     /// The server's; `ENOMEDIUM` after a loss.
     pub async fn length(&self, rq: &Request) -> Result<i64, Error> {
         self.check_usable()?;
         let file = Arc::clone(&self.file);
-        Ok(spawn_blocking(rq, move || file.size()).await??.length)
+        Ok(spawn_blocking(rq, move || file.length()).await??)
     }
 
-    /// Bytes that the file occupies on its bricks; while the server is away, what it was last known to occupy.
-    ///
-    /// # Errors
-    /// The server's.
+    /// Bytes that the file was last known to occupy on its bricks. An old value is refreshed in the background.
     // DIVERGES: the C driver waits for the server for as long as it takes, in the middle of query-block and with the monitor.
-    pub fn allocated(&self) -> Result<i64, Error> {
-        let last = self.allocated.bytes.load(Ordering::Relaxed);
-        // Else the last one who asked is still waiting.
-        let Some(asking) = Allocated::ask(&self.allocated) else { return Ok(last) };
-        let (send, receive) = mpsc::sync_channel(1);
-        let query = Query { file: Arc::clone(&self.file), asking };
-        // A thread of its own: who closes the file may wait for it, and must not wait for calls of other nodes.
-        spawn_thread("qbr-gluster-size", move || {
-            let result = query.file.size().map(|size| size.allocated);
-            if let Ok(bytes) = result {
-                query.asking.answer(bytes);
-            }
-            // Before the answer: who gets it may ask again, and expects to be told what is so then.
-            drop(query);
-            // Nobody listens any more if that took too long.
-            drop(send.send(result));
-        })?;
-        match receive.recv_timeout(ALLOCATED_TIMEOUT) {
-            Ok(result) => Ok(result?),
-            Err(_) => Ok(last),
-        }
+    #[must_use]
+    pub fn allocated(&self) -> i64 {
+        self.file.allocated()
     }
 
     /// Whether a range is data or zeroes.
@@ -101,12 +75,6 @@ impl Gluster {
             }
         })
     }
-}
-
-/// Somebody who asks for the size on disk. A node that is being closed waits for it, so the file has to go first.
-struct Query {
-    file: Arc<File>,
-    asking: Asking,
 }
 
 /// What begins at an offset, and where it ends.

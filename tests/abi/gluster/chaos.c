@@ -526,7 +526,7 @@ static void ask_sizes(struct node *node)
 
         CHECK(length == node->image->sectors * SECTOR || !succeeded(node, "a length", length));
         length = gluster.get_allocated_file_size(&node->bs);
-        CHECK((length >= 0 && length <= ROOM * SECTOR) || !succeeded(node, "a size on disk", length));
+        CHECK(length >= 0 && length <= ROOM * SECTOR);
     }
 }
 

@@ -468,8 +468,43 @@ TEST(allocated_size_counts_data)
     CHECK_INT(request_run((struct request) { .op = OP_ALLOCATED, .bs = &bs }), 4 * FAKE_PIECE);
     fake_image_fill(IMAGE, 0, FAKE_PIECE);
     wait_allocated(&bs, 5 * FAKE_PIECE);
+    gluster.close(&bs);
+    fake_wait_for_no_file();
+}
+
+/* Writes to a piece that is data already. */
+static void write_a_piece(BlockDriverState *bs)
+{
+    QEMUIOVector *qiov = qiov_flat(FAKE_PIECE);
+
+    CHECK_INT(do_write(bs, 4 * FAKE_PIECE, qiov), 0);
+    qiov_free(qiov);
+}
+
+TEST(allocated_size_comes_from_memory_and_is_refreshed_behind_the_query)
+{
+    BlockDriverState bs = { 0 };
+
+    open_with_hole_for(&bs, QBR_O_RDWR);
+    fake_image_fill(IMAGE, 0, FAKE_PIECE);
+    write_a_piece(&bs);
+    CHECK_INT(gluster.get_allocated_file_size(&bs), 4 * FAKE_PIECE);
+    wait_allocated(&bs, 5 * FAKE_PIECE);
+    gluster.close(&bs);
+    fake_wait_for_no_file();
+}
+
+TEST(allocated_size_is_the_last_known_one_while_refreshes_fail)
+{
+    BlockDriverState bs = { 0 };
+
+    open_with_hole_for(&bs, QBR_O_RDWR);
+    fake_image_fill(IMAGE, 0, FAKE_PIECE);
+    write_a_piece(&bs);
     fake_fail(FAKE_FSTAT, EIO);
-    wait_allocated(&bs, -EIO);
+    while (fake_count(FAKE_FSTAT) < 3) {
+        CHECK_INT(gluster.get_allocated_file_size(&bs), 4 * FAKE_PIECE);
+    }
     fake_pass(FAKE_FSTAT);
     wait_allocated(&bs, 5 * FAKE_PIECE);
     gluster.close(&bs);
@@ -482,14 +517,16 @@ TEST(allocated_size_of_a_silent_server_is_the_last_known_one_and_soon)
     int64_t start;
     unsigned i;
 
-    open_with_hole(&bs);
+    open_with_hole_for(&bs, QBR_O_RDWR);
+    write_a_piece(&bs);
     fake_close_gate(FAKE_FSTAT);
     start = now_ms();
     for (i = 0; i < 100; i++) {
         CHECK_INT(gluster.get_allocated_file_size(&bs), 4 * FAKE_PIECE);
     }
-    /* Only the first one waits at all. Generous: the machine may be busy. */
+    /* Generous: the machine may be busy. */
     CHECK(now_ms() - start < 5000);
+    fake_wait_for(FAKE_FSTAT, 2);
     CHECK_INT(fake_count(FAKE_FSTAT), 2);
     fake_open_gate(FAKE_FSTAT);
     gluster.close(&bs);
@@ -505,11 +542,14 @@ static void *answer_late(void *opaque)
     return NULL;
 }
 
-/* Asks a server that is silent. */
+/* Asks a server that is silent. The node has written since it last asked. */
 static void ask_silent_server(BlockDriverState *bs)
 {
+    unsigned asked = fake_count(FAKE_FSTAT);
+
     fake_close_gate(FAKE_FSTAT);
     CHECK_INT(gluster.get_allocated_file_size(bs), 4 * FAKE_PIECE);
+    fake_wait_for(FAKE_FSTAT, asked + 1);
 }
 
 /* Asks a server that is silent for a while. */
@@ -520,15 +560,6 @@ static pthread_t ask_for_late_answer(BlockDriverState *bs)
     ask_silent_server(bs);
     CHECK_INT(pthread_create(&thread, NULL, answer_late, NULL), 0);
     return thread;
-}
-
-/* Writes to a piece that is data already. */
-static void write_a_piece(BlockDriverState *bs)
-{
-    QEMUIOVector *qiov = qiov_flat(FAKE_PIECE);
-
-    CHECK_INT(do_write(bs, 4 * FAKE_PIECE, qiov), 0);
-    qiov_free(qiov);
 }
 
 TEST(close_after_a_write_waits_for_the_size_on_disk_so_that_the_file_is_closed)
@@ -559,7 +590,7 @@ TEST(reopen_after_a_write_waits_for_the_size_on_disk_so_that_the_old_file_is_clo
     pthread_join(thread, NULL);
     CHECK_INT(gluster.get_allocated_file_size(&bs), 4 * FAKE_PIECE);
     gluster.close(&bs);
-    CHECK_INT(fake_open_files(), 0);
+    fake_wait_for_no_file();
 }
 
 TEST(close_of_a_flushed_file_does_not_wait_for_the_size_on_disk)
@@ -574,6 +605,8 @@ TEST(close_of_a_flushed_file_does_not_wait_for_the_size_on_disk)
     ask_silent_server(&bs);
     gluster.reopen_commit(&state);
     CHECK_INT(fake_open_files(), 2);
+    write_a_piece(&bs);
+    CHECK_INT(do_flush(&bs), 0);
     ask_silent_server(&bs);
     gluster.close(&bs);
     CHECK_INT(fake_open_files(), 2);
@@ -585,9 +618,10 @@ TEST(allocated_size_is_asked_anew_after_a_time_without_threads)
 {
     BlockDriverState bs = { 0 };
 
-    open_with_hole(&bs);
+    open_with_hole_for(&bs, QBR_O_RDWR);
+    write_a_piece(&bs);
     threads_run_out(true);
-    CHECK_INT(gluster.get_allocated_file_size(&bs), -EAGAIN);
+    CHECK_INT(gluster.get_allocated_file_size(&bs), 4 * FAKE_PIECE);
     threads_run_out(false);
     fake_image_fill(IMAGE, 0, FAKE_PIECE);
     wait_allocated(&bs, 5 * FAKE_PIECE);
