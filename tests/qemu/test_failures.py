@@ -27,13 +27,6 @@ def volume(t, name, kind, *settings, restart=False):
     return name
 
 
-def is_healed(t, name):
-    """The three bricks are all there and have the same data."""
-    found = t.gluster.cli("volume", "heal", name, "info")
-    counts = [line.split(":")[1].strip() for line in found.splitlines() if line.startswith("Number of entries")]
-    return len(counts) == 3 and all(count == "0" for count in counts)
-
-
 @test(alone=True)
 def brick_killed_and_restarted_under_load_loses_nothing(t):
     name = volume(t, "crash", "replica3")
@@ -47,7 +40,7 @@ def brick_killed_and_restarted_under_load_loses_nothing(t):
                 # The next one only goes when the last one has caught up: two of three must always agree.
                 t.gluster.kill_brick(name, index)
                 t.gluster.restart_bricks(name)
-                wait_for(lambda: is_healed(t, name), 120, "healing")
+                wait_for(lambda: t.gluster.is_healed(name), 120, "healing")
         except Exception as error:
             trouble.append(error)
         finally:

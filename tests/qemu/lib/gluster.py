@@ -65,6 +65,12 @@ class Gluster:
     def restart_bricks(self, volume):
         self._call("restart-bricks", volume)
 
+    def is_healed(self, volume):
+        """The three bricks are all there and have the same data."""
+        found = self.cli("volume", "heal", volume, "info")
+        counts = [line.split(":")[1].strip() for line in found.splitlines() if line.startswith("Number of entries")]
+        return len(counts) == 3 and all(count == "0" for count in counts)
+
     def stop_glusterd(self):
         self._call("stop-glusterd")
 

@@ -10,9 +10,11 @@ from .guest import NEXT, PORTS, RAM, SLOT, WRITABLE, Guest
 from .harness import check
 from .model import compare
 
-READ, WRITE, DISCARD, ZEROES = 0, 1, 11, 13
+READ, WRITE, FLUSH, DISCARD, ZEROES = 0, 1, 4, 11, 13
 UNMAP = 1
 MQ, CAN_DISCARD, CAN_ZERO = 1 << 12, 1 << 13, 1 << 14
+# A guest that doesn't take these gets no write cache, whatever the device's options say.
+WRITE_CACHE = 1 << 9 | 1 << 11
 NO_INTERRUPT = 1
 SECTOR, UNIT = 512, 16384
 # Where things are in the guest's memory: rings, headers and states of requests, their data.
@@ -27,9 +29,9 @@ class Request:
 
 
 class Disk:
-    """A disk of a guest."""
+    """A disk of a guest. `options` are the device's; it has no write cache unless they have `write-cache`."""
 
-    def __init__(self, guest, number, node, queues, slots, iothreads):
+    def __init__(self, guest, number, node, queues, slots, iothreads, options=()):
         self._guest, self._slots, self._count = guest, slots, queues * slots
         self._ports, self._first = PORTS + number * 0x100, number * self._count
         self._free = [list(range(slots)) for _ in range(queues)]
@@ -37,13 +39,16 @@ class Disk:
         self._requests = {}
         address = SLOT + number
         self._device = {"driver": "virtio-blk-pci", "id": f"disk{number}", "drive": node, "addr": f"{address:02x}", "disable-modern": True,
-                        "num-queues": queues, "iothread-vq-mapping": [{"iothread": name} for name in iothreads]}
+                        "num-queues": queues, **dict(options)}
+        if iothreads:
+            self._device["iothread-vq-mapping"] = [{"iothread": name} for name in iothreads]
         guest.raw("device_add", self._device)
         guest.configure(address, 0x10, self._ports)
         guest.configure(address, 0x04, 5)
         for state in (0, 1, 3):
             self._out("b", 18, state)
-        self._out("l", 4, guest.ask(f"inl {self._ports:#x}") & (MQ | CAN_DISCARD | CAN_ZERO))
+        features = MQ | CAN_DISCARD | CAN_ZERO | (WRITE_CACHE if "write-cache" in options else 0)
+        self._out("l", 4, guest.ask(f"inl {self._ports:#x}") & features)
         for queue in range(queues):
             self._out("w", 14, queue)
             self._size = guest.ask(f"inw {self._ports + 12:#x}")

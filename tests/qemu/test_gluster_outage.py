@@ -1,0 +1,116 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""A machine that was paused for an outage of its volume goes on afterwards, unless acknowledged data may be lost."""
+
+import os
+import signal
+
+from lib.harness import check, check_equal, test, wait_for
+from lib.model import compare
+from lib.nbd import Client
+from lib.qmp import Daemon
+from lib.virtio import FLUSH, READ, WRITE, Disk, Mix, QueueGuest, Request, run
+
+SHARD, UNIT, UNITS = 64 << 20, 16384, 24
+# The instructions HLT, and a jump back to it.
+HALT = b"\xf4\xeb\xfd"
+
+
+class HaltedGuest(QueueGuest):
+    """A guest for the distributions' emulators, which lack the accelerator qtest: its processor halts at once."""
+
+    def _words(self, name):
+        words = list(super()._words(name))
+        words[words.index("qtest")] = "tcg"
+        with open(words[words.index("-bios") + 1], "r+b") as firmware:
+            firmware.seek(0xFFF0)
+            firmware.write(HALT)
+        return words
+
+    def is_paused(self):
+        return self.command("query-status")["status"] == "io-error"
+
+
+def plug(t, guest, number, name, write_cache, on_error="stop"):
+    """A new raw image with cache.direct=on as a disk of the guest."""
+    location = {key: value for key, value in t.node(name, "virt").items() if key not in ("driver", "node-name")}
+    check_equal(guest.create(location, 3 * SHARD), None)
+    common = {"cache": {"direct": True}, "discard": "unmap"}
+    file = t.node(name, "virt", f"{name}-file", debug=7, logfile=t.path("client.log"), **common)
+    guest.add({"driver": "raw", "node-name": name, "file": file, **common})
+    return Disk(guest, number, name, 1, 8, (), {"write-cache": write_cache, "werror": on_error, "rerror": on_error})
+
+
+def finish(disk):
+    """Wait for the one request in flight; virtio's status, and what was read."""
+    ((_, _, status, data),) = run([disk], lambda *_: [])
+    return status, data
+
+
+def call(disk, request):
+    disk.submit(0, [request])
+    return finish(disk)
+
+
+def reconnections(t):
+    """How often the guest's client has got a brick back, and has opened its files there again."""
+    with open(t.path("client.log"), encoding="utf-8", errors="replace") as log:
+        return log.read().count("notifying CHILD_UP")
+
+
+def place(unit):
+    """The units are spread over three shards."""
+    return unit % 3 * SHARD + unit * UNIT
+
+
+@test(core=True, alone=True)
+def paused_machine_goes_on_after_two_of_three_bricks_were_killed(t):
+    t.gluster.volume("virt", "replica3")
+    t.gluster.volume_set("virt", "group", "virt")
+    with HaltedGuest(t.cell, t.work, 0) as guest:
+        busy = plug(t, guest, 0, "busy", "off")
+        flushed = plug(t, guest, 1, "flushed", "on")
+        unflushed = plug(t, guest, 2, "unflushed", "on", "report")
+        for disk in (flushed, unflushed):
+            check_equal(call(disk, Request(WRITE, SHARD, data=b"a" * 4096))[0], 0)
+        check_equal(call(flushed, Request(FLUSH, 0, 512))[0], 0)
+        mix = Mix(1, UNITS, UNIT, place, kinds="wwwwrzD")
+        mix.left = 1 << 30
+
+        def work():
+            """Keep the queue of the busy disk full; how many requests have ended so far."""
+            for done in busy.done(0):
+                mix.finish(*done)
+            busy.submit(0, mix.take(1, 0, busy.room(0)))
+            return mix.done
+
+        wait_for(lambda: work() >= 50, 60, "50 requests")
+        # The second brick dies under requests in flight.
+        t.gluster.kill_brick("virt", 0)
+        (second, _) = t.gluster.brick_pids("virt")
+        work()
+        os.kill(second, signal.SIGKILL)
+        wait_for(lambda: work() and guest.is_paused(), 60, "the pause")
+        flushed.submit(0, [Request(WRITE, SHARD + 4096, data=b"b" * 4096)])
+        # Without a quorum the machine just pauses again.
+        guest.command("cont")
+        wait_for(guest.is_paused, 60, "the second pause")
+        t.gluster.restart_bricks("virt")
+        # As docs/gluster.md says: any earlier, Gluster may read from a brick that lacks writes.
+        wait_for(lambda: reconnections(t) >= 2, 30, "the reconnection")
+        wait_for(lambda: t.gluster.is_healed("virt"), 60, "healing")
+        before = work()
+        guest.command("cont")
+        wait_for(lambda: work() >= before + 50, 30, "50 requests after the outage")
+        mix.left = 0
+        wait_for(lambda: work() and not busy.in_flight(), 60, "the end of the requests")
+        check_equal(finish(flushed)[0], 0)
+        compare(b"a" * 4096 + b"b" * 4096, call(flushed, Request(READ, SHARD, 8192))[1], "the flushed disk")
+        check(call(unflushed, Request(READ, SHARD, 4096))[0], "a disk goes on whose unflushed write may be lost")
+        losses = [line for line in guest.output().splitlines() if "may be lost" in line]
+        check(len(losses) == 1 and "unflushed" in losses[0], losses)
+        guest.unmap()
+    with Daemon(t.stock, t.work) as daemon:
+        daemon.add(t.node("busy", "virt", **{"read-only": True}))
+        with Client(t.work, daemon.export(writable=False)) as client:
+            for unit, data in mix.data.items():
+                compare(data, client.read(place(unit), UNIT), f"unit {unit}, as the C driver reads it")
