@@ -13,6 +13,7 @@ mod error;
 mod io;
 mod missed;
 mod open;
+mod ranges;
 mod read;
 mod repair;
 mod resize;
