@@ -152,7 +152,7 @@ impl Quorum {
         let event = event_of(QuorumOp::Flush, ByteRange::EMPTY);
         let children = self.list();
         let mut operations = self.pool.take_bare(children.len())?;
-        let to_flush = self.missed.begin_flush(children);
+        let to_flush = self.missed.begin_flush();
         operations.run(rq, children, Op::Flush, ByteRange::EMPTY, Some(event), |_| true).await?;
         // DIVERGES: a flush that fails sends QUORUM_FAILURE too; in the C driver it does not.
         self.check_threshold(&operations, children, bs, event)?;
@@ -186,7 +186,7 @@ impl Quorum {
         let outcomes =
             children.iter().enumerate().map(|(index, child)| (*child, operations.result(index).is_ok()));
         if !self.missed.is_empty() || outcomes.clone().any(|(_, has_it)| !has_it) {
-            self.missed.note_write(range, outcomes);
+            self.missed.note_write(children, range, outcomes);
         }
     }
 

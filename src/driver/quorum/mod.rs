@@ -15,6 +15,7 @@ mod missed;
 mod open;
 mod ranges;
 mod read;
+mod record;
 mod repair;
 mod resize;
 mod slow_zeroes;

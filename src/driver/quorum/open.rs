@@ -31,7 +31,7 @@ impl Quorum {
             if range.is_empty() {
                 continue;
             }
-            self.missed.note(range, std::iter::once((*child, false)));
+            self.missed.note(self.list(), range, std::iter::once((*child, false)));
             report_warning(&format!(
                 "quorum node '{}': {} (node '{}') has {own} bytes, and the quorum has {length}; to make them equal, resize the \
                  quorum to {length} bytes",

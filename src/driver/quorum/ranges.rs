@@ -12,11 +12,24 @@ use crate::range::ByteRange;
 pub(super) struct Ranges(BTreeMap<i64, i64>);
 
 impl Ranges {
-    /// A child that has missed more ranges counts as having missed all that is between them. This limits the memory.
-    const MOST: usize = 1 << 16;
-
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// The number of ranges.
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// The ranges between them, in ascending order.
+    pub(super) fn gaps(&self) -> impl Iterator<Item = ByteRange> + '_ {
+        let ends_and_starts = self.0.values().zip(self.0.keys().skip(1));
+        ends_and_starts.filter_map(|(end, start)| ByteRange::new(*end, start.saturating_sub(*end)).ok())
+    }
+
+    /// Whether a byte of `range`, which is not empty, is in one of them.
+    pub(super) fn overlaps(&self, range: ByteRange) -> bool {
+        self.last_before(range.end()).is_some_and(|(_, end)| end > range.offset())
     }
 
     pub(super) fn add(&mut self, range: ByteRange) {
@@ -31,11 +44,6 @@ impl Ranges {
             (start, end) = (start.min(other), end.max(until));
         }
         self.0.insert(start, end);
-        if self.0.len() > Self::MOST {
-            let first = self.0.first_key_value().map_or(start, |(first, _)| *first);
-            let last = self.0.last_key_value().map_or(end, |(_, last)| *last);
-            self.0 = BTreeMap::from([(first, last)]);
-        }
     }
 
     pub(super) fn remove(&mut self, range: ByteRange) {
@@ -78,14 +86,14 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_are_too_many_become_one() {
+    fn gaps_are_between_the_ranges_and_overlap_none() {
         let mut ranges = Ranges::default();
-        let last = i64::try_from(Ranges::MOST).unwrap();
-        for number in 0..=last {
-            ranges.add(range(number.saturating_mul(10), 5));
+        for offset in [10, 20, 40] {
+            ranges.add(range(offset, 5));
         }
-        assert_eq!(ranges.0.len(), 1);
-        assert_eq!(ranges.at(7), (true, last.saturating_mul(10).saturating_add(5)));
+        assert_eq!(ranges.gaps().collect::<Vec<_>>(), [range(15, 5), range(25, 15)]);
+        assert!(!ranges.gaps().any(|gap| ranges.overlaps(gap)));
+        assert!(ranges.overlaps(range(14, 2)) && ranges.overlaps(range(15, 6)));
     }
 
     proptest! {

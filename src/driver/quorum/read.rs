@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering;
 
 use super::error::Error;
 use super::io::event_of;
-use super::missed::Section;
 use super::options::ReadPattern;
+use super::record::Section;
 use super::repair::Tracked;
 use super::state::Quorum;
 use super::vote;
@@ -169,7 +169,7 @@ impl Quorum {
         let repaired = bad.iter().filter(|index| operations.result(**index).is_ok());
         let repaired = repaired.filter_map(|index| Some((*children.get(*index)?, true)));
         if !self.missed.is_empty() {
-            self.missed.note(range, repaired);
+            self.missed.note(children, range, repaired);
         }
     }
 

@@ -43,7 +43,7 @@ impl Quorum {
             if is_shrink {
                 // Those that have failed may have been shrunk all the same.
                 let cut = done.iter().copied().chain(failures.iter().map(|failure| failure.child));
-                self.missed.note(changed, cut.map(|child| (child, false)));
+                self.missed.note(self.list(), changed, cut.map(|child| (child, false)));
             }
             let outcome = put_back(&done, &failures, length, old);
             let failure = failures.into_iter().chain(lost).next();
@@ -55,7 +55,11 @@ impl Quorum {
             event.bad(failure.child, Some(failure.errno));
         }
         if done.len() < self.list().len() || !self.missed.is_empty() {
-            self.missed.note(changed, self.list().iter().map(|child| (*child, done.contains(child))));
+            self.missed.note(
+                self.list(),
+                changed,
+                self.list().iter().map(|child| (*child, done.contains(child))),
+            );
         }
         Ok(())
     }

@@ -44,7 +44,7 @@ impl Quorum {
             pool: Pool::new(),
             repairs: options.rewrite_corrupted.then(Repairs::default),
             waiting_reads: AtomicUsize::new(0),
-            missed: Missed::default(),
+            missed: Missed::new(options.threshold),
             are_lengths_compared: AtomicBool::new(false),
             slow_zeroes: SlowZeroes::new(),
         }

@@ -5,8 +5,8 @@
 
 use super::error::Error;
 use super::io::event_of;
-use super::missed::Section;
 use super::options::ReadPattern;
+use super::record::Section;
 use super::state::Quorum;
 use super::vote;
 use crate::abi::QBR_BLOCK_ZERO;

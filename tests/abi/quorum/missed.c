@@ -252,6 +252,64 @@ TEST(zeroes_that_a_child_has_missed_are_read)
     qiov_free(qiov);
 }
 
+/* --- Long outages --------------------------------------------------------------------------------------------------------- */
+
+#define PLACES 70000
+#define STRIDE 32
+#define SMALL 8
+
+/* Child @bad misses a write of SMALL bytes at each of the first PLACES multiples of STRIDE. */
+static void miss_scattered_writes(struct voters *voters, unsigned bad)
+{
+    QEMUIOVector *news = qiov_of_news(SMALL);
+    unsigned place;
+
+    disk_fail(voters->disk[bad], QBR_CHILD_WRITE, EIO);
+    for (place = 0; place < PLACES; place++) {
+        CHECK_INT(quorum_write(&voters->bs, place * STRIDE, news), 0);
+        events_take();
+    }
+    disk_fail(voters->disk[bad], QBR_CHILD_WRITE, 0);
+    qiov_free(news);
+}
+
+TEST(child_that_has_missed_many_writes_is_read_between_them)
+{
+    QEMUIOVector *qiov = qiov_flat(STRIDE - SMALL);
+    struct voters voters;
+
+    voters_open(&voters, 2, PLACES * STRIDE, "vote-threshold=#1,read-pattern=fifo");
+    miss_scattered_writes(&voters, 1);
+    disk_lose(voters.disk[0]);
+    CHECK_INT(quorum_read(&voters.bs, STRIDE + SMALL, qiov), 0);
+    CHECK(qiov_is_intact(qiov, STRIDE + SMALL));
+    CHECK(quorum_read(&voters.bs, STRIDE, qiov) < 0);
+    end(&voters);
+    qiov_free(qiov);
+}
+
+TEST(write_that_one_child_has_missed_is_read_and_flushed_after_a_long_outage_of_the_other)
+{
+    QEMUIOVector *news = qiov_of_news(SMALL), *qiov = qiov_flat(SMALL);
+    struct voters voters;
+    unsigned at;
+
+    voters_open(&voters, 2, PLACES * STRIDE, "vote-threshold=#1,read-pattern=fifo");
+    disk_fail_some(voters.disk[0], QBR_CHILD_WRITE, 0, 1, EIO);
+    CHECK_INT(quorum_write(&voters.bs, 2 * SMALL, news), 0);
+    miss_scattered_writes(&voters, 1);
+    CHECK_INT(quorum_read(&voters.bs, 2 * SMALL, qiov), 0);
+    for (at = 0; at < SMALL; at++) {
+        CHECK_INT(qiov_byte(qiov, at), qiov_byte(news, at));
+    }
+    /* Only the second child can make that write durable. */
+    disk_fail(voters.disk[1], QBR_CHILD_FLUSH, EIO);
+    CHECK_INT(quorum_flush(&voters.bs), -EIO);
+    end(&voters);
+    qiov_free(news);
+    qiov_free(qiov);
+}
+
 /* --- Flushes -------------------------------------------------------------------------------------------------------------- */
 
 TEST(flush_fails_if_only_a_child_that_has_missed_a_write_is_flushed)
