@@ -34,8 +34,10 @@ struct State {
     missed: Record<Child>,
     /// The writes among that which no successful flush has covered.
     unflushed: Record<Child>,
-    /// How many writes were recorded.
-    writes: u64,
+    /// The writes among those that ended after the last flush began.
+    since_flush: Record<Child>,
+    /// The number of that flush.
+    last_flush: u64,
     /// The images of the children that are in `missed`.
     images: Vec<ChildImage>,
 }
@@ -65,7 +67,9 @@ impl State {
         self.missed.remove(child, range);
         let is_in_sync = self.missed.ranges(child).is_none();
         // Gaps that were closed in one record may be open in another.
-        self.unflushed.remove(child, if is_in_sync { ByteRange::ALL } else { range });
+        let range = if is_in_sync { ByteRange::ALL } else { range };
+        self.unflushed.remove(child, range);
+        self.since_flush.remove(child, range);
         if is_in_sync {
             self.images.retain(|image| image.child != child);
         }
@@ -79,7 +83,7 @@ impl State {
         self.missed.add(child, range);
         if is_write {
             self.unflushed.add(child, range);
-            self.writes = self.writes.wrapping_add(1);
+            self.since_flush.add(child, range);
         }
     }
 }
@@ -87,9 +91,9 @@ impl State {
 /// What a flush has to make durable that not all children have.
 #[derive(Debug)]
 pub(super) struct ToFlush {
-    /// How many writes were recorded when it began.
-    writes: u64,
-    /// What children lacked then. What they have got since may have come behind their own flush.
+    /// The number of the flush.
+    number: u64,
+    /// What children lacked when it began. What they have got since may have come behind their own flush.
     unflushed: Record<Child>,
 }
 
@@ -99,7 +103,8 @@ impl Missed {
         // One child in sync decides a read. A flush counts the children in sync, and must not be content with fewer because of a closed gap.
         let missed = Record::new(Limits { ranges: MISSED_RANGES, in_sync: 1 });
         let unflushed = Record::new(Limits { ranges: UNFLUSHED_RANGES, in_sync: threshold });
-        let state = State { missed, unflushed, writes: 0, images: Vec::new() };
+        let since_flush = unflushed.clone();
+        let state = State { missed, unflushed, since_flush, last_flush: 0, images: Vec::new() };
         Self { any: AtomicBool::new(false), state: Mutex::new(state) }
     }
 
@@ -149,6 +154,7 @@ impl Missed {
         }
         state.missed.limit_memory(children.len());
         state.unflushed.limit_memory(children.len());
+        state.since_flush.limit_memory(children.len());
         self.publish(&state);
     }
 
@@ -157,9 +163,11 @@ impl Missed {
         if self.is_empty() {
             return None;
         }
-        let state = self.lock();
+        let mut state = self.lock();
+        state.since_flush.clear();
+        state.last_flush = state.last_flush.wrapping_add(1);
         (!state.unflushed.is_empty())
-            .then(|| ToFlush { writes: state.writes, unflushed: state.unflushed.clone() })
+            .then(|| ToFlush { number: state.last_flush, unflushed: state.unflushed.clone() })
     }
 
     /// It has ended; `flushed` has the numbers of the children that were flushed. Returns whether all that it had to make durable is so now,
@@ -175,8 +183,9 @@ impl Missed {
             return false;
         }
         let mut state = self.lock();
-        if state.writes == flush.writes {
-            state.unflushed.clear();
+        // The block layer runs one flush of a node at a time. If a later one has begun all the same, that one clears the record.
+        if state.last_flush == flush.number {
+            state.unflushed = state.since_flush.clone();
         }
         true
     }

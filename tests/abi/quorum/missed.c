@@ -392,6 +392,50 @@ TEST(flush_counts_a_child_for_the_writes_that_it_had_when_the_flush_began)
     qiov_free(news);
 }
 
+/* The second child misses a write at offset 0 while a flush is in flight, which succeeds. */
+static void miss_a_write_during_a_flush(struct voters *voters)
+{
+    QEMUIOVector *news = qiov_of_news(BYTES);
+    struct quorum_request *flush;
+
+    disk_mode(voters->disk[0], QBR_CHILD_FLUSH, DISK_WHEN_RELEASED);
+    flush = quorum_start(loop_default(), (struct quorum_request) { .op = Q_FLUSH, .bs = &voters->bs });
+    disk_wait_held(voters->disk[0], QBR_CHILD_FLUSH, 1);
+    disk_fail_some(voters->disk[1], QBR_CHILD_WRITE, 0, 1, ENOSPC);
+    CHECK_INT(quorum_write(&voters->bs, 0, news), 0);
+    disk_release(voters->disk[0], QBR_CHILD_FLUSH);
+    CHECK_INT(quorum_finish(flush), 0);
+    qiov_free(news);
+}
+
+TEST(flush_does_not_cover_a_write_that_is_missed_meanwhile)
+{
+    struct voters voters;
+
+    voters_open(&voters, 2, LENGTH, "vote-threshold=#1");
+    write_news(&voters, 1);
+    miss_a_write_during_a_flush(&voters);
+    disk_fail(voters.disk[0], QBR_CHILD_FLUSH, EIO);
+    CHECK_INT(quorum_flush(&voters.bs), -EIO);
+    end(&voters);
+}
+
+TEST(flush_covers_earlier_writes_although_another_is_missed_meanwhile)
+{
+    QEMUIOVector *news = qiov_of_news(BYTES);
+    struct voters voters;
+
+    voters_open(&voters, 2, LENGTH, "vote-threshold=#1");
+    write_news(&voters, 1);
+    miss_a_write_during_a_flush(&voters);
+    /* Now the second child has all that is not durable yet. */
+    CHECK_INT(quorum_write(&voters.bs, 0, news), 0);
+    disk_fail(voters.disk[0], QBR_CHILD_FLUSH, EIO);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    end(&voters);
+    qiov_free(news);
+}
+
 /* --- Votes on each sector ------------------------------------------------------------------------------------------------- */
 
 TEST(children_that_are_wrong_in_different_sectors_spoil_no_read)
