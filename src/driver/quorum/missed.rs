@@ -197,10 +197,14 @@ impl Missed {
         }
     }
 
-    /// A child was removed.
-    pub(super) fn forget(&self, child: Child) {
+    /// A child was removed, and `others` remain. `range` is the whole node.
+    pub(super) fn forget(&self, child: Child, others: &[Child], range: ByteRange) {
         let mut state = self.lock();
         state.remove(child, ByteRange::ALL);
+        // The data of an only child is the node's data, which a child that is added later has copied.
+        if let [only] = others {
+            state.remove(*only, range.truncate(only.known_length()));
+        }
         self.publish(&state);
     }
 

@@ -93,18 +93,17 @@ impl Quorum {
     /// A child of this node, `bs`, was taken out of the list, and is to be detached. Warns if it was the only one that has all writes.
     // DIVERGES: who removes the only child that has all writes is warned; the C driver does not know of such children.
     pub fn forget(&self, bs: Bs, child: Child) {
-        if let Ok(range) = ByteRange::new(0, bs.known_length()) {
-            if self.missed.has_alone(child, self.list(), range) {
-                report_warning(&format!(
-                    "quorum node '{}': {} (node '{}') was removed, and all other children have missed writes that it has; reads \
-                     give the old data there now",
-                    bs.name(),
-                    child.name(),
-                    child.node_name()
-                ));
-            }
+        let range = ByteRange::ALL.truncate(bs.known_length());
+        if self.missed.has_alone(child, self.list(), range) {
+            report_warning(&format!(
+                "quorum node '{}': {} (node '{}') was removed, and all other children have missed writes that it has; reads \
+                 give the old data there now",
+                bs.name(),
+                child.name(),
+                child.node_name()
+            ));
         }
-        self.missed.forget(child);
+        self.missed.forget(child, self.list(), range);
     }
 
     /// Another child was added, which may write zeroes quickly.

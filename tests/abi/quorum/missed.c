@@ -116,6 +116,30 @@ TEST(child_that_has_missed_a_write_counts_when_the_one_that_has_it_is_removed)
     qiov_free(qiov);
 }
 
+TEST(child_that_was_left_alone_is_as_good_as_a_copy_that_is_added_later)
+{
+    QEMUIOVector *qiov = qiov_flat(BYTES);
+    struct voters voters;
+    unsigned i;
+
+    for (i = 0; i < 2; i++) {
+        struct disk *copy = disk_new("copy", LENGTH);
+
+        voters_open(&voters, 2, LENGTH, few_votes[i]);
+        write_news(&voters, 0);
+        quorum.del_child(&voters.bs, voters.bs.children[1], NULL);
+        CHECK(warning_take());
+        quorum.add_child(&voters.bs, &copy->bs, NULL);
+        disk_lose(copy);
+        CHECK_INT(quorum_read(&voters.bs, BYTES, qiov), 0);
+        CHECK(qiov_is_intact(qiov, BYTES));
+        events_take();
+        voters_close(&voters);
+        disk_free(copy);
+    }
+    qiov_free(qiov);
+}
+
 TEST(del_child_warns_only_if_no_other_child_has_all_writes)
 {
     struct voters voters;
