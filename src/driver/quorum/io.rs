@@ -83,6 +83,8 @@ impl Quorum {
         if children.flags().zero & quick != quick || !children.list().iter().all(|child| child.unmaps()) {
             return Err(Errno::ENOTSUP.into());
         }
+        // Zeroes behind the end would make the children longer, which a discard never does.
+        let range = range.truncate(bs.known_length().saturating_sub(range.offset()));
         // A child does the whole clusters of a range, and refuses the rest. Children with clusters of other sizes would differ then. The
         // end of the image is no such rest.
         let inner = range.shrink_to(children.zero_alignment().into());

@@ -367,6 +367,22 @@ TEST(discard_up_to_the_end_of_the_image_is_not_cut_there)
     voters_close(&voters);
 }
 
+/* As qcow2 does when it takes back an allocation. */
+TEST(discard_beyond_the_end_makes_no_child_longer)
+{
+    struct voters voters;
+
+    voters_open(&voters, 2, LENGTH, "vote-threshold=#2");
+    voters.disk[0]->may_grow = voters.disk[1]->may_grow = true;
+    CHECK_INT(quorum_run((struct quorum_request) {
+        .op = Q_DISCARD, .bs = &voters.bs, .offset = LENGTH - BYTES, .bytes = 2 * BYTES }), 0);
+    CHECK_INT(quorum_run((struct quorum_request) {
+        .op = Q_DISCARD, .bs = &voters.bs, .offset = LENGTH + BYTES, .bytes = BYTES }), 0);
+    CHECK_INT(voters.disk[0]->length, LENGTH);
+    CHECK(voters_agree(&voters) && !disk_is_intact(voters.disk[0], LENGTH - BYTES, BYTES));
+    voters_close(&voters);
+}
+
 TEST(discard_is_cut_to_what_all_children_can_do_quickly)
 {
     static const struct {
