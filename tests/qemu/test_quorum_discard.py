@@ -121,12 +121,13 @@ def discard_is_ignored_where_a_child_does_not_unmap(t):
 
 
 @test()
-def discard_in_fifo_pattern_is_each_childs_own_affair(t):
+def discard_in_fifo_pattern_is_ignored_where_a_child_does_not_unmap(t):
+    """That child would bring the old data back when the first one fails."""
     paths = raw_files(t, 3, 4 * MIB)
     children = [file_node(path) for path in paths]
     children[1]["discard"] = "ignore"
-    before, after, _ = discarded(t, ours(t), children, paths, **{"read-pattern": "fifo"})
-    check([old - new >= MIB for old, new in zip(before, after)] == [True, False, True], (before, after))
+    before, after, data = discarded(t, ours(t), children, paths, **{"read-pattern": "fifo"})
+    check(before == after and data == b"d" * MIB, (before, after))
 
 
 @test()

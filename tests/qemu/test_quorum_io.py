@@ -163,6 +163,7 @@ cases("quorum_io", [
     ("random mix with five children", mix, 5, 3),
     ("random mix with one child", mix, 1, 1),
     ("random mix in fifo pattern without discard", lambda t: mix(t, 3, 2, discard="ignore", **{"read-pattern": "fifo"}),),
+    ("random mix in fifo pattern", lambda t: mix(t, 3, 2, **{"read-pattern": "fifo"}),),
     ("random mix with rewrite-corrupted", lambda t: mix(t, 3, 2, **{"rewrite-corrupted": True}),),
     ("random mix with blkverify", lambda t: mix(t, 2, 2, blkverify=True),),
     ("random mix in an iothread", lambda t: mix(t, 3, 2, "--object", "iothread,id=io", iothread="io"),),

@@ -86,10 +86,10 @@ def discard_reaches_the_children(case, c):
     """The C driver says that all is well and does nothing."""
     if case.operation != "discard":
         return None
-    # A child that refuses a discard is no failure. In the quorum pattern it gets zeroes instead.
+    # A child that refuses a discard is no failure. Unless it is the only child, it gets zeroes instead.
     refused = in_state(case, "enotsup")
     done = in_state(case, "ok")
-    if case.pattern == "quorum":
+    if case.count > 1:
         done += refused
     return zeroed(case, c, done)
 

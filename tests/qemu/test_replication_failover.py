@@ -3,8 +3,8 @@
 
 import os
 
-from lib.harness import check, test
-from lib.replication import Content, Load, Primary, Secondary, start, status, stop
+from lib.harness import cases, check, test
+from lib.replication import SIZE, Content, Load, Primary, Secondary, start, status, stop
 
 # How many failovers of each kind; each after up to CHECKPOINTS checkpoints.
 FAILOVERS = int(os.environ.get("QBR_REPLICATION_FAILOVERS", "2"))
@@ -60,12 +60,13 @@ def end_by_cutting_the_connection(pair, writer, guest):
 
 
 class Pair:
-    def __init__(self, t, content):
+    def __init__(self, t, content, is_plain=False):
         self.secondary = Secondary(t, content)
         self.primary = Primary(t, content)
-        self.primary.connect(self.secondary)
+        self.primary.connect(self.secondary, is_plain)
         start(self.secondary.machine, False)
-        start(self.primary.machine, True)
+        if not is_plain:
+            start(self.primary.machine, True)
 
     def close(self):
         self.primary.machine.kill()
@@ -143,3 +144,32 @@ def primary_is_not_stopped_by_a_secondary_that_is_gone(t):
         check(found and "I/O error" in found, f"the primary tells {found}")
     finally:
         pair.close()
+
+
+def discard_and_fail_over(t, is_plain):
+    """The backup job's filter above the secondary disk drops discards, and reports success."""
+    content = Content("discard")
+    pair = Pair(t, content.bytes, is_plain)
+    try:
+        with pair.primary.client() as client:
+            client.trim(0, SIZE // 2)
+            client.flush()
+            # Beside a replication node the quorum ignores the discard.
+            if is_plain:
+                content.bytes[:SIZE // 2] = bytes(SIZE // 2)
+            seen = Content(0, client.read_all())
+        checkpoint(pair.primary, pair.secondary)
+        pair.primary.machine.kill()
+        pair.secondary.cut()
+        pair.secondary.fail_over()
+        with pair.secondary.client() as client:
+            seen.compare(client, "the secondary after the failover")
+        check(seen.bytes == content.bytes, "the discard has another effect than the manual says")
+    finally:
+        pair.close()
+
+
+cases("replication_failover", [
+    ("discarded range reads the same after a failover", discard_and_fail_over, False),
+    ("discarded range reads the same after a failover from a plain NBD child", discard_and_fail_over, True),
+])

@@ -6,7 +6,6 @@
 //! Runs in coroutines, on any thread.
 
 use super::error::Error;
-use super::options::ReadPattern;
 use super::state::Quorum;
 use super::vote;
 use crate::abi::{QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK};
@@ -73,11 +72,13 @@ impl Quorum {
     /// As for [`Quorum::write`]; `ENOTSUP`, which the block layer ignores, where children could not be kept alike.
     // DIVERGES: discards reach the children; the C driver drops them.
     pub async fn discard(&self, rq: &Request, bs: Bs, range: ByteRange) -> Result<(), Error> {
-        if self.options.pattern == ReadPattern::Fifo {
+        // An only child has no other one to differ from.
+        if self.list().len() == 1 {
             return self.change(rq, bs, Op::Discard, range).await;
         }
-        // After a discard each child may read as something else, and no version would have enough votes. Zeroes are the same on all
-        // children, and give the space back too. Where they don't, they would take space.
+        // After a discard each child may read as something else, and a child that ignores it reports success. No version would have enough
+        // votes then; in the pattern `fifo` the old data would come back with the next child, or with a failover. Zeroes are the same on
+        // all children, and give the space back too. Where they don't, they would take space.
         let quick = QBR_REQ_MAY_UNMAP | QBR_REQ_NO_FALLBACK;
         let children = self.children.get();
         if children.flags().zero & quick != quick || !children.list().iter().all(|child| child.unmaps()) {
@@ -175,10 +176,7 @@ impl Quorum {
         let mut operations = self.pool.take_bare(children.len())?;
         operations.run(rq, children, op, range, Some(event), |_| true).await?;
         self.check_threshold(&operations, children, bs, event)?;
-        // What was discarded may read as anything, also as what was there before.
-        if !matches!(op, Op::Discard) {
-            self.note_missed(&operations, children, range);
-        }
+        self.note_missed(&operations, children, range);
         Ok(())
     }
 

@@ -21,7 +21,7 @@ static const struct kind {
     { Q_WRITE, QBR_CHILD_WRITE, "quorum", "write", "1+8" },
     { Q_ZERO, QBR_CHILD_WRITE_ZEROES, "quorum", "write", "1+8" },
     { Q_DISCARD, QBR_CHILD_WRITE_ZEROES, "quorum", "write", "1+8" },
-    { Q_DISCARD, QBR_CHILD_DISCARD, "fifo", "write", "1+8" },
+    { Q_DISCARD, QBR_CHILD_WRITE_ZEROES, "fifo", "write", "1+8" },
     { Q_FLUSH, QBR_CHILD_FLUSH, "quorum", "flush", "0+0" },
     { Q_FLUSH, QBR_CHILD_FLUSH, "fifo", "flush", "0+0" },
     { Q_WRITE, QBR_CHILD_WRITE, "fifo", "write", "1+8" },
@@ -468,16 +468,17 @@ TEST(discard_of_a_large_range_is_cut_where_clusters_are)
 /* A node over two disks, the second of which is what @change made of it. */
 static void check_not_supported(void (*change)(struct disk *disk))
 {
-    struct disk *disks[] = { disk_new("disk0", LENGTH), disk_new("disk1", LENGTH) };
-    BlockDriverState bs = { .name = "q" };
+    static const char *const options[] = { "vote-threshold=#1", "vote-threshold=#1,read-pattern=fifo" };
+    struct voters voters;
+    unsigned i;
 
-    change(disks[1]);
-    CHECK_INT(quorum_open(&bs, "children.0=disk0,children.1=disk1,vote-threshold=#1", NULL), 0);
-    CHECK_INT(quorum_run((struct quorum_request) { .op = Q_DISCARD, .bs = &bs, .bytes = BYTES }), -ENOTSUP);
-    CHECK_INT(disks[0]->calls[QBR_CHILD_WRITE_ZEROES] + disks[1]->calls[QBR_CHILD_WRITE_ZEROES], 0);
-    quorum.close(&bs);
-    disk_free(disks[0]);
-    disk_free(disks[1]);
+    for (i = 0; i < 2; i++) {
+        voters_open(&voters, 2, LENGTH, options[i]);
+        change(voters.disk[1]);
+        CHECK_INT(discard(&voters), -ENOTSUP);
+        CHECK_INT(voters_calls(&voters, QBR_CHILD_WRITE_ZEROES) + voters_calls(&voters, QBR_CHILD_DISCARD), 0);
+        voters_close(&voters);
+    }
 }
 
 static void be_slow(struct disk *disk)
@@ -500,15 +501,46 @@ TEST(discard_of_a_quorum_with_a_child_that_gives_no_space_back_is_not_supported)
     check_not_supported(be_thick);
 }
 
-TEST(discard_of_a_fifo_discards_and_counts_unsupported_as_an_error)
+TEST(discard_of_a_fifo_leaves_the_same_zeroes_on_all_children)
 {
     struct voters voters;
 
     voters_open(&voters, 3, LENGTH, "vote-threshold=#2,read-pattern=fifo");
-    disk_fail(voters.disk[1], QBR_CHILD_DISCARD, ENOTSUP);
+    disk_fail_some(voters.disk[1], QBR_CHILD_WRITE_ZEROES, 0, 1, ENOTSUP);
     CHECK_INT(discard(&voters), 0);
-    CHECK_INT(voters_calls(&voters, QBR_CHILD_DISCARD), 3);
+    check_zero(&voters);
+    CHECK_INT(voters_calls(&voters, QBR_CHILD_DISCARD), 0);
+    CHECK_TEXT(events_take(), "");
+    voters_close(&voters);
+}
+
+TEST(discard_that_a_child_of_a_fifo_has_missed_does_not_bring_the_old_data_back)
+{
+    QEMUIOVector *qiov = qiov_flat(BYTES);
+    struct voters voters;
+    unsigned at;
+
+    voters_open(&voters, 2, LENGTH, "vote-threshold=#1,read-pattern=fifo");
+    disk_fail(voters.disk[0], QBR_CHILD_DISCARD, EIO);
+    disk_fail(voters.disk[0], QBR_CHILD_WRITE_ZEROES, EIO);
+    CHECK_INT(discard(&voters), 0);
+    CHECK_TEXT(events_take(), "bad(write,disk0,EIO,1+8) ");
+    CHECK_INT(quorum_read(&voters.bs, 512, qiov), 0);
+    for (at = 0; at < BYTES; at++) {
+        CHECK_INT(qiov_byte(qiov, at), 0);
+    }
+    voters_close(&voters);
+    qiov_free(qiov);
+}
+
+TEST(discard_reaches_an_only_child_as_it_is)
+{
+    struct voters voters;
+
+    voters_open(&voters, 1, LENGTH, "vote-threshold=#1,read-pattern=fifo");
+    be_slow(voters.disk[0]);
+    CHECK_INT(discard(&voters), 0);
+    CHECK_INT(voters_calls(&voters, QBR_CHILD_DISCARD), 1);
     CHECK_INT(voters_calls(&voters, QBR_CHILD_WRITE_ZEROES), 0);
-    CHECK_TEXT(events_take(), "bad(write,disk1,EOPNOTSUPP,1+8) ");
     voters_close(&voters);
 }

@@ -218,7 +218,7 @@ static void note_changes(const struct job *jobs, unsigned count, unsigned sector
             versions_add(&t.sectors[sector], last->version);
         }
     }
-    if (changes > 1 || (changes && last->op == Q_DISCARD && t.is_fifo)) {
+    if (changes > 1 || (changes && last->op == Q_DISCARD && t.count == 1)) {
         t.sectors[sector].is_open = true;
     } else if (changes && last->ret == 0 && last->op != Q_DISCARD) {
         versions_set(&t.sectors[sector], last->version);
@@ -240,8 +240,8 @@ static void run_requests(void)
             for (sector = 0; sector < SECTORS && is_change(&jobs[j]); sector++) {
                 if (i != j && covers(&jobs[j], sector)) {
                     versions_add(&jobs[i].allowed[sector], jobs[j].version);
-                    /* What a discard or two writes leave may be anything. */
-                    jobs[i].allowed[sector].is_open |= jobs[j].op == Q_DISCARD && t.is_fifo;
+                    /* What the discard of an only child or two writes leave may be anything. */
+                    jobs[i].allowed[sector].is_open |= jobs[j].op == Q_DISCARD && t.count == 1;
                 }
             }
         }

@@ -144,10 +144,12 @@ class Primary:
         machine.add({**quorum_over("local", "q"), "discard": "unmap"})
         self.socket = machine.export("q")
 
-    def connect(self, secondary):
-        self.machine.add({"driver": "replication", "node-name": "p", "mode": "primary", "discard": "unmap",
-                          "file": {"driver": "nbd", "export": "disk", "discard": "unmap",
-                                   "server": {"type": "unix", "path": self.t.path(secondary.socket)}}})
+    def connect(self, secondary, is_plain=False):
+        """Add the secondary's disk as the child "p"; with `is_plain` that is the NBD client itself, without a replication node."""
+        node = {"driver": "nbd", "export": "disk", "discard": "unmap", "server": {"type": "unix", "path": self.t.path(secondary.socket)}}
+        if not is_plain:
+            node = {"driver": "replication", "mode": "primary", "discard": "unmap", "file": node}
+        self.machine.add({**node, "node-name": "p"})
         self.machine.raw("x-blockdev-change", {"parent": "q", "node": "p"})
 
     def disconnect(self):
