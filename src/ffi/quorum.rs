@@ -344,7 +344,7 @@ pub unsafe extern "C" fn qbr_quorum_add_child(
         let child = unsafe { parent.attach_child(node, &name) }.map_err(QuorumError::Child)?;
         // SAFETY: the block layer holds requests back, and no reference to the children is kept here.
         unsafe { quorum.children().update(|children| children.add(child)) };
-        quorum.reset_slow_zeroes();
+        quorum.child_added(parent, child);
         parent.set_flags(quorum.children().get().flags());
         Ok(0)
     };

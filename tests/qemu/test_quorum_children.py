@@ -137,17 +137,16 @@ def removed_child_is_not_written_any_more(t):
 
 
 @test(core=True)
-def child_of_another_length_is_not_added(t):
+def shorter_child_is_not_added(t):
     if is_self():
         raise Skip("the C driver adds it, and aborts at a write beyond its end")
     with Daemon(our_cell(t), t.work) as daemon:
         for child in raw_children(t, 3):
             daemon.add(child)
         daemon.add(quorum_node(["c0", "c1", "c2"], 2))
-        for name, size in (("short", MIB // 2), ("long", 2 * MIB)):
-            daemon.add(file_node(raw_files(t, 1, size, name)[0], **{"node-name": name}))
-            said = change(daemon, node=name)
-            check(said == f"Cannot add node '{name}' of {size} bytes to a quorum of {MIB} bytes", said)
+        daemon.add(file_node(raw_files(t, 1, MIB // 2, "short")[0], **{"node-name": "short"}))
+        said = change(daemon, node="short")
+        check(said == f"Cannot add node 'short' of {MIB // 2} bytes to a quorum of {MIB} bytes", said)
         check(len(children_of(daemon)) == 3, children_of(daemon))
         with Client(t.work, daemon.export("q"), "q") as client:
             client.write(MIB - 4096, b"e" * 4096)

@@ -19,9 +19,9 @@ pub enum Error {
     /// blkverify is about two children.
     #[error("Cannot add a child to a quorum in blkverify mode")]
     AddToBlkverify,
-    /// Children have the same length.
+    /// A child to be added is too short for the data of the quorum.
     #[error("Cannot add node '{node}' of {bytes} bytes to a quorum of {wanted} bytes")]
-    OtherLength {
+    TooShort {
         /// The name of the node.
         node: String,
         /// Its length.
@@ -70,7 +70,7 @@ impl ToErrno for Error {
             Self::Options(error) => error.errno(),
             Self::Child(_)
             | Self::AddToBlkverify
-            | Self::OtherLength { .. }
+            | Self::TooShort { .. }
             | Self::TooManyChildren
             | Self::TooFewChildren(_)
             | Self::NoSuchChild => Errno::EINVAL,

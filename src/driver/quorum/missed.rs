@@ -216,6 +216,11 @@ impl Missed {
         self.sections(&all, range).iter().any(|section| is_alone(&section.outdated))
     }
 
+    /// Whether a child lacks the byte at `offset`.
+    pub(super) fn lacks(&self, child: Child, offset: i64) -> bool {
+        self.lock().missed.ranges(child).is_some_and(|ranges| ranges.at(offset).0)
+    }
+
     /// Cuts a range where what `children` have missed begins and ends.
     pub(super) fn sections(&self, children: &[Child], range: ByteRange) -> Vec<Section> {
         self.lock().missed.sections(children, range).collect()

@@ -6,11 +6,9 @@
 use std::sync::atomic::Ordering;
 
 use super::state::Quorum;
-use super::status::common_length;
 use crate::abi::{QBR_PERM_CONSISTENT_READ, QBR_PERM_RESIZE, QBR_PERM_WRITE, QBR_PERM_WRITE_UNCHANGED};
 use crate::host::qemu::{report_warning, Bs};
 use crate::host::Permissions;
-use crate::range::ByteRange;
 
 impl Quorum {
     /// Warns of children that are shorter or longer than the node. They count as having missed the changes between the two ends. Once, when
@@ -19,19 +17,13 @@ impl Quorum {
         if bs.is_inactive() || self.are_lengths_compared.swap(true, Ordering::Relaxed) {
             return;
         }
-        let length = common_length(
-            self.list().iter().map(|child| child.known_length()).collect(),
-            self.options.threshold,
-        );
-        let Some(length) = length else { return };
+        let lengths = self.list().iter().map(|child| (*child, child.known_length())).collect();
+        let Some(length) = self.length_from(bs, lengths) else { return };
         for child in self.list() {
-            let own = child.known_length();
-            let (start, end) = (own.min(length), own.max(length));
-            let Ok(range) = ByteRange::new(start, end.saturating_sub(start)) else { continue };
-            if range.is_empty() {
+            if !self.note_other_length(*child, length) {
                 continue;
             }
-            self.missed.note(self.list(), range, std::iter::once((*child, false)));
+            let own = child.known_length();
             report_warning(&format!(
                 "quorum node '{}': {} (node '{}') has {own} bytes, and the quorum has {length}; to make them equal, resize the \
                  quorum to {length} bytes",

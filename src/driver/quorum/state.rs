@@ -106,24 +106,34 @@ impl Quorum {
         self.missed.forget(child, self.list(), range);
     }
 
-    /// Another child was added, which may write zeroes quickly.
-    pub fn reset_slow_zeroes(&self) {
+    /// A child was added to this node, `bs`. It counts as in sync, except for what it has behind the end of the node.
+    pub fn child_added(&self, bs: Bs, child: Child) {
+        self.note_other_length(child, bs.known_length());
+        // It may write zeroes quickly.
         self.slow_zeroes.reset();
+    }
+
+    /// Records that a child lacks what lies between its own end and `length`, that of the node. Returns whether the two differ.
+    pub(super) fn note_other_length(&self, child: Child, length: i64) -> bool {
+        let own = child.known_length();
+        let range = ByteRange::ALL.truncate(own.max(length)).advance(own.min(length));
+        self.missed.note(self.list(), range, std::iter::once((child, false)));
+        !range.is_empty()
     }
 
     /// The name for another child of this node, `bs`.
     ///
     /// # Errors
     /// If there can't be one, or `node` can't be it.
-    // DIVERGES: a child of another length is not added; the C driver adds it, and QEMU aborts when a request goes beyond its end.
+    // DIVERGES: a shorter child is not added; the C driver adds it, and QEMU aborts when a request goes beyond its end.
     pub fn name_for_another_child(&self, bs: Bs, node: Bs) -> Result<String, Error> {
         if self.options.blkverify {
             return Err(Error::AddToBlkverify);
         }
         // The caller holds the lock of the block graph, so a child can't be asked. But the block layer checks requests with these lengths.
         let (bytes, wanted) = (node.known_length(), bs.known_length());
-        if bytes != wanted {
-            return Err(Error::OtherLength { node: node.name(), bytes, wanted });
+        if bytes < wanted {
+            return Err(Error::TooShort { node: node.name(), bytes, wanted });
         }
         self.children.get().next_name()
     }

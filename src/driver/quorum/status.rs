@@ -12,6 +12,7 @@ use super::vote;
 use crate::abi::QBR_BLOCK_ZERO;
 use crate::errno::Errno;
 use crate::host::qemu::{Bs, QuorumOp};
+use crate::host::Child;
 use crate::range::ByteRange;
 
 /// What a range is.
@@ -34,11 +35,26 @@ impl Quorum {
     pub fn length(&self, bs: Bs) -> Result<i64, Error> {
         // The block layer asks for the length when a node was opened, and when it becomes active.
         self.compare_lengths(bs);
-        let answers = self.list().iter().map(|child| child.length());
+        let answers = self.list().iter().map(|child| child.length().map(|length| (*child, length)));
         let (lengths, errors): (Vec<_>, Vec<_>) = answers.partition(Result::is_ok);
         let error = vote::on_errors(errors.into_iter().filter_map(Result::err).enumerate());
-        let length = common_length(lengths.into_iter().flatten().collect(), self.options.threshold);
+        let length = self.length_from(bs, lengths.into_iter().flatten().collect());
         length.ok_or(error.unwrap_or(Errno::EIO).into())
+    }
+
+    /// The length of this node, `bs`, from those of its children; `None` if they are fewer than the threshold. A child that has something
+    /// else than the node's data behind the node's end does not make the node longer.
+    pub(super) fn length_from(&self, bs: Bs, lengths: Vec<(Child, i64)>) -> Option<i64> {
+        if self.missed.is_empty() {
+            return common_length(
+                lengths.iter().map(|(_, length)| *length).collect(),
+                self.options.threshold,
+            );
+        }
+        let end = bs.known_length();
+        let in_sync = lengths.iter().filter(|(child, _)| !self.missed.lacks(*child, end));
+        let most = in_sync.map(|(_, length)| *length).fold(end, i64::max);
+        common_length(lengths.iter().map(|(_, length)| most.min(*length)).collect(), self.options.threshold)
     }
 
     /// Whether a range is data or zeroes: zeroes only if all children that can tell say so, and a read would give zeroes.
@@ -90,7 +106,7 @@ impl Quorum {
 }
 
 /// The longest length that as many children as the threshold have, or exceed.
-pub(super) fn common_length(mut lengths: Vec<i64>, threshold: usize) -> Option<i64> {
+fn common_length(mut lengths: Vec<i64>, threshold: usize) -> Option<i64> {
     lengths.sort_unstable_by(|one, other| other.cmp(one));
     lengths.get(threshold.checked_sub(1)?).copied()
 }

@@ -122,18 +122,80 @@ TEST(add_child_to_blkverify_is_refused)
     disk_free(disk);
 }
 
-TEST(add_child_of_another_length_is_refused)
+TEST(add_child_that_is_shorter_is_refused)
 {
-    struct disk *shorter = disk_new("shorter", LENGTH - 512), *longer = disk_new("longer", LENGTH + 1);
+    struct disk *shorter = disk_new("shorter", LENGTH - 512);
     struct voters voters;
 
     voters_open(&voters, 2, LENGTH, "vote-threshold=#1");
     check_add_refused(&voters, shorter, "Cannot add node 'shorter' of 3584 bytes to a quorum of 4096 bytes");
-    check_add_refused(&voters, longer, "Cannot add node 'longer' of 4608 bytes to a quorum of 4096 bytes");
-    CHECK_INT(shorter->attached + longer->attached, 0);
+    CHECK_INT(shorter->attached, 0);
     voters_close(&voters);
     disk_free(shorter);
-    disk_free(longer);
+}
+
+/* A node of LENGTH bytes with one vote, to which a second child of three times that length is added. */
+static void open_and_add_longer(struct voters *voters, const char *options)
+{
+    voters_open(voters, 1, LENGTH, options);
+    voters->bs.length = LENGTH;
+    voters->disk[voters->count++] = disk_new("longer", 3 * LENGTH);
+    add(voters, voters->disk[1]);
+}
+
+static int64_t length_of(struct voters *voters)
+{
+    return quorum_run((struct quorum_request) { .op = Q_LENGTH, .bs = &voters->bs });
+}
+
+TEST(add_child_that_is_longer_leaves_the_length_as_it_is)
+{
+    QEMUIOVector *news = qiov_of_news(512);
+    struct voters voters;
+
+    open_and_add_longer(&voters, "vote-threshold=#1,read-pattern=fifo");
+    CHECK_INT(length_of(&voters), LENGTH);
+    CHECK_INT(quorum_write(&voters.bs, LENGTH - 512, news), 0);
+    CHECK(disk_has_news(voters.disk[1], LENGTH - 512, 512));
+    /* Also when it is the only child. */
+    del(&voters, 0);
+    CHECK_INT(length_of(&voters), LENGTH);
+    voters_close(&voters);
+    qiov_free(news);
+}
+
+TEST(add_child_that_is_longer_does_not_show_its_rest_when_a_write_makes_the_node_grow)
+{
+    QEMUIOVector *news = qiov_of_news(512), *qiov = qiov_flat(512);
+    struct voters voters;
+    unsigned at;
+
+    open_and_add_longer(&voters, "vote-threshold=#1");
+    voters.disk[0]->may_grow = true;
+    CHECK_INT(quorum_write(&voters.bs, 2 * LENGTH - 512, news), 0);
+    voters.bs.length = 2 * LENGTH;
+    CHECK_INT(length_of(&voters), 2 * LENGTH);
+    CHECK_INT(quorum_read(&voters.bs, LENGTH, qiov), 0);
+    for (at = 0; at < 512; at++) {
+        CHECK_INT(qiov_byte(qiov, at), 0);
+    }
+    CHECK_TEXT(events_take(), "bad(read,longer,-,8+1) ");
+    voters_close(&voters);
+    qiov_free(news);
+    qiov_free(qiov);
+}
+
+TEST(add_child_that_is_longer_equals_the_others_after_a_resize)
+{
+    struct voters voters;
+
+    open_and_add_longer(&voters, "vote-threshold=#1");
+    CHECK_INT(quorum_run((struct quorum_request) { .op = Q_TRUNCATE, .bs = &voters.bs, .offset = 3 * LENGTH }), 0);
+    CHECK(voters_agree(&voters));
+    /* The block layer asks before it knows the new length. */
+    voters.bs.length = LENGTH;
+    CHECK_INT(length_of(&voters), 3 * LENGTH);
+    voters_close(&voters);
 }
 
 TEST(add_child_of_the_same_odd_length_is_accepted)
