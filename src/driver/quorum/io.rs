@@ -185,7 +185,7 @@ impl Quorum {
     fn note_missed(&self, operations: &ChildOperations, children: &[Child], range: ByteRange) {
         let outcomes =
             children.iter().enumerate().map(|(index, child)| (*child, operations.result(index).is_ok()));
-        if !self.missed.is_empty() || outcomes.clone().any(|(_, has_it)| !has_it) {
+        if self.missed.may_overlap(range) || outcomes.clone().any(|(_, has_it)| !has_it) {
             self.missed.note_write(children, range, outcomes);
         }
     }

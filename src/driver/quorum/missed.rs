@@ -7,7 +7,7 @@
 //! guest, which it would with a low threshold, or in the pattern `fifo`.
 
 use std::mem;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::record::{Limits, Record, Section};
@@ -23,8 +23,8 @@ const UNFLUSHED_RANGES: usize = 1 << 16;
 /// What the children of a node have missed since it was opened.
 #[derive(Debug)]
 pub(super) struct Missed {
-    /// Whether a child has missed anything. Most requests need not lock the mutex.
-    any: AtomicBool,
+    /// No child lacks anything before this offset; `i64::MAX` if all are in sync. Requests that end there need not lock the mutex.
+    first: AtomicI64,
     state: Mutex<State>,
 }
 
@@ -105,13 +105,19 @@ impl Missed {
         let unflushed = Record::new(Limits { ranges: UNFLUSHED_RANGES, in_sync: threshold });
         let since_flush = unflushed.clone();
         let state = State { missed, unflushed, since_flush, last_flush: 0, images: Vec::new() };
-        Self { any: AtomicBool::new(false), state: Mutex::new(state) }
+        Self { first: AtomicI64::new(i64::MAX), state: Mutex::new(state) }
     }
 
     /// Whether no child has missed anything.
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
-        !self.any.load(Ordering::Acquire)
+        !self.may_overlap(ByteRange::ALL)
+    }
+
+    /// Whether a child may have missed a part of the range. The rest of a longer child costs requests within the node nothing.
+    #[inline]
+    pub(super) fn may_overlap(&self, range: ByteRange) -> bool {
+        range.end() > self.first.load(Ordering::Acquire)
     }
 
     /// A range was changed; `outcomes` says of some of the node's `children` whether they have the change.
@@ -244,7 +250,7 @@ impl Missed {
 
     /// Updates what requests read without the mutex. The caller holds the mutex.
     fn publish(&self, state: &State) {
-        self.any.store(!state.missed.is_empty(), Ordering::Release);
+        self.first.store(state.missed.first_offset().unwrap_or(i64::MAX), Ordering::Release);
     }
 }
 

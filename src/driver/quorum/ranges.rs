@@ -21,6 +21,11 @@ impl Ranges {
         self.0.len()
     }
 
+    /// Where the first range begins.
+    pub(super) fn first_offset(&self) -> Option<i64> {
+        self.0.keys().next().copied()
+    }
+
     /// The ranges between them, in ascending order.
     pub(super) fn gaps(&self) -> impl Iterator<Item = ByteRange> + '_ {
         let ends_and_starts = self.0.values().zip(self.0.keys().skip(1));

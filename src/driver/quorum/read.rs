@@ -31,7 +31,7 @@ struct Answers<'a> {
     operations: Loan<'a, ChildOperations>,
     /// With `rewrite-corrupted` only.
     reading: Option<Tracked<'a>>,
-    /// What children had missed when the read began; `None` if no child had missed anything.
+    /// What children had missed when the read began; `None` if all were in sync there.
     missed: Option<Vec<Section>>,
 }
 
@@ -108,7 +108,7 @@ impl Quorum {
         let reading = self.repairs.as_ref().map(|repairs| repairs.begin_read(range));
         let children = self.list();
         // Before the first child is read: a write that reaches a child during the read may not be in its data.
-        let missed = (!self.missed.is_empty()).then(|| self.missed.sections(children, range));
+        let missed = self.missed.may_overlap(range).then(|| self.missed.sections(children, range));
         let mut operations = match self.pool.take(children.len(), range.len())? {
             Some(operations) => operations,
             None => self.pool.take_in_turn(rq, children.len(), range.len()).await?,
@@ -218,7 +218,7 @@ impl Quorum {
         event: QuorumEvent,
     ) -> Result<(), Error> {
         let children = self.list();
-        if self.missed.is_empty() {
+        if !self.missed.may_overlap(range) {
             return first_answer(children.iter(), bs, iov.part(), range, event);
         }
         let mut part = iov.part();

@@ -59,6 +59,11 @@ impl<C: Copy + Eq> Record<C> {
         self.entries.is_empty()
     }
 
+    /// The lowest offset that a child lacks.
+    pub(super) fn first_offset(&self) -> Option<i64> {
+        self.entries.iter().filter_map(|entry| entry.ranges.first_offset()).min()
+    }
+
     /// The ranges of a child; `None` if it is in sync.
     pub(super) fn ranges(&self, child: C) -> Option<&Ranges> {
         self.entry(child).map(|entry| &entry.ranges)
