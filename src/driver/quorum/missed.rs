@@ -222,9 +222,9 @@ impl Missed {
         self.sections(&all, range).iter().any(|section| is_alone(&section.outdated))
     }
 
-    /// Whether a child lacks the byte at `offset`.
-    pub(super) fn lacks(&self, child: Child, offset: i64) -> bool {
-        self.lock().missed.ranges(child).is_some_and(|ranges| ranges.at(offset).0)
+    /// Whether a child lacks anything at or behind `offset`.
+    pub(super) fn lacks_from(&self, child: Child, offset: i64) -> bool {
+        self.lock().missed.ranges(child).is_some_and(|ranges| ranges.overlaps(ByteRange::ALL.advance(offset)))
     }
 
     /// Cuts a range where what `children` have missed begins and ends.

@@ -42,8 +42,10 @@ impl Quorum {
         length.ok_or(error.unwrap_or(Errno::EIO).into())
     }
 
-    /// The length of this node, `bs`, from those of its children; `None` if they are fewer than the threshold. A child that has something
-    /// else than the node's data behind the node's end does not make the node longer.
+    /// The length of this node, `bs`, from those of its children; `None` if they are fewer than the threshold.
+    ///
+    /// A child that has missed something behind its own end or the node's, as a longer child or one that was not shrunk,
+    /// does not make the node longer than the others are.
     pub(super) fn length_from(&self, bs: Bs, lengths: Vec<(Child, i64)>) -> Option<i64> {
         if self.missed.is_empty() {
             return common_length(
@@ -52,8 +54,9 @@ impl Quorum {
             );
         }
         let end = bs.known_length();
-        let in_sync = lengths.iter().filter(|(child, _)| !self.missed.lacks(*child, end));
-        let most = in_sync.map(|(_, length)| *length).fold(end, i64::max);
+        let in_sync =
+            lengths.iter().filter(|(child, length)| !self.missed.lacks_from(*child, end.min(*length)));
+        let most = in_sync.map(|(_, length)| *length).max().unwrap_or(end);
         common_length(lengths.iter().map(|(_, length)| most.min(*length)).collect(), self.options.threshold)
     }
 

@@ -224,6 +224,20 @@ TEST(shrink_that_fails_on_one_child_after_all_could_be_resized_succeeds)
     qiov_free(qiov);
 }
 
+TEST(shrink_that_one_child_has_missed_holds_with_one_vote_too)
+{
+    struct voters voters;
+
+    voters_open(&voters, 2, LENGTH, "vote-threshold=#1");
+    disk_fail_some(voters.disk[1], QBR_CHILD_TRUNCATE, CUT, 1, EIO);
+    CHECK_INT(truncate_to(&voters, 512, NULL), 0);
+    CHECK_CONTAINS(events_take(), "disk1");
+    /* The block layer asks before it knows the new length. */
+    voters.bs.length = LENGTH;
+    CHECK_INT(quorum_run((struct quorum_request) { .op = Q_LENGTH, .bs = &voters.bs }), 512);
+    voters_close(&voters);
+}
+
 TEST(shrink_that_fails_on_too_many_children_names_what_is_lost)
 {
     QEMUIOVector *qiov = qiov_flat(LENGTH);
