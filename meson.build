@@ -2,7 +2,7 @@
 #
 # The drop-in modules: block-DRIVER.so for a QEMU that somebody else has built. scripts/modules.sh fetches and
 # configures the right QEMU source and then runs this; by hand it needs the options of meson_options.txt.
-# (Inside a QEMU tree this file plays no part: scripts/integrate.py adds the drivers to QEMU's own meson.build.)
+# (Inside a QEMU tree this file plays no part: scripts/build/integrate.py adds the drivers to QEMU's own meson.build.)
 
 project('qemu-block-rs', 'c',
         version: '0.1.0',
@@ -17,7 +17,7 @@ if qemu_source == '' or qemu_build == ''
   error('give -Dqemu_source=FOLDER and -Dqemu_build=FOLDER (or run scripts/modules.sh, which does)')
 endif
 
-qemu_cflags = run_command(find_program('python3'), files('scripts/qemu-cflags.py'), qemu_build,
+qemu_cflags = run_command(find_program('python3'), files('scripts/build/qemu-cflags.py'), qemu_build,
                           check: true).stdout().strip().split('\n')
 # The names of source files in messages don't tell where it was built.
 qemu_cflags += ['-ffile-prefix-map=' + meson.current_source_dir() + '=qemu-block-rs',
@@ -35,7 +35,7 @@ if get_option('archive') != ''
 else
   archive = custom_target('archive',
                           output: 'libqemu_block_rs.a',
-                          command: [files('scripts/archive.sh'), '@OUTPUT@'],
+                          command: [files('scripts/build/archive.sh'), '@OUTPUT@'],
                           console: true,
                           build_always_stale: true,
                           install: true,
@@ -90,14 +90,14 @@ foreach driver : drivers
                 install_dir: module_dir)
 endforeach
 
-# For programs that call the archive, and for QEMU trees that get the drivers from it: scripts/integrate.py finds the rest
+# For programs that call the archive, and for QEMU trees that get the drivers from it: scripts/build/integrate.py finds the rest
 # beside itself.
 data = get_option('datadir') / 'qemu-block-rs'
 headers = files('include/qemu-block-rs.h', 'adapter/qbr-host.h')
 install_headers(headers, subdir: 'qemu-block-rs')
 install_data('include/qemu-block-rs.h', install_dir: data / 'include')
 install_subdir('adapter', install_dir: data)
-install_data('scripts/integrate.py', install_dir: data / 'scripts', install_mode: 'rwxr-xr-x')
+install_data('scripts/build/integrate.py', install_dir: data / 'scripts/build', install_mode: 'rwxr-xr-x')
 install_man('docs/qemu-block-rs.7')
 configure_file(input: 'packaging/qemu-block-rs.pc.in',
                output: 'qemu-block-rs.pc',

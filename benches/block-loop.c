@@ -9,7 +9,7 @@
  * is started: with DISK-OPTIONS, which describe the secondary disk and name it, as the secondary, else as the primary.
  *
  * Children that never sleep leave all requests to the first of the DEPTH coroutines. Linked like qemu-img, from the objects
- * of a QEMU that was built here (scripts/bench-loop.sh).
+ * of a QEMU that was built here (scripts/bench/loop.sh).
  */
 #include "qemu/osdep.h"
 

@@ -5,7 +5,7 @@
 
     run.py DRIVER --out FOLDER [--rounds N] [--seconds N] [--only PATTERN]
 
-Called by scripts/bench-DRIVER.sh, in the tree whose QEMU is measured. Samples go to FOLDER/results.json, after each round.
+Called by scripts/bench/DRIVER.sh, in the tree whose QEMU is measured. Samples go to FOLDER/results.json, after each round.
 """
 
 import argparse

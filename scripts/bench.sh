@@ -5,7 +5,7 @@
 # Variables: BENCH_DRIVER (gluster, quorum, rbd or replication; default all), BENCH_ROUNDS (default 5), BENCH_SECONDS (of
 # I/O per run, default 0.5, 0.3 for quorum and replication), BENCH_ONLY (only workloads and commands whose name matches
 # this regular expression, as in "^write-4k", "qd1-", "null3", "info|clone"), BENCH_OUT (default build/bench), BENCH_MODULES (a folder with
-# other modules of this project to measure than those of this checkout). More are in scripts/bench-DRIVER.sh.
+# other modules of this project to measure than those of this checkout). More are in scripts/bench/DRIVER.sh.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -22,13 +22,13 @@ need_root "${settings[@]}"
 all=(gluster quorum rbd replication)
 read -ra drivers <<< "${BENCH_DRIVER:-${all[*]}}"
 for driver in "${drivers[@]}"; do
-    [[ -f $QBR_TOP/scripts/bench-$driver.sh ]] || die "BENCH_DRIVER=$driver: it is one of: ${all[*]}"
+    [[ -f $QBR_TOP/scripts/bench/$driver.sh ]] || die "BENCH_DRIVER=$driver: it is one of: ${all[*]}"
 done
 take_lock bench
 for driver in "${drivers[@]}"; do
     out=${BENCH_OUT:-$QBR_BUILD/bench}/$driver
     mkdir -p "$out"
-    bash "$QBR_TOP/scripts/bench-$driver.sh" "$out"
+    bash "$QBR_TOP/scripts/bench/$driver.sh" "$out"
     say "everything is in $out"
 done
 for driver in "${drivers[@]}"; do

@@ -19,10 +19,10 @@ child=''
 cleanup() {
     [[ -z $child ]] || { kill -TERM -- "-$child" 2> /dev/null || true; wait_gone 60 "$child" || kill -KILL -- "-$child" || true; }
     for name in "$QBR_BUILD"/servers/gluster/check-*/; do
-        [[ ! -d $name ]] || QBR_GLUSTER=$(basename "$name") "$QBR_TOP/scripts/gluster.sh" destroy > /dev/null 2>&1 || true
+        [[ ! -d $name ]] || QBR_GLUSTER=$(basename "$name") "$QBR_TOP/scripts/servers/gluster.sh" destroy > /dev/null 2>&1 || true
     done
     for name in "$QBR_BUILD"/servers/ceph/check-*/; do
-        [[ ! -d $name ]] || QBR_CEPH=$(basename "$name") "$QBR_TOP/scripts/ceph.sh" destroy > /dev/null 2>&1 || true
+        [[ ! -d $name ]] || QBR_CEPH=$(basename "$name") "$QBR_TOP/scripts/servers/ceph.sh" destroy > /dev/null 2>&1 || true
     done
 }
 at_exit cleanup
@@ -40,7 +40,7 @@ rows=() bad=0
 for cell in "${cells[@]}"; do
     step "$cell: $(what_is "$cell")"
     begin=$SECONDS status=0
-    setsid "$QBR_TOP/scripts/test-cell.sh" "$cell" > "$LOGS/$cell.log" 2>&1 < /dev/null &
+    setsid "$QBR_TOP/scripts/test/cell.sh" "$cell" > "$LOGS/$cell.log" 2>&1 < /dev/null &
     child=$!
     wait "$child" || status=$?
     child=''

@@ -139,7 +139,7 @@ cargo_in_tree() {
     fi
     shift
     # Without incremental compilation the first build takes a quarter less.
-    "$QBR_TOP/scripts/in-root" "$HOST_SUITE" "CARGO_TARGET_DIR=$QBR_BUILD/in-$HOST_SUITE/cargo" CARGO_PROFILE_DEV_DEBUG=0 CARGO_INCREMENTAL=0 \
+    "$QBR_TOP/scripts/servers/in-root" "$HOST_SUITE" "CARGO_TARGET_DIR=$QBR_BUILD/in-$HOST_SUITE/cargo" CARGO_PROFILE_DEV_DEBUG=0 CARGO_INCREMENTAL=0 \
         cargo "$command" --locked --manifest-path "$QBR_TOP/Cargo.toml" "$@"
 }
 
@@ -157,18 +157,18 @@ shell_scripts() {
     if ! command -v shellcheck > /dev/null; then echo "skip - shell scripts # shellcheck is not installed"; return; fi
     local script status=0
     cd "$QBR_TOP"
-    for script in scripts/*.sh scripts/in-root tests/*/run.sh .ci/run; do
+    for script in scripts/*.sh scripts/*/*.sh scripts/servers/in-root tests/*/run.sh .ci/run; do
         if shellcheck -x -S warning "$script"; then echo "ok - shellcheck $script"; else echo "not ok - shellcheck $script"; status=1; fi
     done
     return "$status"
 }
 
-sources() { QBR_LOG_STARTED=() "$QBR_TOP/scripts/qemu-source.sh" "$1"; }
+sources() { QBR_LOG_STARTED=() "$QBR_TOP/scripts/build/qemu-source.sh" "$1"; }
 
 # The adapters compile without a warning against the headers of a QEMU.
 adapters() {
     local version=$1 file flags status=0
-    read -ra flags < <("$QBR_TOP/scripts/qemu-headers.sh" --cflags "$version") && ((${#flags[@]})) || return 1
+    read -ra flags < <("$QBR_TOP/scripts/build/qemu-headers.sh" --cflags "$version") && ((${#flags[@]})) || return 1
     for file in "$QBR_TOP"/adapter/*.c; do
         if gcc "${flags[@]}" -Wall -Wextra -Wno-unused-parameter -Wno-missing-field-initializers -Wno-sign-compare -Werror \
             -I "$QBR_TOP/adapter" -I "$QBR_TOP/include" -c -o /dev/null "$file"; then
@@ -183,7 +183,7 @@ adapters() {
 
 script_tests() {
     local test status=0
-    for test in "$QBR_TOP"/tests/scripts/test-*.py "$QBR_TOP/scripts/check-adapters.py"; do
+    for test in "$QBR_TOP"/tests/scripts/test-*.py "$QBR_TOP/scripts/test/check-adapters.py"; do
         python3 -B "$test" || { status=$?; echo "# exit status $status: $test"; }
     done
     return "$status"
@@ -192,14 +192,14 @@ script_tests() {
 # Whether the library that the archive tests use in the place of librados answers as a real cluster does.
 compare_rados() {
     export QBR_CEPH=check-compare QBR_CEPH_SUITE=$HOST_SUITE
-    local ceph=$QBR_TOP/scripts/ceph.sh status=0
+    local ceph=$QBR_TOP/scripts/servers/ceph.sh status=0
     "$ceph" start && "$ceph" pool rbd && eval "$("$ceph" env)" && "$QBR_TOP/tests/backends/rados/compare.sh" || status=1
     "$ceph" destroy
     return "$status"
 }
 
-prepare() { "$QBR_TOP/scripts/test-cell.sh" --prepare-only "$1"; }
-cell() { "$QBR_TOP/scripts/test-cell.sh" "$@"; }
+prepare() { "$QBR_TOP/scripts/test/cell.sh" --prepare-only "$1"; }
+cell() { "$QBR_TOP/scripts/test/cell.sh" "$@"; }
 
 wanted() { [[ " ${QBR_CHECK_CELLS:-${CELLS[*]}} " == *" $1 "* ]]; }
 
@@ -209,7 +209,7 @@ lane() {
     case $1 in
     rust)
         tests cargo-fmt packages cargo_fmt
-        setup archive packages "$QBR_TOP/scripts/archive.sh"
+        setup archive packages "$QBR_TOP/scripts/build/archive.sh"
         tests cargo-clippy packages cargo_clippy
         tests cargo-doc "packages ?tree-$HOST_SUITE" cargo_doc
         tests cargo-test "packages ?tree-$HOST_SUITE" cargo_tests
@@ -234,7 +234,7 @@ lane() {
             tests qemu-10.0 "build-qemu-10.0 tree-$HOST_SUITE" cell qemu-10.0 --driver gluster --core --jobs 2
             tests quorum-10.0 "build-qemu-10.0 ?tree-$HOST_SUITE" cell qemu-10.0 --driver quorum --jobs 2
             tests replication-10.0 "build-qemu-10.0 ?tree-$HOST_SUITE" cell qemu-10.0 --driver replication --jobs 2
-            tests unit-10.0 build-qemu-10.0 "$QBR_TOP/scripts/unit-replication.sh" 10.0
+            tests unit-10.0 build-qemu-10.0 "$QBR_TOP/scripts/test/unit-replication.sh" 10.0
             tests rbd-migration-10.0 "build-qemu-10.0 tree-$HOST_SUITE" cell qemu-10.0 --driver rbd --filter rbd_migration
             tests rbd-threads-10.0 "build-qemu-10.0 tree-$HOST_SUITE" cell qemu-10.0 --driver rbd --filter rbd_threads
             tests rbd-queries-10.0 "build-qemu-10.0 tree-$HOST_SUITE" cell qemu-10.0 --driver rbd --filter "all queries"
@@ -242,13 +242,13 @@ lane() {
         ;;
     images)
         if wanted qemu-10.0; then
-            tests iotests-10.0 build-qemu-10.0 "$QBR_TOP/scripts/iotests.sh" 10.0
-            tests iotests-rbd-10.0 "build-qemu-10.0 tree-$HOST_SUITE" "$QBR_TOP/scripts/iotests.sh" 10.0 rbd
-            tests oracle "build-qemu-10.0 tree-$HOST_SUITE" "$QBR_TOP/scripts/oracle.sh" --short
+            tests iotests-10.0 build-qemu-10.0 "$QBR_TOP/scripts/test/iotests.sh" 10.0
+            tests iotests-rbd-10.0 "build-qemu-10.0 tree-$HOST_SUITE" "$QBR_TOP/scripts/test/iotests.sh" 10.0 rbd
+            tests oracle "build-qemu-10.0 tree-$HOST_SUITE" "$QBR_TOP/scripts/test/oracle.sh" --short
         fi
         ;;
     debian12)
-        setup tree-bookworm packages "$QBR_TOP/scripts/root.sh" create bookworm
+        setup tree-bookworm packages "$QBR_TOP/scripts/servers/root.sh" create bookworm
         if wanted debian12; then
             setup module-debian12 "tree-bookworm source-7.2" prepare debian12
             tests debian12 module-debian12 cell debian12 --driver gluster
@@ -257,7 +257,7 @@ lane() {
         tests compare "tree-$HOST_SUITE" compare_rados
         ;;
     debian13)
-        setup tree-trixie packages "$QBR_TOP/scripts/root.sh" create trixie
+        setup tree-trixie packages "$QBR_TOP/scripts/servers/root.sh" create trixie
         wanted debian13 || return 0
         setup module-debian13 "tree-trixie source-10.0" prepare debian13
         tests debian13 module-debian13 cell debian13 --driver gluster --core
@@ -283,10 +283,10 @@ cleanup() {
     # The tests end their own servers and programs.
     wait_gone 60 "${pids[@]}" || for pid in "${pids[@]}"; do kill -KILL -- "-$pid" 2> /dev/null || true; done
     for name in "$QBR_BUILD"/servers/gluster/check-*/; do
-        [[ ! -d $name ]] || QBR_GLUSTER=$(basename "$name") "$QBR_TOP/scripts/gluster.sh" destroy > /dev/null 2>&1 || true
+        [[ ! -d $name ]] || QBR_GLUSTER=$(basename "$name") "$QBR_TOP/scripts/servers/gluster.sh" destroy > /dev/null 2>&1 || true
     done
     for name in "$QBR_BUILD"/servers/ceph/check-*/; do
-        [[ ! -d $name ]] || QBR_CEPH=$(basename "$name") "$QBR_TOP/scripts/ceph.sh" destroy > /dev/null 2>&1 || true
+        [[ ! -d $name ]] || QBR_CEPH=$(basename "$name") "$QBR_TOP/scripts/servers/ceph.sh" destroy > /dev/null 2>&1 || true
     done
 }
 everything() {

@@ -80,7 +80,7 @@ try_modules() {
     for module in "$tree"/build/try/usr/lib/*/qemu-block-rs/*/block-*.so; do
         driver=${module##*/block-}
         driver=${driver%.so}
-        said=$("$QBR_TOP/scripts/in-root" "$suite" "QEMU_MODULE_DIR=$(dirname "${module#"$tree"}")" qemu-img info "$driver:" 2>&1 || true)
+        said=$("$QBR_TOP/scripts/servers/in-root" "$suite" "QEMU_MODULE_DIR=$(dirname "${module#"$tree"}")" qemu-img info "$driver:" 2>&1 || true)
         [[ $said == *"Could not open '$driver:'"* && $said != *module* && $said != *"Unknown protocol"* ]] ||
             die "QEMU in the $suite tree doesn't load $(basename "$module") of the package: $said"
     done
@@ -89,12 +89,12 @@ try_modules() {
 
 package() {
     local suite=$1 out=$OUT/$1 tree source binary build folder version work number
-    "$QBR_TOP/scripts/root.sh" create "$suite"
-    tree=$("$QBR_TOP/scripts/root.sh" path "$suite")
+    "$QBR_TOP/scripts/servers/root.sh" create "$suite"
+    tree=$("$QBR_TOP/scripts/servers/root.sh" path "$suite")
     # The build of QEMU in the tree is the newest one of the release (with QBR_REFRESH=1).
     binary=$(dpkg-query --admindir="$tree/var/lib/dpkg" -W -f '${Version}' qemu-utils)
-    source=$("$QBR_TOP/scripts/in-root" "$suite" "QBR_BUILD=$QBR_BUILD/in-$suite" "QBR_SRC=$SRC" \
-        "$QBR_TOP/scripts/qemu-source.sh" installed)
+    source=$("$QBR_TOP/scripts/servers/in-root" "$suite" "QBR_BUILD=$QBR_BUILD/in-$suite" "QBR_SRC=$SRC" \
+        "$QBR_TOP/scripts/build/qemu-source.sh" installed)
     build=${binary#*:}
     version=$(project_version)+qemu${build//-/.}
     folder=qemu-block-rs-$version
@@ -129,26 +129,26 @@ qemu-block-rs ($version-1) $suite; urgency=medium
  -- $(sed -n 's/^Maintainer: //p' "$work/$folder/debian/control")  $(date -u -R -d "@$SOURCE_DATE_EPOCH")
 END
     python3 "$QBR_TOP/packaging/copyright.py" "$work/$folder" > "$work/$folder/debian/copyright"
-    run_logged "deb-$suite" "$QBR_TOP/scripts/in-root" "$suite" env -C "${work#"$tree"}" dpkg-source -b "$folder" ||
+    run_logged "deb-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" env -C "${work#"$tree"}" dpkg-source -b "$folder" ||
         die "the source package for $suite could not be made"
     rm -rf "${work:?}/$folder"
 
     # shellcheck disable=SC2016
-    run_logged "deb-$suite" "$QBR_TOP/scripts/in-root" "$suite" DEBIAN_FRONTEND=noninteractive env -C "${work#"$tree"}" \
+    run_logged "deb-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" DEBIAN_FRONTEND=noninteractive env -C "${work#"$tree"}" \
         sh -ec 'apt-get -q -y build-dep ./*.dsc; apt-get -q -y install lintian' ||
         die "what the packages are built with could not be installed in the $suite tree"
 
     step "building it for Debian $number (minutes)"
     chown -R nobody:nogroup "$work"
     # shellcheck disable=SC2016
-    run_logged "deb-$suite" unshare --net "$QBR_TOP/scripts/in-root" "$suite" "DEB_BUILD_OPTIONS=${DEB_BUILD_OPTIONS-nocheck}" \
+    run_logged "deb-$suite" unshare --net "$QBR_TOP/scripts/servers/in-root" "$suite" "DEB_BUILD_OPTIONS=${DEB_BUILD_OPTIONS-nocheck}" \
         setpriv --reuid=nobody --regid=nogroup --clear-groups --no-new-privs \
         env -C "${work#"$tree"}" sh -ec 'dpkg-source -x ./*.dsc source; cd source; dpkg-buildpackage -us -uc -b; dpkg-genchanges -S > ../source.changes' ||
         die "the packages for $suite could not be built"
     chown -R root:root "$work"
     # What QEMU's source and the crates bring along is their affair.
     # shellcheck disable=SC2016
-    run_logged "lintian-$suite" "$QBR_TOP/scripts/in-root" "$suite" env -C "${work#"$tree"}" \
+    run_logged "lintian-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" env -C "${work#"$tree"}" \
         sh -ec 'lintian --allow-root --fail-on error ./*_amd64.changes' || die "lintian finds errors in the packages for $suite"
     try_modules "$suite" "$tree" "$(echo "$work"/qemu-block-rs_*_amd64.deb)"
     rm -rf "$work/source"

@@ -58,7 +58,7 @@ why_not_installed() {
 
 # Run a command where Debian's QEMU is; VARIABLE=VALUE words come first.
 debian() {
-    if [[ -n $tree ]]; then "$QBR_TOP/scripts/in-root" "$suite" "$@"; else env "$@"; fi
+    if [[ -n $tree ]]; then "$QBR_TOP/scripts/servers/in-root" "$suite" "$@"; else env "$@"; fi
 }
 
 # A command as one would type it, with $URL for the volume.
@@ -129,14 +129,14 @@ gluster() {
     local fd
     (
         for fd in "${QBR_LOCK_FDS[@]}"; do exec {fd}>&-; done
-        exec "$QBR_TOP/scripts/gluster.sh" "$@"
+        exec "$QBR_TOP/scripts/servers/gluster.sh" "$@"
     )
 }
 ceph() {
     local fd
     (
         for fd in "${QBR_LOCK_FDS[@]}"; do exec {fd}>&-; done
-        exec "$QBR_TOP/scripts/ceph.sh" "$@"
+        exec "$QBR_TOP/scripts/servers/ceph.sh" "$@"
     )
 }
 
@@ -147,8 +147,8 @@ rbd_tool() {
 }
 
 clean_up() {
-    gluster destroy > /dev/null 2>&1 || say "the servers could not be stopped: scripts/gluster.sh destroy, with QBR_GLUSTER=demo"
-    ceph destroy > /dev/null 2>&1 || say "the servers could not be stopped: scripts/ceph.sh destroy, with QBR_CEPH=demo"
+    gluster destroy > /dev/null 2>&1 || say "the servers could not be stopped: scripts/servers/gluster.sh destroy, with QBR_GLUSTER=demo"
+    ceph destroy > /dev/null 2>&1 || say "the servers could not be stopped: scripts/servers/ceph.sh destroy, with QBR_CEPH=demo"
     rm -rf "$DEMO"
 }
 
@@ -167,7 +167,7 @@ cd "$DEMO"
 need_packages e2fsprogs python3 procps iproute2
 reason=$(why_not_installed)
 # The servers run from a private tree in any case: their packages would start services on this machine.
-"$QBR_TOP/scripts/root.sh" create "$suite" > /dev/null
+"$QBR_TOP/scripts/servers/root.sh" create "$suite" > /dev/null
 if [[ -n $reason ]]; then
     tree=$suite
     step "Debian $release's QEMU from a private tree, as $reason"
@@ -190,7 +190,7 @@ ceph pool rbd > /dev/null
 ceph_conf=$(ceph env | sed -n 's/^export CEPH_CONF=//p')
 setup=$SECONDS
 step "ready after $setup s: QEMU, our modules, a private Gluster volume, URL=$url, and a private Ceph with the pool rbd"
-[[ -z $tree ]] || say "(what is typed at debian$release\$ runs in the tree, by: scripts/in-root $tree COMMAND)"
+[[ -z $tree ]] || say "(what is typed at debian$release\$ runs in the tree, by: scripts/servers/in-root $tree COMMAND)"
 
 # --- the demo ----------------------------------------------------------------------------------------------------
 

@@ -123,7 +123,7 @@ need_packages() {
     for package; do
         case $package in
         glusterfs-server | ceph-mon | ceph-osd | ceph-mgr | ceph-mds)
-            die "$package starts services, so it belongs in a private tree (scripts/root.sh), never on this machine" ;;
+            die "$package starts services, so it belongs in a private tree (scripts/servers/root.sh), never on this machine" ;;
         esac
         package_installed "$package" || missing+=("$package")
     done
@@ -153,7 +153,7 @@ need_packages() {
     done
 }
 
-# What scripts/archive.sh needs, besides Rust.
+# What scripts/build/archive.sh needs, besides Rust.
 archive_packages() {
     echo gcc libc6-dev binutils pkg-config libclang-dev libglusterfs-dev librados-dev libcryptsetup-dev libssl-dev
 }

@@ -8,8 +8,8 @@
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
-# shellcheck source=scripts/qemu-common.sh
-source "$(dirname "${BASH_SOURCE[0]}")/qemu-common.sh"
+# shellcheck source=scripts/build/qemu-common.sh
+source "$(dirname "${BASH_SOURCE[0]}")/build/qemu-common.sh"
 
 DRIVERS=(gluster rbd)
 MODULES=${QBR_MODULES_DIR:-$QBR_BUILD/modules}
@@ -55,14 +55,14 @@ rust=$([[ -n ${QBR_ARCHIVE:-} ]] || rust_packages) || exit
 need_packages binutils $(qemu_packages "$number") $(blkio_packages "$number") $rust \
     $([[ -n ${QEMU_SOURCE:-} ]] || source_packages) $([[ -n ${QBR_ARCHIVE:-} ]] || archive_packages)
 
-src=$("$QBR_TOP/scripts/qemu-source.sh" "${QEMU_SOURCE:-installed}")
+src=$("$QBR_TOP/scripts/build/qemu-source.sh" "${QEMU_SOURCE:-installed}")
 [[ $version == *" $(< "$src/VERSION") "* || $version == *" $(< "$src/VERSION")" ]] ||
     die "$src is QEMU $(< "$src/VERSION"), but the installed one is: $version"
 headers=$WORK/qemu
-"$QBR_TOP/scripts/qemu-headers.sh" --release-config --pkgversion "$pkgversion" --to "$headers" "$src" > /dev/null
+"$QBR_TOP/scripts/build/qemu-headers.sh" --release-config --pkgversion "$pkgversion" --to "$headers" "$src" > /dev/null
 
 if [[ -z ${QBR_ARCHIVE:-} ]]; then
-    "$QBR_TOP/scripts/archive.sh" > /dev/null
+    "$QBR_TOP/scripts/build/archive.sh" > /dev/null
     QBR_ARCHIVE=$QBR_BUILD/lib/libqemu_block_rs.a
 fi
 

@@ -12,8 +12,8 @@
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
-# shellcheck source=scripts/qemu-common.sh
-source "$(dirname "${BASH_SOURCE[0]}")/qemu-common.sh"
+# shellcheck source=scripts/build/qemu-common.sh
+source "$(dirname "${BASH_SOURCE[0]}")/build/qemu-common.sh"
 
 # Features of the build where this QEMU knows them; a system library that is missing is an error, not a gap.
 TOOL_FEATURES=(linux-aio linux-io-uring zstd gnutls glusterfs coroutine-pool iconv
@@ -24,7 +24,7 @@ SYSTEM_FEATURES=(kvm tcg fdt vnc slirp pixman vhost-net vhost-user vhost-kernel 
 
 need_build "$@"
 version=${QEMU:-10.0}
-src=$("$QBR_TOP/scripts/qemu-source.sh" "$version")
+src=$("$QBR_TOP/scripts/build/qemu-source.sh" "$version")
 name=qemu-$version
 [[ $version != */* ]] || name=$(basename "$src")
 name+=${STOCK:+-stock}${BUILTIN:+-builtin}
@@ -38,7 +38,7 @@ need_packages $(qemu_packages "$(< "$src/VERSION")") libgnutls28-dev flex bison 
 tree=$src
 if [[ -z ${STOCK:-} ]]; then
     if [[ -z ${QBR_ARCHIVE:-} ]]; then
-        "$QBR_TOP/scripts/archive.sh" > /dev/null
+        "$QBR_TOP/scripts/build/archive.sh" > /dev/null
         QBR_ARCHIVE=$QBR_BUILD/lib/libqemu_block_rs.a
     fi
     # A copy of the source, as the original also serves the stock build. With and without modules share it.
@@ -54,7 +54,7 @@ if [[ -z ${STOCK:-} ]]; then
         mv "$tree.new" "$tree"
         qemu_source_version "$src" > "$mark"
     fi
-    step "$(python3 "$QBR_TOP/scripts/integrate.py" apply "$tree" --archive "$QBR_ARCHIVE")"
+    step "$(python3 "$QBR_TOP/scripts/build/integrate.py" apply "$tree" --archive "$QBR_ARCHIVE")"
     flock -u 7
 fi
 

@@ -6,6 +6,6 @@ set -euo pipefail
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 need_root "$@"
 
-QBR_GLUSTER=servers "$QBR_TOP/scripts/gluster.sh" stop
-QBR_CEPH=servers "$QBR_TOP/scripts/ceph.sh" stop
+QBR_GLUSTER=servers "$QBR_TOP/scripts/servers/gluster.sh" stop
+QBR_CEPH=servers "$QBR_TOP/scripts/servers/ceph.sh" stop
 step "the servers are stopped"

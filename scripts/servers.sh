@@ -11,8 +11,8 @@ need_root "$@"
 need_mounts
 
 export QBR_GLUSTER=servers QBR_CEPH=servers
-gluster() { "$QBR_TOP/scripts/gluster.sh" "$@"; }
-ceph() { "$QBR_TOP/scripts/ceph.sh" "$@"; }
+gluster() { "$QBR_TOP/scripts/servers/gluster.sh" "$@"; }
+ceph() { "$QBR_TOP/scripts/servers/ceph.sh" "$@"; }
 {
     gluster start
     gluster volume vol plain

@@ -12,7 +12,7 @@ repeat. --encrypted encrypts the images of format 2, and compares what each driv
 for both; --sabotage KIND:N makes the first worker spoil every N-th request of a kind (see worker.c), and the difference must be
 found.
 
-Needs a running Ceph; scripts/oracle.sh prepares everything.
+Needs a running Ceph; scripts/test/oracle.sh prepares everything.
 """
 
 import argparse

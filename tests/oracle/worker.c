@@ -9,7 +9,7 @@
  *
  * One order is a Head and `length` bytes; one reply an Answer and `length` bytes: what was read, or the text of an error.
  * A batch holds several orders, which are started together and answered in their order. Linked like qemu-img, from the
- * objects of a QEMU that was built here (scripts/oracle.sh).
+ * objects of a QEMU that was built here (scripts/test/oracle.sh).
  */
 #include "qemu/osdep.h"
 

@@ -197,7 +197,7 @@ class Life:
             copy = shutil.copytree if os.path.isdir(os.path.join(source, name)) else shutil.copy
             os.makedirs(os.path.dirname(target), exist_ok=True)
             copy(os.path.join(source, name), target)
-        said = self.tree.shell("/usr/share/qemu-block-rs/scripts/integrate.py", "apply", "/repo/tree")
+        said = self.tree.shell("/usr/share/qemu-block-rs/scripts/build/integrate.py", "apply", "/repo/tree")
         check("gluster, rbd, quorum, replication put in" in said, said)
         check("/usr/lib/x86_64-linux-gnu/libqemu_block_rs.a" in open(self.tree.path("/repo/tree/block/meson.build"), encoding="utf-8").read(),
               "the installed archive is not in its meson.build")

@@ -12,7 +12,7 @@ from lib.rbd import exported, plain, spec, url
 
 def guest_files(suite):
     """Kernel, initrd and disk of a small guest."""
-    done = subprocess.run([os.path.join(TOP, "scripts", "guest.sh"), suite], capture_output=True, text=True, timeout=600, check=False)
+    done = subprocess.run([os.path.join(TOP, "scripts", "test", "guest.sh"), suite], capture_output=True, text=True, timeout=600, check=False)
     check(done.returncode == 0, done.stderr[-1500:])
     return done.stdout.strip()
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""scripts/integrate.py against the sources of every supported QEMU that is at hand (build/src/qemu-*).
+"""scripts/build/integrate.py against the sources of every supported QEMU that is at hand (build/src/qemu-*).
 
 Only the few files that it edits are copied, so this takes a second. Prints one line per test.
 """
@@ -22,7 +22,7 @@ failed = 0
 
 def integrate(*args, project=TOP):
     """Run the script; returns whether it succeeded, and what it printed."""
-    run = subprocess.run([sys.executable, os.path.join(project, "scripts/integrate.py"), *args], text=True,
+    run = subprocess.run([sys.executable, os.path.join(project, "scripts/build/integrate.py"), *args], text=True,
                          stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
     return run.returncode == 0, run.stdout
 
@@ -62,8 +62,8 @@ class Bench:
             shutil.copy2(os.path.join(source, name), os.path.join(self.tree, name))
         for name in ("adapter", "include"):
             shutil.copytree(os.path.join(TOP, name), os.path.join(self.project, name))
-        os.makedirs(os.path.join(self.project, "scripts"))
-        shutil.copy2(os.path.join(TOP, "scripts/integrate.py"), os.path.join(self.project, "scripts"))
+        os.makedirs(os.path.join(self.project, "scripts/build"))
+        shutil.copy2(os.path.join(TOP, "scripts/build/integrate.py"), os.path.join(self.project, "scripts/build"))
         with open(self.archive, "wb") as stream:
             stream.write(b"!<arch>\n")
         self.before = snapshot(self.tree)
@@ -168,7 +168,7 @@ def main():
         for test in TESTS:
             name = f"integrate {test.__name__} {version}"
             if not os.path.exists(os.path.join(source, "VERSION")):
-                print(f"skip - {name} # {source} is not here (scripts/qemu-source.sh {version})")
+                print(f"skip - {name} # {source} is not here (scripts/build/qemu-source.sh {version})")
                 continue
             with tempfile.TemporaryDirectory() as scratch:
                 try:

@@ -24,10 +24,10 @@ DPKG_QUERY = """#!/bin/sh
 
 # What takes minutes in `make check`, and needs no rights.
 STUBS = {
-    "scripts/archive.sh": "",
-    "scripts/check-adapters.py": "",
-    "scripts/qemu-source.sh": "",
-    "scripts/qemu-headers.sh": "echo -DFOR_QEMU",
+    "scripts/build/archive.sh": "",
+    "scripts/test/check-adapters.py": "",
+    "scripts/build/qemu-source.sh": "",
+    "scripts/build/qemu-headers.sh": "echo -DFOR_QEMU",
     "tests/abi/run.sh": "echo ok - an export",
     "tests/scripts/test-nothing.py": "",
     "tools/shellcheck": "",

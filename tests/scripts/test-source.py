@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""scripts/qemu-source.sh where Debian's archive doesn't have what is asked for. An apt of our own stands in its place."""
+"""scripts/build/qemu-source.sh where Debian's archive doesn't have what is asked for. An apt of our own stands in its place."""
 
 import os
 import subprocess
@@ -25,7 +25,7 @@ def version_that_debian_has_left_behind_is_skipped(scratch):
         os.chmod(path, 0o755)
     env = {**os.environ, "PATH": f"{scratch}:{os.environ['PATH']}", "QBR_BUILD": f"{scratch}/build", "QBR_SRC": f"{scratch}/src",
            "QBR_NO_INSTALL": "1"}
-    done = subprocess.run([f"{TOP}/scripts/qemu-source.sh", "10.2"], env=env, capture_output=True, text=True, check=False)
+    done = subprocess.run([f"{TOP}/scripts/build/qemu-source.sh", "10.2"], env=env, capture_output=True, text=True, check=False)
     assert done.returncode == 77, f"exit status {done.returncode}: {done.stderr}"
     assert "has a source package of QEMU 10.2; there are: 1:10.0.13+ds-1 1:11.0.1+ds-1" in done.stderr, done.stderr
 

@@ -2,7 +2,7 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
  * Has the name of libcryptsetup, and one function: the one that makes headers. Here it gives new key slots the smallest cost that is permitted.
- * All other functions are those of the real library. scripts/quick-keys.sh builds it.
+ * All other functions are those of the real library. scripts/test/quick-keys.sh builds it.
  */
 
 #include <dlfcn.h>

@@ -79,7 +79,7 @@ class Tree:
             cls._open.clear()
 
     def __init__(self, suite):
-        in_root = os.path.join(TOP, "scripts", "in-root")
+        in_root = os.path.join(TOP, "scripts", "servers", "in-root")
         self.holder = subprocess.Popen([in_root, suite, "sh", "-c", "echo ready; exec cat > /dev/null"],
                                        stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True)
         if self.holder.stdout.readline() != b"ready\n":
@@ -108,7 +108,7 @@ class Cell:
         return Cell(self.name, is_stock=True)
 
     def with_c_drivers(self):
-        """The very same programs with QEMU's own drivers as modules (scripts/c-modules.sh). Programs that have our drivers in
+        """The very same programs with QEMU's own drivers as modules (scripts/build/c-modules.sh). Programs that have our drivers in
         them have no place for modules: then those of the build with modules of the same version."""
         return Cell(self.name.removesuffix("-builtin"), is_c=True)
 

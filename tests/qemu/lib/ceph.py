@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The private Ceph clusters that the tests use: pools and daemons through scripts/ceph.sh, images with Ceph's own tools."""
+"""The private Ceph clusters that the tests use: pools and daemons through scripts/servers/ceph.sh, images with Ceph's own tools."""
 
 import functools
 import json
@@ -10,7 +10,7 @@ import subprocess
 from .cell import BUILD, TOP, Tree
 from .harness import check_server
 
-SCRIPT = os.path.join(TOP, "scripts", "ceph.sh")
+SCRIPT = os.path.join(TOP, "scripts", "servers", "ceph.sh")
 # For the Python of the tree, which has the library.
 PYTHON = """
 import json, os, rados, sys
@@ -48,7 +48,7 @@ def run(argv, *words, stdin=None, timeout=180, **more):
 @functools.cache
 def quick_keys():
     """What a program gets in its environment that makes LUKS keys, so that they cost nothing, now and when they are used."""
-    return {"LD_LIBRARY_PATH": run([os.path.join(TOP, "scripts", "quick-keys.sh")], "quick-keys.sh").decode().strip()}
+    return {"LD_LIBRARY_PATH": run([os.path.join(TOP, "scripts", "test", "quick-keys.sh")], "quick-keys.sh").decode().strip()}
 
 
 class Ceph:

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The private Gluster that the tests use: volumes, bricks and daemons, through scripts/gluster.sh."""
+"""The private Gluster that the tests use: volumes, bricks and daemons, through scripts/servers/gluster.sh."""
 
 import os
 import subprocess
@@ -8,7 +8,7 @@ import threading
 from .cell import TOP
 from .harness import check_server
 
-SCRIPT = os.path.join(TOP, "scripts", "gluster.sh")
+SCRIPT = os.path.join(TOP, "scripts", "servers", "gluster.sh")
 
 
 class Gluster:

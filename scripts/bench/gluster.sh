@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# The gluster part of make bench: bench-gluster.sh FOLDER, called by bench.sh with BENCH_* in the environment.
+# The gluster part of make bench: gluster.sh FOLDER, called by bench.sh with BENCH_* in the environment.
 #
 # BENCH_SUITE is the Debian whose stock QEMU and Gluster are used: trixie (default), or bookworm.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 
 out=$1
 suite=${BENCH_SUITE:-trixie}
-in_tree() { "$QBR_TOP/scripts/in-root" "$suite" "$@"; }
+in_tree() { "$QBR_TOP/scripts/servers/in-root" "$suite" "$@"; }
 
 # Bricks in memory: what is measured is the client, not a disk. Where tmpfs has no trusted attributes, gluster.sh finds
 # another place.
@@ -24,14 +24,14 @@ memory_bricks() {
     rm "$bricks/.xattr"
 }
 
-"$QBR_TOP/scripts/root.sh" create "$suite"
+"$QBR_TOP/scripts/servers/root.sh" create "$suite"
 modules=${BENCH_MODULES:-}
 [[ -n $modules ]] ||
     modules=$(in_tree QBR_BUILD="$QBR_BUILD/in-$suite" QBR_SRC="$QBR_BUILD/src" "$QBR_TOP/scripts/modules.sh")
 
 export QBR_GLUSTER=bench QBR_GLUSTER_SUITE=$suite
 bricks=$QBR_BUILD/servers/gluster/$QBR_GLUSTER/bricks
-gluster() { "$QBR_TOP/scripts/gluster.sh" "$@"; }
+gluster() { "$QBR_TOP/scripts/servers/gluster.sh" "$@"; }
 clean_up() {
     [[ -e $bricks/../conf ]] || ! mountpoint -q "$bricks" || umount "$bricks"
     gluster destroy

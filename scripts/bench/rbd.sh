@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# The rbd part of make bench: bench-rbd.sh FOLDER, called by bench.sh with BENCH_* in the environment.
+# The rbd part of make bench: rbd.sh FOLDER, called by bench.sh with BENCH_* in the environment.
 #
 # BENCH_SUITE is the Debian whose stock QEMU and Ceph are used: trixie (default), or bookworm. BENCH_FEATURES are the
 # image's features, as `rbd create --image-feature` has them (default: layering). With BENCH_REALTIME=1 cluster and clients
 # keep everything else off the processors while they have work, which makes figures of a busy machine comparable.
-# BENCH_CEPH is what scripts/ceph.sh start gets: "--osds 1 --store memstore" (default), or "--osds 3 --store bluestore" for
+# BENCH_CEPH is what scripts/servers/ceph.sh start gets: "--osds 1 --store memstore" (default), or "--osds 3 --store bluestore" for
 # three copies on disk. BENCH_ONLY also has groups:
 #   clone    reads from the parent, and first writes to objects of 4 MiB, which copy them
 #   copied   cached writes to a clone that has all its objects
@@ -17,13 +17,13 @@
 #   thin     qemu-img map and convert of thin images of 200 GiB, and of 50 TiB; a full run leaves out the latter
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 
 out=$1
 suite=${BENCH_SUITE:-trixie}
-in_tree() { "$QBR_TOP/scripts/in-root" "$suite" "$@"; }
+in_tree() { "$QBR_TOP/scripts/servers/in-root" "$suite" "$@"; }
 
-"$QBR_TOP/scripts/root.sh" create "$suite"
+"$QBR_TOP/scripts/servers/root.sh" create "$suite"
 modules=${BENCH_MODULES:-}
 [[ -n $modules ]] ||
     modules=$(in_tree QBR_BUILD="$QBR_BUILD/in-$suite" QBR_SRC="$QBR_BUILD/src" "$QBR_TOP/scripts/modules.sh")
@@ -32,7 +32,7 @@ mkdir -p "$out/modules"
 cp "$modules/block-rbd.so" "$out/modules/"
 
 export QBR_CEPH=bench QBR_CEPH_SUITE=$suite
-ceph() { "$QBR_TOP/scripts/ceph.sh" "$@"; }
+ceph() { "$QBR_TOP/scripts/servers/ceph.sh" "$@"; }
 files=$out/files
 clean_up() {
     ceph destroy
@@ -42,11 +42,11 @@ clean_up
 at_exit clean_up
 mkdir "$files"
 guest=
-[[ ${BENCH_ONLY:-} != guest* ]] || guest=$("$QBR_TOP/scripts/guest.sh" "$suite")
+[[ ${BENCH_ONLY:-} != guest* ]] || guest=$("$QBR_TOP/scripts/test/guest.sh" "$suite")
 read -ra cluster <<< "${BENCH_CEPH:---osds 1 --store memstore}"
 # Cluster and clients go first, all of them alike: what else runs on this machine disturbs them less.
 first=(nice -n -15)
-"${first[@]}" "$QBR_TOP/scripts/ceph.sh" start "${cluster[@]}"
+"${first[@]}" "$QBR_TOP/scripts/servers/ceph.sh" start "${cluster[@]}"
 mapfile -t pids < <(ceph pids)
 for pid in "${pids[@]}"; do
     # Where the kernel shares processors among sessions, it looks at their own niceness.

@@ -2,26 +2,26 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # A private Ceph cluster on the loopback address, run from a private Debian tree; this machine's own Ceph is never touched.
 #
-#   scripts/ceph.sh start [--osds N] [--store memstore|bluestore] [--mgr]
+#   scripts/servers/ceph.sh start [--osds N] [--store memstore|bluestore] [--mgr]
 #                                         start it; a new one gets 1 OSD with memstore. --mgr adds a manager, which only
 #                                         quotas, `ceph df` and `ceph pg` need
-#   scripts/ceph.sh pool NAME [--erasure] [--size N]
+#   scripts/servers/ceph.sh pool NAME [--erasure] [--size N]
 #                                         make a pool for images; --erasure: for their data only, 2+1, bluestore on 3 OSDs
-#   scripts/ceph.sh namespace POOL NAME   make a namespace for images in a pool
-#   scripts/ceph.sh cli ARG...            run the ceph command line tool against it
-#   scripts/ceph.sh rbd ARG...            the same with rbd
-#   scripts/ceph.sh rados ARG...          the same with rados
-#   scripts/ceph.sh env                   print lines for eval: CEPH_CONF and RBD_FORCE_ALLOW_V1
-#   scripts/ceph.sh pids                  print every process of this instance
-#   scripts/ceph.sh osd-pid N             print the process of one OSD (from 0)
-#   scripts/ceph.sh kill-osd N            kill -9 of one OSD
-#   scripts/ceph.sh start-osd N           start it again, and wait until it is up (bluestore only: memstore forgets)
-#   scripts/ceph.sh stop-osds, cont-osds  let all OSDs hang (SIGSTOP), and go on (SIGCONT)
-#   scripts/ceph.sh stop-mon, cont-mon    the same with the monitor
-#   scripts/ceph.sh kill-mon, start-mon   kill -9 of the monitor; start it again, and wait until it answers
-#   scripts/ceph.sh wait-clean            wait until every placement group is active and clean
-#   scripts/ceph.sh stop                  end all of it; pools and data stay for the next start
-#   scripts/ceph.sh destroy               the same, and remove pools and data
+#   scripts/servers/ceph.sh namespace POOL NAME   make a namespace for images in a pool
+#   scripts/servers/ceph.sh cli ARG...            run the ceph command line tool against it
+#   scripts/servers/ceph.sh rbd ARG...            the same with rbd
+#   scripts/servers/ceph.sh rados ARG...          the same with rados
+#   scripts/servers/ceph.sh env                   print lines for eval: CEPH_CONF and RBD_FORCE_ALLOW_V1
+#   scripts/servers/ceph.sh pids                  print every process of this instance
+#   scripts/servers/ceph.sh osd-pid N             print the process of one OSD (from 0)
+#   scripts/servers/ceph.sh kill-osd N            kill -9 of one OSD
+#   scripts/servers/ceph.sh start-osd N           start it again, and wait until it is up (bluestore only: memstore forgets)
+#   scripts/servers/ceph.sh stop-osds, cont-osds  let all OSDs hang (SIGSTOP), and go on (SIGCONT)
+#   scripts/servers/ceph.sh stop-mon, cont-mon    the same with the monitor
+#   scripts/servers/ceph.sh kill-mon, start-mon   kill -9 of the monitor; start it again, and wait until it answers
+#   scripts/servers/ceph.sh wait-clean            wait until every placement group is active and clean
+#   scripts/servers/ceph.sh stop                  end all of it; pools and data stay for the next start
+#   scripts/servers/ceph.sh destroy               the same, and remove pools and data
 #
 # Variables: QBR_CEPH (name of the instance, default "default"; any number can run side by side, each in
 # build/servers/ceph/NAME), QBR_CEPH_SUITE (bookworm: Ceph 16, trixie: 18; default: this machine's release; read when an
@@ -33,7 +33,7 @@
 # copies as there are OSDs, at most three, and go on while one of three is gone; so do those with --erasure.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 
 HOST=127.0.0.1
 # The monitor has the first two ports of a block of this size, the other daemons find theirs in the rest.
@@ -56,14 +56,14 @@ load() {
     port=$(< "$dir/port")
 }
 
-need_instance() { load || die "there is no Ceph '$name' yet: scripts/ceph.sh start"; }
+need_instance() { load || die "there is no Ceph '$name' yet: scripts/servers/ceph.sh start"; }
 
 need_running() {
     need_instance
-    daemon_pid "$dir/pid/mon.a" > /dev/null || die "the monitor of '$name' is not running: scripts/ceph.sh start"
+    daemon_pid "$dir/pid/mon.a" > /dev/null || die "the monitor of '$name' is not running: scripts/servers/ceph.sh start"
 }
 
-tree() { "$QBR_TOP/scripts/in-root" "$suite" "CEPH_CONF=$conf" RBD_FORCE_ALLOW_V1=1 "$@"; }
+tree() { "$QBR_TOP/scripts/servers/in-root" "$suite" "CEPH_CONF=$conf" RBD_FORCE_ALLOW_V1=1 "$@"; }
 
 osd_pid() {
     [[ $1 =~ ^[0-9]$ && $1 -lt $osds ]] || die "there is no OSD '$1': they are 0 to $((osds - 1))"
@@ -377,7 +377,7 @@ def pool(name, kind, size):
             stores = {o.get("osd_objectstore") for o in mon("osd metadata")}
             if len(osds()) < 3 or stores != {"bluestore"}:
                 fail("an erasure-coded pool for image data needs at least 3 OSDs with bluestore: "
-                     "scripts/ceph.sh start --osds 3 --store bluestore")
+                     "scripts/servers/ceph.sh start --osds 3 --store bluestore")
             mon("osd erasure-code-profile set", name="two-plus-one",
                 profile=["k=2", "m=1", "crush-failure-domain=osd"])
             mon("osd pool create", pool=name, pg_num=8, pgp_num=8, pool_type="erasure", erasure_code_profile="two-plus-one")
@@ -426,7 +426,7 @@ daemon() {
     local id=$1
     if daemon_pid "$dir/pid/$id" > /dev/null; then return; fi
     # Debian 13's OSD looks for its classes in a relative folder.
-    start_daemon "$dir/pid/$id" "$dir/log/$id.start" "$QBR_TOP/scripts/in-root" "$suite" env -C / \
+    start_daemon "$dir/pid/$id" "$dir/log/$id.start" "$QBR_TOP/scripts/servers/in-root" "$suite" env -C / \
         "ceph-${id%.*}" -f -i "${id#*.}" -c "$conf" || die "$id of '$name' did not start"
 }
 
@@ -495,7 +495,7 @@ start() {
     [[ -n ${port:-} ]] || choose_ports
     for ((i = 0; i < osds; i++)); do all+=("$i"); done
     if ! daemon_pid "$dir/pid/mon.a" > /dev/null; then
-        "$QBR_TOP/scripts/root.sh" create "$suite"
+        "$QBR_TOP/scripts/servers/root.sh" create "$suite"
         step "starting a private Ceph ($suite, $osds $store)"
         [[ -z $(ss -Htln "sport = :$port or sport = :$((port + 1))") ]] || [[ -n $(instance_pids) ]] ||
             if [[ -f $dir/complete ]]; then move_ports; else choose_ports; fi

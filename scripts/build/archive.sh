@@ -5,13 +5,12 @@
 # Usage: archive.sh [OUTPUT]     a copy of the archive goes to OUTPUT
 # Variables: QBR_BUILD (folder for everything that is built), QBR_FEATURES (drivers, default: all).
 set -euo pipefail
-here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 # shellcheck source=scripts/lib.sh
-source "$here/lib.sh"
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 
 need_build "$@"
-root=$(dirname "$here")
-build=${QBR_BUILD:-$root/build}
+root=$QBR_TOP
+build=$QBR_BUILD
 lib=$build/lib
 work=$build/archive
 mkdir -p "$lib" "$work" "$build/log"

@@ -15,7 +15,7 @@ import subprocess
 import sys
 import tempfile
 
-TOP = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 ADAPTER = os.path.join(TOP, "adapter")
 SRC = os.environ.get("QBR_SRC") or os.path.join(os.environ.get("QBR_BUILD") or os.path.join(TOP, "build"), "src")
 
@@ -183,7 +183,7 @@ def main():
     sources = sys.argv[1:] or [path for path in sorted(glob.glob(os.path.join(SRC, "qemu-*")))
                                if os.path.exists(os.path.join(path, "scripts/modules/module_block.py"))]
     if not sources:
-        print("skip - module_block.py finds the tables # no QEMU source in build/src (scripts/qemu-source.sh 10.0)")
+        print("skip - module_block.py finds the tables # no QEMU source in build/src (scripts/build/qemu-source.sh 10.0)")
     for source in sources:
         check_module_block(os.path.normpath(source), texts)
     return 1 if failed else 0

@@ -2,7 +2,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # The oracle: random operations on rbd images through our driver and through librbd, on a private Ceph; all must be equal.
 #
-#   scripts/oracle.sh [--short] [--ops N] [--seed S] [--combo WORD] [--kind turns|twins] [--features NAMES] [--self-check] ...
+#   scripts/test/oracle.sh [--short] [--ops N] [--seed S] [--combo WORD] [--kind turns|twins] [--features NAMES] [--self-check] ...
 #
 # --short: about a minute, all combinations, for make check. Default: 577,000 operations, 3,850 in each of 150 trials. --self-check:
 # the C driver against itself, with some of its requests spoiled too, which has to be found. --erasure: images with their data in an
@@ -15,11 +15,11 @@
 # What else there is: tests/oracle/oracle.py --help.
 # Prints `ok - oracle ...` or `not ok - oracle ...` for each combination of format, object size, striping, data pool and namespace.
 #
-# Variables: QBR_CEPH_SUITE (bookworm: Ceph 16, trixie: 18), QBR_ORACLE_CEPH (an instance of scripts/ceph.sh that runs
+# Variables: QBR_CEPH_SUITE (bookworm: Ceph 16, trixie: 18), QBR_ORACLE_CEPH (an instance of scripts/servers/ceph.sh that runs
 # already and goes on running), QBR_ORACLE_OURS (folder of our block-rbd.so; default build/qemu-10.0).
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 
 SABOTAGE=(read:100 write:20 zeroes:12 discard:10 truncate:3 create:2 delete:2 goto:1 blind:40)
 
@@ -39,7 +39,7 @@ need_packages gcc libc6-dev ninja-build python3 python3-rados librbd-dev librado
 take_lock oracle
 
 [[ -f $qemu/compile_commands.json ]] || QEMU=10.0 BUILTIN='' STOCK='' "$QBR_TOP/scripts/qemu.sh" > /dev/null
-c_drivers=$("$QBR_TOP/scripts/c-modules.sh" 10.0)
+c_drivers=$("$QBR_TOP/scripts/build/c-modules.sh" 10.0)
 # Copies, so that a build meanwhile changes nothing.
 rm -rf "$out/drivers" "$out/log"
 mkdir -p "$out/drivers"/{ours,c} "$out/log"
@@ -49,10 +49,10 @@ if [[ -z $self_check ]]; then
     [[ -f $ours/block-rbd.so ]] || die "$ours has no block-rbd.so; QEMU=10.0 scripts/qemu.sh makes it"
     cp "$ours/block-rbd.so" "$out/drivers/ours/"
 fi
-run_logged oracle python3 "$QBR_TOP/scripts/link-block.py" "$qemu" "$QBR_TOP/tests/oracle/worker.c" "$out/worker" ||
+run_logged oracle python3 "$QBR_TOP/scripts/build/link-block.py" "$qemu" "$QBR_TOP/tests/oracle/worker.c" "$out/worker" ||
     die "the worker could not be built"
 
-ceph() { QBR_CEPH=${QBR_ORACLE_CEPH:-oracle} "$QBR_TOP/scripts/ceph.sh" "$@"; }
+ceph() { QBR_CEPH=${QBR_ORACLE_CEPH:-oracle} "$QBR_TOP/scripts/servers/ceph.sh" "$@"; }
 
 # A cluster without images, which go with it.
 new_cluster() {
@@ -71,7 +71,7 @@ new_cluster() {
 new_cluster
 export QBR_CEPH=${QBR_ORACLE_CEPH:-oracle} QBR_ORACLE_PROGRAM=$out/worker QBR_ORACLE_OURS=$out/drivers/ours \
     QBR_ORACLE_C_DRIVER=$out/drivers/c QBR_ORACLE_POOL=oracle QBR_ORACLE_DATA_POOL=oracle-data \
-    QBR_ORACLE_NAMESPACE=space QBR_ORACLE_RBD="$QBR_TOP/scripts/ceph.sh rbd" QBR_ORACLE_OUT=$out/log
+    QBR_ORACLE_NAMESPACE=space QBR_ORACLE_RBD="$QBR_TOP/scripts/servers/ceph.sh rbd" QBR_ORACLE_OUT=$out/log
 # The distribution's Python is the one that has rados.
 oracle() { /usr/bin/python3 -B "$QBR_TOP/tests/oracle/oracle.py" "$@"; }
 

@@ -10,7 +10,7 @@
 # Full output: build/log/iotests-VERSION-{ours,c}.log
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 
 # Every test of the tree that names quorum, in each format that it supports.
 QUORUM=(raw/081 raw/148 qcow2/312 qcow2/139 qcow2/245 qcow2/262 qcow2/110 qcow2/030 qcow2/041
@@ -41,7 +41,7 @@ folder=$QBR_BUILD/qemu-$version
 source=$QBR_BUILD/integrated/qemu-$version
 [[ -x $folder/qemu-system-x86_64 ]] || die "$folder has no emulator; QEMU=$version SYSTEM=1 scripts/qemu.sh makes it"
 need_packages python3
-c_drivers=$("$QBR_TOP/scripts/c-modules.sh" "$version")
+c_drivers=$("$QBR_TOP/scripts/build/c-modules.sh" "$version")
 for driver in quorum ${on_rbd:+rbd}; do
     [[ ${QBR_QUORUM_OURS:-} == c || -f $c_drivers/block-$driver.so && -f $folder/block-$driver.so ]] || die "$driver is not a module in $folder"
 done
@@ -58,7 +58,7 @@ cleanup() {
     rm -rf "$sockets"
     [[ -z $on_rbd ]] || ceph destroy > /dev/null 2>&1 || true
 }
-ceph() { QBR_CEPH=check-iotests-${version//./_} "$QBR_TOP/scripts/ceph.sh" "$@"; }
+ceph() { QBR_CEPH=check-iotests-${version//./_} "$QBR_TOP/scripts/servers/ceph.sh" "$@"; }
 at_exit cleanup
 rm -rf "$work"
 mkdir -p "$work/firmware"
@@ -70,7 +70,7 @@ mkdir "$work/bin"
 printf '#!/bin/sh\nexec "%s" -L "%s" "$@"\n' "$folder/qemu-system-x86_64" "$work/firmware" > "$work/bin/qemu-system-x86_64"
 chmod +x "$work/bin/qemu-system-x86_64"
 # The tests that use rbd's tool find it here.
-printf '#!/bin/sh\nexec env QBR_CEPH="%s" "%s" rbd "$@"\n' "check-iotests-${version//./_}" "$QBR_TOP/scripts/ceph.sh" > "$work/bin/rbd"
+printf '#!/bin/sh\nexec env QBR_CEPH="%s" "%s" rbd "$@"\n' "check-iotests-${version//./_}" "$QBR_TOP/scripts/servers/ceph.sh" > "$work/bin/rbd"
 chmod +x "$work/bin/rbd"
 python=/usr/bin/python3
 [[ ! -x $folder/pyvenv/bin/python3 ]] || python=$folder/pyvenv/bin/python3

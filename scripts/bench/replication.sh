@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# The replication part of make bench: bench-replication.sh FOLDER, called by bench.sh with BENCH_* in the environment.
+# The replication part of make bench: replication.sh FOLDER, called by bench.sh with BENCH_* in the environment.
 #
 # Both drivers run as modules of the same program, which starts the replication itself. BENCH_QEMU is a folder with a build
 # that is ready, the C drivers in its c-drivers/ (default: build/qemu-10.0, which is brought up to date first).
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
-# shellcheck source=scripts/bench-loop.sh
-source "$(dirname "${BASH_SOURCE[0]}")/bench-loop.sh"
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
+# shellcheck source=scripts/bench/loop.sh
+source "$(dirname "${BASH_SOURCE[0]}")/loop.sh"
 
 out=$1
 need_packages python3
@@ -16,7 +16,7 @@ need_packages python3
 qemu=${BENCH_QEMU:-}
 if [[ -z $qemu ]]; then
     qemu=$(QEMU=10.0 BUILTIN='' STOCK='' "$QBR_TOP/scripts/qemu.sh")
-    "$QBR_TOP/scripts/c-modules.sh" 10.0 > /dev/null
+    "$QBR_TOP/scripts/build/c-modules.sh" 10.0 > /dev/null
 fi
 # Copies, so that a build meanwhile does not change what is measured.
 programs=$out/programs

@@ -2,9 +2,9 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Fetch a Debian QEMU source package, patched, into build/src/ and print its folder.
 #
-#   scripts/qemu-source.sh 7.2|10.0|10.2    build/src/qemu-VERSION, from bookworm, trixie or sid
-#   scripts/qemu-source.sh installed        the source of exactly the QEMU that dpkg has installed here
-#   scripts/qemu-source.sh FOLDER           any QEMU source tree: checked, and printed as it is
+#   scripts/build/qemu-source.sh 7.2|10.0|10.2    build/src/qemu-VERSION, from bookworm, trixie or sid
+#   scripts/build/qemu-source.sh installed        the source of exactly the QEMU that dpkg has installed here
+#   scripts/build/qemu-source.sh FOLDER           any QEMU source tree: checked, and printed as it is
 #
 # Variables: QBR_BUILD (state folder), QBR_SRC (where sources go, default $QBR_BUILD/src),
 # QBR_REFRESH=1 (look for a newer revision of a source that is already here).
@@ -13,8 +13,8 @@
 # its own lists and cache, stands in their place. Mirror, proxy, credentials and certificates are the machine's.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
-# shellcheck source=scripts/qemu-common.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
+# shellcheck source=scripts/build/qemu-common.sh
 source "$(dirname "${BASH_SOURCE[0]}")/qemu-common.sh"
 
 SRC=${QBR_SRC:-$QBR_BUILD/src}

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# The quorum part of make bench: bench-quorum.sh FOLDER, called by bench.sh with BENCH_* in the environment.
+# The quorum part of make bench: quorum.sh FOLDER, called by bench.sh with BENCH_* in the environment.
 #
 # Both drivers run as modules of the same programs, those of make qemu; and the C driver also where it usually is, in the
 # programs. BENCH_QEMU is a folder with programs that are ready, the C driver in its c-drivers/, and BENCH_STOCK one with
@@ -8,9 +8,9 @@
 # BENCH_AIO is how files are read and written: threads (default), io_uring or native.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
-# shellcheck source=scripts/bench-loop.sh
-source "$(dirname "${BASH_SOURCE[0]}")/bench-loop.sh"
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
+# shellcheck source=scripts/bench/loop.sh
+source "$(dirname "${BASH_SOURCE[0]}")/loop.sh"
 
 out=$1
 need_packages gcc libc6-dev python3
@@ -19,7 +19,7 @@ qemu=${BENCH_QEMU:-} stock=${BENCH_STOCK:-}
 if [[ -z $qemu ]]; then
     stock=$(QEMU=10.0 BUILTIN='' STOCK=1 "$QBR_TOP/scripts/qemu.sh")
     qemu=$(QEMU=10.0 BUILTIN='' STOCK='' "$QBR_TOP/scripts/qemu.sh")
-    "$QBR_TOP/scripts/c-modules.sh" 10.0 > /dev/null
+    "$QBR_TOP/scripts/build/c-modules.sh" 10.0 > /dev/null
 fi
 # Copies, so that a build meanwhile does not change what is measured.
 programs=$out/programs

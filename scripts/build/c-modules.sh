@@ -8,7 +8,7 @@
 # with either. gluster has a stock build (STOCK=1 scripts/qemu.sh) to be compared with.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 
 declare -A LIBRARIES=([rbd]="-lrbd -lrados")
 PROGRAMS=(qemu-img qemu-io qemu-nbd qemu-storage-daemon qemu-system-x86_64)

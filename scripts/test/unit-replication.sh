@@ -4,13 +4,13 @@
 #
 # Usage: unit-replication.sh VERSION        (7.2, 10.0 or 10.2, after QEMU=VERSION scripts/qemu.sh; BUILTIN=1: that build)
 # With modules the test gets the one line that it lacks: without it QEMU doesn't know where to look for any. QBR_REPLICATION_C=1
-# runs it with QEMU's own driver (scripts/c-modules.sh) instead. ASAN=1 builds the test, the block layer and our driver in it
+# runs it with QEMU's own driver (scripts/build/c-modules.sh) instead. ASAN=1 builds the test, the block layer and our driver in it
 # under AddressSanitizer first, in build/qemu-VERSION-asan; that takes minutes the first time.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
-# shellcheck source=scripts/qemu-common.sh
-source "$(dirname "${BASH_SOURCE[0]}")/qemu-common.sh"
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
+# shellcheck source=scripts/build/qemu-common.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../build/qemu-common.sh"
 
 (($# == 1)) || die "usage: unit-replication.sh VERSION"
 [[ -z ${ASAN:-} ]] || BUILTIN=1

@@ -2,17 +2,17 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # A small Linux guest of Debian's kernel and busybox, for tests that boot a virtual machine.
 #
-# Usage: guest.sh SUITE        (bookworm or trixie, after scripts/root.sh create SUITE)
+# Usage: guest.sh SUITE        (bookworm or trixie, after scripts/servers/root.sh create SUITE)
 # Leaves vmlinuz, initrd and disk.raw, a disk of 64 MiB with an ext4 file system, in build/guest-SUITE and prints that folder.
 #
 # The guest checks the files of its disk. On its first start it then writes more files, says "guest: files are written", and goes on
 # writing until it is killed. On the next one it checks those files, too, says "guest: files are whole", and switches itself off.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 
 suite=${1:-}
-case $suite in bookworm | trixie) ;; *) die "usage: scripts/guest.sh bookworm|trixie" ;; esac
+case $suite in bookworm | trixie) ;; *) die "usage: scripts/test/guest.sh bookworm|trixie" ;; esac
 need_root "$@"
 folder=$QBR_BUILD/guest-$suite
 take_lock "guest-$suite"
@@ -55,7 +55,7 @@ echo "guest: files are written"
 while :; do dd if=/dev/urandom of=more bs=99991 count=30 2> /dev/null; sync; done
 END
 # shellcheck disable=SC2016
-run_logged "guest-$suite" "$QBR_TOP/scripts/in-root" "$suite" "GUEST=$folder" bash -euxc '
+run_logged "guest-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" "GUEST=$folder" bash -euxc '
     cd "$GUEST"
     kernel=$(apt-cache depends linux-image-cloud-amd64 | sed -n "s/^ *Depends: //p" | head -n 1)
     apt-get -q download "$kernel" || { apt-get -q update; apt-get -q download "$kernel"; }

@@ -2,23 +2,23 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # A private Gluster on the loopback address, run from a private Debian tree; this machine's own Gluster is never touched.
 #
-#   scripts/gluster.sh start                       start glusterd (and the bricks of the volumes there are)
-#   scripts/gluster.sh volume NAME TYPE            make and start a volume; TYPE: plain, distribute (2 bricks), replica3,
+#   scripts/servers/gluster.sh start                       start glusterd (and the bricks of the volumes there are)
+#   scripts/servers/gluster.sh volume NAME TYPE            make and start a volume; TYPE: plain, distribute (2 bricks), replica3,
 #                                                  arbiter (2+1), disperse (2+1), shard (one brick, 4 MiB shards)
-#   scripts/gluster.sh volume-set NAME KEY VALUE   set an option of a volume
-#   scripts/gluster.sh volume-delete NAME          stop and remove a volume with its data
-#   scripts/gluster.sh bricks NAME                 print the brick folders, one per line
-#   scripts/gluster.sh brick-pids NAME             print the brick processes, one per line, "-" for one that is dead
-#   scripts/gluster.sh kill-brick NAME INDEX       kill -9 of one brick (INDEX from 0)
-#   scripts/gluster.sh restart-bricks NAME         start the bricks that are dead, and wait for them
-#   scripts/gluster.sh stop-glusterd               end glusterd only; bricks and clients stay
-#   scripts/gluster.sh start-glusterd              start it again
-#   scripts/gluster.sh cli ARG...                  run the gluster command line tool against it
-#   scripts/gluster.sh env [NAME]                  print lines for eval: GLUSTER_URL, GLUSTER_SOCKET and so on (volume NAME, or vol)
-#   scripts/gluster.sh host-port                   print HOST:PORT
-#   scripts/gluster.sh pids                        print every process of this instance
-#   scripts/gluster.sh stop                        end all of it; volumes and data stay for the next start
-#   scripts/gluster.sh destroy                     the same, and remove volumes and data
+#   scripts/servers/gluster.sh volume-set NAME KEY VALUE   set an option of a volume
+#   scripts/servers/gluster.sh volume-delete NAME          stop and remove a volume with its data
+#   scripts/servers/gluster.sh bricks NAME                 print the brick folders, one per line
+#   scripts/servers/gluster.sh brick-pids NAME             print the brick processes, one per line, "-" for one that is dead
+#   scripts/servers/gluster.sh kill-brick NAME INDEX       kill -9 of one brick (INDEX from 0)
+#   scripts/servers/gluster.sh restart-bricks NAME         start the bricks that are dead, and wait for them
+#   scripts/servers/gluster.sh stop-glusterd               end glusterd only; bricks and clients stay
+#   scripts/servers/gluster.sh start-glusterd              start it again
+#   scripts/servers/gluster.sh cli ARG...                  run the gluster command line tool against it
+#   scripts/servers/gluster.sh env [NAME]                  print lines for eval: GLUSTER_URL, GLUSTER_SOCKET and so on (volume NAME, or vol)
+#   scripts/servers/gluster.sh host-port                   print HOST:PORT
+#   scripts/servers/gluster.sh pids                        print every process of this instance
+#   scripts/servers/gluster.sh stop                        end all of it; volumes and data stay for the next start
+#   scripts/servers/gluster.sh destroy                     the same, and remove volumes and data
 #
 # Variables: QBR_GLUSTER (name of the instance, default "default"; any number can run side by side, each in
 # build/servers/gluster/NAME), QBR_GLUSTER_SUITE (bookworm: Gluster 10.3, trixie: 11.1; default: this machine's release; read
@@ -33,7 +33,7 @@
 #   passes the right port.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 
 HOST=127.0.0.1
 BRICK_HOST=private-brick
@@ -56,11 +56,11 @@ load() {
     [[ -f $dir/conf ]] && source "$dir/conf"
 }
 
-need_instance() { load || die "there is no Gluster '$name' yet: scripts/gluster.sh start"; }
+need_instance() { load || die "there is no Gluster '$name' yet: scripts/servers/gluster.sh start"; }
 
 need_running() {
     need_instance
-    daemon_pid "$dir/glusterd.pid" > /dev/null || die "glusterd of '$name' is not running: scripts/gluster.sh start"
+    daemon_pid "$dir/glusterd.pid" > /dev/null || die "glusterd of '$name' is not running: scripts/servers/gluster.sh start"
 }
 
 # The gluster tool, in the mount namespace of glusterd (its helpers look for the socket in /run).
@@ -111,7 +111,7 @@ brick_store() {
     case ${QBR_BRICK_STORE:-}:$(stat -f -c %T "$bricks") in
     :ext2/ext3 | :xfs | :btrfs)
         touch "$dir/.xattr"
-        if "$QBR_TOP/scripts/in-root" "$suite" setfattr -n trusted.test -v 1 "$dir/.xattr" 2> /dev/null; then
+        if "$QBR_TOP/scripts/servers/in-root" "$suite" setfattr -n trusted.test -v 1 "$dir/.xattr" 2> /dev/null; then
             rm -f "$dir/.xattr"
             return
         fi
@@ -197,7 +197,7 @@ start_glusterd() {
     for volume in "$dir"/work/vols/*/; do
         [[ ! -d $volume ]] || forget_dead_bricks "$(basename "$volume")"
     done
-    start_daemon "$dir/glusterd.pid" "$dir/log/start.log" "$QBR_TOP/scripts/in-root" "$suite" "$dir/sbin/launch" ||
+    start_daemon "$dir/glusterd.pid" "$dir/log/start.log" "$QBR_TOP/scripts/servers/in-root" "$suite" "$dir/sbin/launch" ||
         die "glusterd did not start"
     end=$((SECONDS + 60))
     until [[ -S $run/glusterd.socket ]] && gcli --timeout=10 pool list > /dev/null 2>&1; do
@@ -230,7 +230,7 @@ start() {
         # The path of a Unix socket holds 107 bytes. /dev is the same inside and outside of a tree.
         ((${#run} <= 80)) || run=/dev/shm/gluster-$(cksum <<< "$dir" | cut -d' ' -f1)
     fi
-    "$QBR_TOP/scripts/root.sh" create "$suite"
+    "$QBR_TOP/scripts/servers/root.sh" create "$suite"
     step "starting a private Gluster ($suite)"
     mkdir -p "$dir/log"
     write_conf

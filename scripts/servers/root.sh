@@ -2,17 +2,17 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Private Debian trees under build/roots/: the distribution's own QEMU, servers and build tools, apart from this machine's.
 #
-#   scripts/root.sh create SUITE           make the tree, or bring it up to the package list below (SUITE: bookworm, trixie)
-#   scripts/root.sh run SUITE [--] CMD...  run CMD inside it; the same as scripts/in-root SUITE CMD..., which says what CMD sees
-#   scripts/root.sh path SUITE             print its folder
-#   scripts/root.sh versions SUITE         print the versions of QEMU, Gluster, Ceph and rustc in it
-#   scripts/root.sh destroy SUITE          remove it
+#   scripts/servers/root.sh create SUITE           make the tree, or bring it up to the package list below (SUITE: bookworm, trixie)
+#   scripts/servers/root.sh run SUITE [--] CMD...  run CMD inside it; the same as scripts/servers/in-root SUITE CMD..., which says what CMD sees
+#   scripts/servers/root.sh path SUITE             print its folder
+#   scripts/servers/root.sh versions SUITE         print the versions of QEMU, Gluster, Ceph and rustc in it
+#   scripts/servers/root.sh destroy SUITE          remove it
 #
 # QBR_REFRESH=1 create also upgrades what is installed. Packages come from the mirror that this machine's apt uses, with
 # the proxy and certificates it uses; apt here is neither changed nor used. They are kept in build/cache/apt.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 
 KEYRING=/usr/share/keyrings/debian-archive-keyring.gpg
 
@@ -23,7 +23,7 @@ usage() {
 
 packages() {
     echo ca-certificates procps iproute2 attr strace e2fsprogs xz-utils python3
-    # For guests: scripts/guest.sh.
+    # For guests: scripts/test/guest.sh.
     echo qemu-system-x86 busybox-static kmod
     echo qemu-utils qemu-block-extra
     echo glusterfs-server glusterfs-client libglusterfs-dev
@@ -86,7 +86,7 @@ END
 tree_apt() {
     local root=$1
     shift
-    "$QBR_TOP/scripts/in-root" "$root" DEBIAN_FRONTEND=noninteractive apt-get -q -y --no-install-recommends "$@"
+    "$QBR_TOP/scripts/servers/in-root" "$root" DEBIAN_FRONTEND=noninteractive apt-get -q -y --no-install-recommends "$@"
 }
 
 # Write the tree's own settings: apt's, and no service ever starts in it.
@@ -183,7 +183,7 @@ path)
     ;;
 run)
     shift 2
-    exec "$QBR_TOP/scripts/in-root" "$suite" "$@"
+    exec "$QBR_TOP/scripts/servers/in-root" "$suite" "$@"
     ;;
 create)
     need_root "$@"

@@ -2,16 +2,16 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Configure a QEMU source tree just far enough to compile block drivers against it, without building QEMU.
 #
-#   scripts/qemu-headers.sh [--cflags] [--pkgversion TEXT] [--to FOLDER] [--release-config] VERSION|SOURCE-FOLDER
+#   scripts/build/qemu-headers.sh [--cflags] [--pkgversion TEXT] [--to FOLDER] [--release-config] VERSION|SOURCE-FOLDER
 #
 # Prints the configured folder (default build/headers/NAME-OF-SOURCE), or with --cflags the compiler flags for an
 # adapter on one line; the flags are also in FOLDER/adapter-cflags, one per line. All paths are absolute.
-# VERSION is what scripts/qemu-source.sh takes. --release-config: the modules are to run in Debian's own executables,
+# VERSION is what scripts/build/qemu-source.sh takes. --release-config: the modules are to run in Debian's own executables,
 # so a feature of Debian's build that shows in QEMU's headers must not be left out.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
-# shellcheck source=scripts/qemu-common.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
+# shellcheck source=scripts/build/qemu-common.sh
 source "$(dirname "${BASH_SOURCE[0]}")/qemu-common.sh"
 
 need_build "$@"
@@ -29,7 +29,7 @@ while [[ $# -gt 0 ]]; do
 done
 [[ -n $what ]] || die "usage: $(sed -n '5s/^# *//p' "${BASH_SOURCE[0]}")"
 
-src=$("$QBR_TOP/scripts/qemu-source.sh" "$what")
+src=$("$QBR_TOP/scripts/build/qemu-source.sh" "$what")
 folder=${folder:-$QBR_BUILD/headers/$(basename "$src")}
 # shellcheck disable=SC2046
 need_packages $(qemu_packages "$(< "$src/VERSION")")
@@ -60,11 +60,11 @@ flock 8
 qemu_configure "$src" "$folder" "${options[@]}"
 
 # Everything that QEMU generates before it compiles a block module, and nothing more.
-object=$(python3 "$QBR_TOP/scripts/qemu-cflags.py" --object "$folder")
+object=$(python3 "$QBR_TOP/scripts/build/qemu-cflags.py" --object "$folder")
 mapfile -t headers < <(ninja -C "$folder" -t query "$object" | sed -n 's/^ *||* *\([^ ].*\.h\)$/\1/p')
 run_logged "headers-$(basename "$folder")" ninja -C "$folder" "${headers[@]}" ||
     die "QEMU's generated headers could not be made"
-python3 "$QBR_TOP/scripts/qemu-cflags.py" "$folder" > "$folder/adapter-cflags.new"
+python3 "$QBR_TOP/scripts/build/qemu-cflags.py" "$folder" > "$folder/adapter-cflags.new"
 mv "$folder/adapter-cflags.new" "$folder/adapter-cflags"
 
 if [[ -n $cflags ]]; then

@@ -25,7 +25,7 @@ import shutil
 import subprocess
 import sys
 
-TOP = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 KEEP = ".qemu-block-rs"
 MESON = "block/meson.build"
 TOP_MESON = "meson.build"
@@ -336,7 +336,7 @@ def chosen_drivers(text):
 
 
 def default_archive():
-    if os.path.exists(os.path.join(TOP, "scripts", "archive.sh")):
+    if os.path.exists(os.path.join(TOP, "scripts", "build", "archive.sh")):
         return os.path.join(os.environ.get("QBR_BUILD") or os.path.join(TOP, "build"), "lib", "libqemu_block_rs.a")
     found = subprocess.run(["pkg-config", "--variable=libdir", "qemu-block-rs"], stdout=subprocess.PIPE, text=True, check=False)
     return os.path.join(found.stdout.strip(), "libqemu_block_rs.a")
@@ -355,7 +355,7 @@ def main():
         if args.command == "apply":
             archive = os.path.abspath(args.archive or default_archive())
             if not os.path.exists(archive):
-                raise Refused(f"there is no archive {archive}; scripts/archive.sh makes it")
+                raise Refused(f"there is no archive {archive}; scripts/build/archive.sh makes it")
             names = chosen_drivers(args.drivers)
             done = apply(tree, names, archive)
             print(f"{tree.path}: {', '.join(names)} {'put in' if done else 'in place already'}")

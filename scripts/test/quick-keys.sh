@@ -2,12 +2,12 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Build a libcryptsetup for tests, whose new LUKS keys are derived in no time, and print its folder.
 #
-# Usage: LD_LIBRARY_PATH=$(scripts/quick-keys.sh) rbd encryption format ...
+# Usage: LD_LIBRARY_PATH=$(scripts/test/quick-keys.sh) rbd encryption format ...
 # libcryptsetup gives a new key the cost of two seconds on all processors, and each later use of the key costs the same. So only programs that make
 # keys need the variable: the rbd tool, and QEMU's with either driver. They may run on this machine or in a private tree.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 
 here=$QBR_TOP/tests/backends/cryptsetup
 folder=$QBR_BUILD/quick-keys
