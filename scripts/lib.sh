@@ -10,9 +10,9 @@
 #   need_mounts                            end with a clear message where file systems can't be mounted
 #   need_packages PACKAGE...               install the packages that are missing, and only those; nothing with QBR_NO_INSTALL=1
 #   need_rust                              cargo and rustc 1.85 or newer, the distribution's own where there are none
+#   host_suite                             print the private tree that is nearest to this machine: bookworm or trixie
 #   take_lock NAME                         one holder at a time among all commands that use this build folder
 #   at_exit CMD                            run CMD when the script ends, however it ends; last added runs first
-#   free_port                              print a TCP port nobody uses on the loopback addresses
 #   start_daemon PIDFILE LOG CMD...        start CMD in the background, in a session of its own, and record it
 #   record_pid PIDFILE PID                 record a process that somebody else started
 #   daemon_pid PIDFILE                     print its process id when that very process still runs, else fail
@@ -97,6 +97,10 @@ need_mounts() {
         cannot "this needs to mount file systems, and may not do so here; in a container: --privileged"
 }
 
+host_suite() {
+    if [[ $(. /etc/os-release && echo "${VERSION_CODENAME:-}") == bookworm ]]; then echo bookworm; else echo trixie; fi
+}
+
 package_installed() {
     [[ $(dpkg-query -W -f '${db:Status-Abbrev}' "$1" 2> /dev/null) == ?i* ]]
 }
@@ -168,7 +172,7 @@ rust_is_new() {
 # The packages with this release's own Rust, or nothing when there is a cargo and a rustc that will do.
 rust_packages() {
     if [[ -n ${QBR_NO_INSTALL:-} ]] || { rust_is_new cargo && rust_is_new rustc; }; then return; fi
-    if [[ $(. /etc/os-release && echo "${VERSION_CODENAME:-}") != bookworm ]]; then
+    if [[ $(host_suite) != bookworm ]]; then
         echo rustc cargo
     # Debian 12's plain rustc is 1.63; the -web packages replace it, which is the user's decision when it is there.
     elif package_installed rustc || package_installed cargo; then
@@ -220,19 +224,6 @@ at_exit() {
     trap 'exit 130' INT
     trap 'exit 143' TERM
     trap 'exit 129' HUP
-}
-
-free_port() {
-    local port try
-    for ((try = 0; try < 200; try++)); do
-        # Below the range that the kernel gives to outgoing connections.
-        port=$((20000 + (RANDOM << 15 | RANDOM) % 12000))
-        if [[ -z $(ss -Htln "sport = :$port" 2> /dev/null) ]]; then
-            echo "$port"
-            return
-        fi
-    done
-    die "no free TCP port was found"
 }
 
 # The time a process began, in clock ticks: together with the number it names one process for good. Empty when it is

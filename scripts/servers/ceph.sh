@@ -3,10 +3,10 @@
 # A private Ceph cluster on the loopback address, run from a private Debian tree; this machine's own Ceph is never touched.
 #
 #   scripts/servers/ceph.sh start [--osds N] [--store memstore|bluestore] [--mgr]
-#                                         start it; a new one gets 1 OSD with memstore. --mgr adds a manager, which only
-#                                         quotas, `ceph df` and `ceph pg` need
+#                                                 start it; a new one gets 1 OSD with memstore. --mgr adds a manager, which only
+#                                                 quotas, `ceph df` and `ceph pg` need
 #   scripts/servers/ceph.sh pool NAME [--erasure] [--size N]
-#                                         make a pool for images; --erasure: for their data only, 2+1, bluestore on 3 OSDs
+#                                                 make a pool for images; --erasure: for their data only, 2+1, bluestore on 3 OSDs
 #   scripts/servers/ceph.sh namespace POOL NAME   make a namespace for images in a pool
 #   scripts/servers/ceph.sh cli ARG...            run the ceph command line tool against it
 #   scripts/servers/ceph.sh rbd ARG...            the same with rbd
@@ -34,34 +34,14 @@
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
+# shellcheck source=scripts/servers/instance.sh
+source "$(dirname "${BASH_SOURCE[0]}")/instance.sh"
 
-HOST=127.0.0.1
-# The monitor has the first two ports of a block of this size, the other daemons find theirs in the rest.
-PORT_BLOCK=200
-
-name=${QBR_CEPH:-default}
-[[ $name =~ ^[A-Za-z0-9_-]+$ ]] || die "QBR_CEPH must be a plain name, not '$name'"
-dir=$QBR_BUILD/servers/ceph/$name
+# The monitor has the first two ports of the instance's block, the other daemons find theirs in the rest.
+select_instance ceph 10000 19999
 conf=$dir/ceph.conf
 
-usage() {
-    sed -n '5,26s/^# \{0,1\}//p' "${BASH_SOURCE[0]}" >&2
-    exit 2
-}
-
-load() {
-    [[ -f $dir/conf && -f $dir/port ]] || return 1
-    # shellcheck source=/dev/null
-    source "$dir/conf"
-    port=$(< "$dir/port")
-}
-
-need_instance() { load || die "there is no Ceph '$name' yet: scripts/servers/ceph.sh start"; }
-
-need_running() {
-    need_instance
-    daemon_pid "$dir/pid/mon.a" > /dev/null || die "the monitor of '$name' is not running: scripts/servers/ceph.sh start"
-}
+need_running() { need_daemon "$dir/pid/mon.a" "the monitor"; }
 
 tree() { "$QBR_TOP/scripts/servers/in-root" "$suite" "CEPH_CONF=$conf" RBD_FORCE_ALLOW_V1=1 "$@"; }
 
@@ -79,41 +59,6 @@ instance_pids() {
 }
 
 # --- set-up --------------------------------------------------------------------------------------------------------
-
-# The first port of a block in which nobody listens, and that no other instance has: those may be about to start.
-free_block() {
-    local try first used
-    used=$(
-        ss -Htln | awk '{ sub(/.*:/, "", $4); print $4 }'
-        cat "$QBR_BUILD"/servers/ceph/*/port 2> /dev/null || true
-    )
-    for ((try = 0; try < 100; try++)); do
-        first=$((10000 + RANDOM % 50 * PORT_BLOCK))
-        if ! awk -v a="$first" -v b=$((first + PORT_BLOCK)) '$1 >= a && $1 < b { found = 1 } END { exit !found }' <<< "$used"; then
-            echo "$first"
-            return
-        fi
-    done
-    die "no block of $PORT_BLOCK free ports was found"
-}
-
-write_settings() {
-    local word
-    for word in suite store osds fsid mgr run; do
-        printf '%s=%q\n' "$word" "${!word}"
-    done > "$dir/conf.new"
-    mv "$dir/conf.new" "$dir/conf"
-}
-
-# A block of ports is taken by writing it down, one instance at a time.
-choose_ports() {
-    (
-        take_lock ceph-ports
-        block=$(free_block)
-        echo "$block" > "$dir/port"
-    )
-    port=$(< "$dir/port")
-}
 
 mon_addresses() { echo "[v2:$HOST:$port/0,v1:$HOST:$((port + 1))/0]"; }
 
@@ -434,9 +379,9 @@ daemon() {
 start_mon() {
     local end=$((SECONDS + 60))
     daemon mon.a
-    until [[ -n $(ss -Htln "sport = :$port") ]]; do
+    until is_listening "$port"; do
         daemon_pid "$dir/pid/mon.a" > /dev/null || {
-            tail -n 20 "$dir/log/mon.a.start" "$dir/log/mon.a.log" 2> /dev/null | sed 's/^/    | /' >&2
+            show_logs "$dir/log/mon.a.start" "$dir/log/mon.a.log"
             die "the monitor ended at once"
         }
         ((SECONDS < end)) || die "the monitor does not listen; see $dir/log/mon.a.log"
@@ -457,7 +402,7 @@ start_osds() {
     done
     ((${#since[@]})) || return 0
     admin wait_up "${since[@]}" || {
-        tail -qn 20 "$dir"/log/osd.*.start "$dir"/log/osd.*.log 2> /dev/null | sed 's/^/    | /' >&2
+        show_logs "$dir"/log/osd.*.start "$dir"/log/osd.*.log
         die "OSDs of '$name' did not come up"
     }
 }
@@ -484,21 +429,17 @@ start() {
             die "the Ceph '$name' has $osds OSDs with $store; for another kind, destroy it or choose another name (QBR_CEPH)"
         [[ -z $want_mgr ]] || mgr=1
     else
-        suite=${QBR_CEPH_SUITE:-$(. /etc/os-release && echo "$VERSION_CODENAME")}
-        [[ $suite == bookworm || $suite == trixie ]] || suite=trixie
-        osds=${want_osds:-1} store=${want_store:-memstore} mgr=$want_mgr fsid=$(< /proc/sys/kernel/random/uuid) run=$dir/run
-        # The path of a Unix socket holds 107 bytes. /dev is the same inside and outside of a tree.
-        ((${#run} <= 80)) || run=/dev/shm/ceph-$(cksum <<< "$dir" | cut -d' ' -f1)
+        new_instance
+        osds=${want_osds:-1} store=${want_store:-memstore} mgr=$want_mgr fsid=$(< /proc/sys/kernel/random/uuid)
     fi
-    mkdir -p "$dir"
-    write_settings
-    [[ -n ${port:-} ]] || choose_ports
+    write_settings store osds fsid mgr
     for ((i = 0; i < osds; i++)); do all+=("$i"); done
     if ! daemon_pid "$dir/pid/mon.a" > /dev/null; then
         "$QBR_TOP/scripts/servers/root.sh" create "$suite"
         step "starting a private Ceph ($suite, $osds $store)"
-        [[ -z $(ss -Htln "sport = :$port or sport = :$((port + 1))") ]] || [[ -n $(instance_pids) ]] ||
+        if { is_listening "$port" || is_listening $((port + 1)); } && [[ -z $(instance_pids) ]]; then
             if [[ -f $dir/complete ]]; then move_ports; else choose_ports; fi
+        fi
         write_conf
         if [[ $store == memstore && -f $dir/running && -z $(instance_pids) ]]; then
             say "what was in it is lost, as its memory was never written down"
@@ -535,8 +476,7 @@ stop() {
         kill -TERM "${pids[@]}" 2> /dev/null || true
         if ! wait_gone 60 "${pids[@]}"; then
             ok=
-            kill -KILL "${pids[@]}" 2> /dev/null || true
-            wait_gone 10 "${pids[@]}" || die "these processes do not end: ${pids[*]}"
+            kill_processes "${pids[@]}"
         fi
     else
         ok=
@@ -563,8 +503,7 @@ signal() {
 kill_daemon() {
     local pid
     pid=$(daemon_pid "$dir/pid/$1") || die "$1 of '$name' is not running"
-    kill -KILL "$pid"
-    wait_gone 10 "$pid" || die "$1 of '$name' (process $pid) does not end"
+    kill_processes "$pid"
     rm -f "$dir/pid/$1"
 }
 
@@ -673,10 +612,6 @@ stop)
     ! load || stop
     ;;
 destroy)
-    if load; then
-        stop
-        [[ $run == "$dir"/* ]] || rm -rf "$run"
-    fi
-    rm -rf --one-file-system "$dir"
+    destroy
     ;;
 esac

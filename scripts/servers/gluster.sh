@@ -4,7 +4,7 @@
 #
 #   scripts/servers/gluster.sh start                       start glusterd (and the bricks of the volumes there are)
 #   scripts/servers/gluster.sh volume NAME TYPE            make and start a volume; TYPE: plain, distribute (2 bricks), replica3,
-#                                                  arbiter (2+1), disperse (2+1), shard (one brick, 4 MiB shards)
+#                                                          arbiter (2+1), disperse (2+1), shard (one brick, 4 MiB shards)
 #   scripts/servers/gluster.sh volume-set NAME KEY VALUE   set an option of a volume
 #   scripts/servers/gluster.sh volume-delete NAME          stop and remove a volume with its data
 #   scripts/servers/gluster.sh bricks NAME                 print the brick folders, one per line
@@ -34,34 +34,16 @@
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
+# shellcheck source=scripts/servers/instance.sh
+source "$(dirname "${BASH_SOURCE[0]}")/instance.sh"
 
-HOST=127.0.0.1
 BRICK_HOST=private-brick
-# glusterd and its bricks take their ports from one block of this size.
-PORT_BLOCK=200
 
-name=${QBR_GLUSTER:-default}
-[[ $name =~ ^[A-Za-z0-9_-]+$ ]] || die "QBR_GLUSTER must be a plain name, not '$name'"
-dir=$QBR_BUILD/servers/gluster/$name
+select_instance gluster 20000 31999
 # The programs run from a copy, and a process is known by the file it runs: no other instance shares it.
 real=$dir/sbin/glusterfsd
 
-usage() {
-    sed -n '5,21s/^# \{0,1\}//p' "${BASH_SOURCE[0]}" >&2
-    exit 2
-}
-
-load() {
-    # shellcheck source=/dev/null
-    [[ -f $dir/conf ]] && source "$dir/conf"
-}
-
-need_instance() { load || die "there is no Gluster '$name' yet: scripts/servers/gluster.sh start"; }
-
-need_running() {
-    need_instance
-    daemon_pid "$dir/glusterd.pid" > /dev/null || die "glusterd of '$name' is not running: scripts/servers/gluster.sh start"
-}
+need_running() { need_daemon "$dir/glusterd.pid" glusterd; }
 
 # The gluster tool, in the mount namespace of glusterd (its helpers look for the socket in /run).
 gcli() {
@@ -78,29 +60,6 @@ instance_pids() {
     for pid in /proc/[0-9]*; do
         [[ $(stat -L -c %d:%i "$pid/exe" 2> /dev/null) != "$id" ]] || echo "${pid#/proc/}"
     done
-}
-
-# The first port of a block in which nobody listens, below the kernel's range for outgoing connections.
-free_block() {
-    local try first used
-    used=$(ss -Htln | awk '{ sub(/.*:/, "", $4); print $4 }')
-    for ((try = 0; try < 100; try++)); do
-        first=$((20000 + RANDOM % 60 * PORT_BLOCK))
-        if ! awk -v a="$first" -v b=$((first + PORT_BLOCK)) '$1 >= a && $1 < b { found = 1 } END { exit !found }' <<< "$used"; then
-            echo "$first"
-            return
-        fi
-    done
-    die "no block of $PORT_BLOCK free ports was found"
-}
-
-write_conf() {
-    {
-        printf 'suite=%q\n' "$suite"
-        printf 'port=%q\n' "$port"
-        printf 'run=%q\n' "$run"
-    } > "$dir/conf.new"
-    mv "$dir/conf.new" "$dir/conf"
 }
 
 # Bricks need trusted.* extended attributes, and a file system that Gluster works on.
@@ -184,12 +143,10 @@ END
     chmod 755 "$dir/sbin/wrapper" "$dir/sbin/filter" "$dir/sbin/launch"
 }
 
-port_taken() { [[ -n $(ss -Htln "sport = :$port") ]]; }
-
 start_glusterd() {
     local end volume
     if daemon_pid "$dir/glusterd.pid" > /dev/null; then return; fi
-    if port_taken; then
+    if is_listening "$port"; then
         [[ -z $(instance_pids) ]] || die "port $port is taken by another program, and bricks of '$name' still run"
         move_ports
     fi
@@ -202,7 +159,7 @@ start_glusterd() {
     end=$((SECONDS + 60))
     until [[ -S $run/glusterd.socket ]] && gcli --timeout=10 pool list > /dev/null 2>&1; do
         daemon_pid "$dir/glusterd.pid" > /dev/null || {
-            tail -n 20 "$dir/log/start.log" "$dir/log/glusterd.log" 2> /dev/null | sed 's/^/    | /' >&2
+            show_logs "$dir/log/start.log" "$dir/log/glusterd.log"
             die "glusterd ended at once"
         }
         ((SECONDS < end)) || die "glusterd does not answer; see $dir/log/glusterd.log"
@@ -213,8 +170,7 @@ start_glusterd() {
 # Another program took our port while we were down: the next block, also in the volume files there are.
 move_ports() {
     local old=$port
-    port=$(free_block)
-    write_conf
+    choose_ports
     write_files
     find "$dir/work" -name '*.vol' -exec sed -i "s/^\( *option remote-port \)$old\$/\1$port/" {} +
 }
@@ -223,17 +179,12 @@ start() {
     if load; then
         if daemon_pid "$dir/glusterd.pid" > /dev/null; then return; fi
     else
-        suite=${QBR_GLUSTER_SUITE:-$(. /etc/os-release && echo "$VERSION_CODENAME")}
-        [[ $suite == bookworm || $suite == trixie ]] || suite=trixie
-        port=$(free_block)
-        run=$dir/run
-        # The path of a Unix socket holds 107 bytes. /dev is the same inside and outside of a tree.
-        ((${#run} <= 80)) || run=/dev/shm/gluster-$(cksum <<< "$dir" | cut -d' ' -f1)
+        new_instance
     fi
     "$QBR_TOP/scripts/servers/root.sh" create "$suite"
     step "starting a private Gluster ($suite)"
     mkdir -p "$dir/log"
-    write_conf
+    write_settings
     brick_store
     write_files
     start_glusterd
@@ -326,8 +277,7 @@ kill_brick() {
     local pid
     pid=$(brick_pid "$1" "$2")
     [[ $pid != - ]] || die "brick $2 of $1 is not running"
-    kill -KILL "$pid"
-    wait_gone 10 "$pid" || die "brick $2 of $1 (process $pid) does not end"
+    kill_processes "$pid"
 }
 
 stop() {
@@ -338,8 +288,7 @@ stop() {
         kill -TERM "${pids[@]}" 2> /dev/null || true
         if ! wait_gone 10 "${pids[@]}"; then
             mapfile -t pids < <(instance_pids)
-            kill -KILL "${pids[@]}" 2> /dev/null || true
-            wait_gone 10 "${pids[@]}" || die "these processes do not end: ${pids[*]}"
+            kill_processes "${pids[@]}"
         fi
     fi
     if mountpoint -q "$dir/bricks"; then
@@ -436,10 +385,6 @@ stop)
     ! load || stop
     ;;
 destroy)
-    if load; then
-        stop
-        [[ $run == "$dir"/* ]] || rm -rf "$run"
-    fi
-    rm -rf --one-file-system "$dir"
+    destroy
     ;;
 esac

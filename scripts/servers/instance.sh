@@ -1,0 +1,111 @@
+# shellcheck shell=bash
+# SPDX-License-Identifier: GPL-2.0-or-later
+# What ceph.sh and gluster.sh share: the name, folder, settings and ports of an instance. Sourced after lib.sh.
+#
+# The script defines stop, and calls select_instance first. The functions keep the instance in these variables:
+#   server   "ceph" or "gluster"               name   the instance's name
+#   dir      build/servers/SERVER/NAME         run    the folder of its Unix sockets
+#   suite    the Debian tree that it runs in   port   the first of its PORT_BLOCK ports
+
+# shellcheck disable=SC2034 # The scripts use it.
+HOST=127.0.0.1
+PORT_BLOCK=200
+
+# select_instance SERVER FIRST-PORT LAST-PORT: the instance that QBR_CEPH or QBR_GLUSTER names. The range of ports is the
+# server's own, and lies below the kernel's range for outgoing connections.
+select_instance() {
+    local variable=QBR_${1^^}
+    server=$1 first_port=$2 last_port=$3 name=${!variable:-default}
+    [[ $name =~ ^[A-Za-z0-9_-]+$ ]] || die "$variable must be a plain name, not '$name'"
+    dir=$QBR_BUILD/servers/$server/$name
+}
+
+# Print the commands that the script's first comment lists.
+usage() {
+    sed -n '5,/^#$/s/^# //p' "$0" >&2
+    exit 2
+}
+
+# Read the settings of the instance; fails if it does not exist.
+load() {
+    [[ -f $dir/conf ]] || return 1
+    # shellcheck source=/dev/null
+    source "$dir/conf"
+    [[ ! -f $dir/port ]] || port=$(< "$dir/port")
+}
+
+need_instance() { load || die "there is no ${server^} '$name' yet: scripts/servers/$server.sh start"; }
+
+# need_daemon PIDFILE WHAT: the instance exists, and this daemon of it runs.
+need_daemon() {
+    need_instance
+    daemon_pid "$1" > /dev/null || die "$2 of '$name' is not running: scripts/servers/$server.sh start"
+}
+
+# Choose suite, run and port for an instance that does not exist yet.
+new_instance() {
+    local variable=QBR_${server^^}_SUITE
+    suite=${!variable:-$(host_suite)}
+    [[ $suite == bookworm || $suite == trixie ]] || die "$variable must be bookworm or trixie, not '$suite'"
+    run=$dir/run
+    # The path of a Unix socket holds 107 bytes. /dev is the same inside and outside of a tree.
+    ((${#run} <= 80)) || run=/dev/shm/$server-$(cksum <<< "$dir" | cut -d' ' -f1)
+    mkdir -p "$dir"
+    choose_ports
+}
+
+# write_settings [VARIABLE...]: save suite, run and these variables for load.
+write_settings() {
+    local word
+    for word in suite run "$@"; do
+        printf '%s=%q\n' "$word" "${!word}"
+    done > "$dir/conf.new"
+    mv "$dir/conf.new" "$dir/conf"
+}
+
+is_listening() { [[ -n $(ss -Htln "sport = :$1") ]]; }
+
+# The first port of a block in which nobody listens, and that no other instance has reserved: it may be about to start.
+free_block() {
+    local try first used
+    used=$(
+        ss -Htln | awk '{ sub(/.*:/, "", $4); print $4 }'
+        cat "$QBR_BUILD/servers/$server"/*/port 2> /dev/null || true
+    )
+    for ((try = 0; try < 100; try++)); do
+        first=$((first_port + RANDOM % ((last_port + 1 - first_port) / PORT_BLOCK) * PORT_BLOCK))
+        if ! awk -v a="$first" -v b=$((first + PORT_BLOCK)) '$1 >= a && $1 < b { found = 1 } END { exit !found }' <<< "$used"; then
+            echo "$first"
+            return
+        fi
+    done
+    die "no block of $PORT_BLOCK free ports was found"
+}
+
+# Reserve another block of ports, and set port.
+choose_ports() {
+    (
+        take_lock ports
+        block=$(free_block)
+        echo "$block" > "$dir/port"
+    )
+    port=$(< "$dir/port")
+}
+
+# show_logs FILE...: the ends of those that exist.
+show_logs() { tail -qn 20 "$@" 2> /dev/null | sed 's/^/    | /' >&2 || true; }
+
+# kill_processes PID...: SIGKILL, and wait until they are gone.
+kill_processes() {
+    kill -KILL "$@" 2> /dev/null || true
+    wait_gone 10 "$@" || die "these processes of '$name' do not end: $*"
+}
+
+# Stop the instance, and remove it with its data.
+destroy() {
+    if load; then
+        stop
+        [[ $run == "$dir"/* ]] || rm -rf "$run"
+    fi
+    rm -rf --one-file-system "$dir"
+}
