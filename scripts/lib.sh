@@ -10,8 +10,10 @@
 #   need_mounts                            end with a clear message where file systems can't be mounted
 #   need_packages PACKAGE...               install the packages that are missing, and only those; nothing with QBR_NO_INSTALL=1
 #   need_rust                              cargo and rustc 1.85 or newer, the distribution's own where there are none
+#   dev_cargo ARG...                       cargo for the dev profile, with the one target folder and settings that all tests share
 #   host_suite                             print the private tree that is nearest to this machine: bookworm or trixie
 #   take_lock NAME                         one holder at a time among all commands that use this build folder
+#   release_lock                           release the lock that this script took last; the others last until it ends
 #   at_exit CMD                            run CMD when the script ends, however it ends; last added runs first
 #   start_daemon PIDFILE LOG CMD...        start CMD in the background, in a session of its own, and record it
 #   record_pid PIDFILE PID                 record a process that somebody else started
@@ -196,6 +198,9 @@ need_rust() {
     fi
 }
 
+# Line tables are enough for backtraces, and build faster than full debugging information.
+dev_cargo() { CARGO_TARGET_DIR=$QBR_BUILD/cargo CARGO_PROFILE_DEV_DEBUG=line-tables-only cargo "$@"; }
+
 take_lock() {
     local name=$1 fd file=$QBR_BUILD/.lock-$1
     case " $QBR_LOCKS " in *" $name "*) return ;; esac
@@ -207,6 +212,13 @@ take_lock() {
     fi
     QBR_LOCK_FDS+=("$fd")
     QBR_LOCKS="$QBR_LOCKS $name"
+}
+
+release_lock() {
+    local fd=${QBR_LOCK_FDS[-1]}
+    exec {fd}>&-
+    unset 'QBR_LOCK_FDS[-1]'
+    QBR_LOCKS=${QBR_LOCKS% *}
 }
 
 run_at_exit() {

@@ -2,39 +2,43 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Builds the Rust archive: build/lib/libqemu_block_rs.a, one object in which nothing but qbr_* is visible.
 #
-# Usage: archive.sh [OUTPUT]     a copy of the archive goes to OUTPUT
+# Usage: archive.sh [--dev] [OUTPUT]     a copy of the archive goes to OUTPUT
+# --dev: build/lib/dev/libqemu_block_rs.a, for tests only: not optimised, with debug assertions, rebuilt in seconds.
 # Variables: QBR_BUILD (folder for everything that is built), QBR_FEATURES (drivers, default: all).
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 
 need_build "$@"
-root=$QBR_TOP
-build=$QBR_BUILD
-lib=$build/lib
-work=$build/archive
-mkdir -p "$lib" "$work" "$build/log"
+profile=release lib=$QBR_BUILD/lib
+if [[ ${1:-} == --dev ]]; then
+    profile=debug lib=$QBR_BUILD/lib/dev
+    shift
+fi
+work=$QBR_BUILD/archive/$profile
+mkdir -p "$lib" "$work"
 
 # shellcheck disable=SC2046
 need_packages $(archive_packages)
 need_rust
 
-features=()
-if [ -n "${QBR_FEATURES:-}" ]; then
-    features=(--no-default-features --features "$QBR_FEATURES")
-fi
-# Messages of panics name source files. Wherever the archive is built, it has the same bytes.
-read -ra flags <<< "${RUSTFLAGS:-}"
-flags+=("--remap-path-prefix=$root=qemu-block-rs" "--remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=cargo")
-CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && echo "${flags[*]}")
-export CARGO_ENCODED_RUSTFLAGS
+options=(--locked --lib --manifest-path "$QBR_TOP/Cargo.toml")
+[[ -z ${QBR_FEATURES:-} ]] || options+=(--no-default-features --features "$QBR_FEATURES")
 # Two at once would cut the same object.
-take_lock archive
-step "Rust archive"
-CARGO_TARGET_DIR=$build/cargo run_logged cargo-archive \
-    cargo build --locked --release --lib --manifest-path "$root/Cargo.toml" "${features[@]}"
+take_lock "archive-$profile"
+step "Rust archive ($profile)"
+if [[ $profile == debug ]]; then
+    # With a test among the targets, dependencies get the features that they have in `cargo test`, so both share one build.
+    run_logged cargo-archive-dev dev_cargo build --test structure "${options[@]}"
+else
+    # Messages of panics name source files. Wherever the archive is built, it has the same bytes.
+    read -ra flags <<< "${RUSTFLAGS:-}"
+    flags+=("--remap-path-prefix=$QBR_TOP=qemu-block-rs" "--remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=cargo")
+    CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && echo "${flags[*]}") CARGO_TARGET_DIR=$QBR_BUILD/cargo \
+        run_logged cargo-archive cargo build --release "${options[@]}"
+fi
 
-raw=$build/cargo/release/libqemu_block_rs.a
+raw=$QBR_BUILD/cargo/$profile/libqemu_block_rs.a
 if [ "$raw" -nt "$lib/libqemu_block_rs.a" ]; then
     # One relocatable object, so that symbols can become local to it. Sections stay apart: a module drops what it doesn't use,
     # such as the drivers that it isn't for.

@@ -1,5 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-# Builds one variant of the archive tests; called by run.sh with TOP, OUT, GENERATED, ARCHIVE and FLAGS.
+# Builds one variant of the archive tests; called by run.sh with TOP, OUT, GENERATED, PROFILE, ARCHIVE and FLAGS.
+# The programs for both profiles of the archive share their objects.
 
 SOURCES := $(wildcard $(TOP)/tests/abi/*.c $(TOP)/tests/abi/host/*.c $(TOP)/tests/abi/gluster/*.c \
              $(TOP)/tests/abi/quorum/*.c $(TOP)/tests/abi/rbd/*.c $(TOP)/tests/backends/gfapi/*.c)
@@ -13,10 +14,10 @@ CFLAGS := -std=gnu11 -g -Wall -Wextra -Werror -D_GNU_SOURCE -DQBR_HOST_API= $(FL
 # What the archive asks for memory with is counted (host/memory.c), so it goes by other names there.
 COUNTED := malloc calloc realloc posix_memalign mmap mmap64 munmap
 
-$(OUT)/abi-test: $(OBJECTS) $(GENERATED)/counted.a
+$(OUT)/abi-test-$(PROFILE): $(OBJECTS) $(GENERATED)/counted-$(PROFILE).a
 	@$(CC) $(FLAGS) -Wl,--wrap=pthread_create -o $@ $^ -lpthread -ldl -lm
 
-$(GENERATED)/counted.a: $(ARCHIVE) $(TOP)/tests/abi/abi.mk
+$(GENERATED)/counted-$(PROFILE).a: $(ARCHIVE) $(TOP)/tests/abi/abi.mk
 	@objcopy $(foreach name,$(COUNTED),--redefine-sym $(name)=archive_$(name)) $< $@
 
 $(OUT)/%.o: $(TOP)/tests/%.c $(TOP)/tests/abi/abi.mk

@@ -81,18 +81,10 @@ static void run_trial(void *run)
     ((struct trial *)run)->run();
 }
 
-static double now(void)
-{
-    struct timespec time;
-
-    clock_gettime(CLOCK_MONOTONIC, &time);
-    return time.tv_sec + time.tv_nsec / 1e9;
-}
-
 int chaos_main(int argc, char **argv)
 {
     const char *name = argc > 0 ? argv[0] : "";
-    double end = now() + (argc > 1 ? atof(argv[1]) : 1);
+    double end = test_now() + (argc > 1 ? atof(argv[1]) : 1);
     bool only_one = argc > 2;
     struct trial *trial = trials;
     unsigned done = 0;
@@ -116,7 +108,7 @@ int chaos_main(int argc, char **argv)
         }
         seed++;
         done++;
-    } while (!only_one && now() < end);
+    } while (!only_one && test_now() < end);
     printf("ok - chaos %s: %u trials\n", name, done);
     return 0;
 }

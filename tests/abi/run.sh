@@ -1,9 +1,12 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# Tests the release archive through its C interface: plain, under AddressSanitizer and UBSan, and under Valgrind.
+# Tests the archive through its C interface: plain, under AddressSanitizer and UBSan, and under Valgrind.
 #
-# Usage: run.sh [-v VARIANT] [PART-OF-NAME...]          VARIANT is plain, asan or valgrind (which takes longest); default: the first two
-#        run.sh --chaos SECONDS [DRIVER [SEED]]         random trials of all drivers side by side, or of one (chaos.h)
+# Usage: run.sh [--dev] [-v VARIANT] [-d DRIVER] [PART-OF-NAME...]
+#        run.sh [--dev] --chaos SECONDS [DRIVER [SEED]]
+# --dev: the unoptimised archive, which is rebuilt in seconds; default: the release archive. VARIANT is plain, asan or valgrind (which
+# takes longest); default: the first two. -d: the tests in that driver's folder, and those beside this file. --chaos: random trials of
+# all drivers side by side, or of one (chaos.h).
 # Variables: QBR_BUILD (folder for everything that is built; here: abi/).
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -11,25 +14,25 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 source "$here/../../scripts/lib.sh"
 
 out=$QBR_BUILD/abi
-archive=$QBR_BUILD/lib/libqemu_block_rs.a
-variants=(plain asan)
-if [[ ${1:-} == -v ]]; then
-    [[ $# -ge 2 ]] || die "usage: run.sh [-v VARIANT] [PART-OF-NAME...]"
-    variants=("$2")
-    shift 2
-fi
-chaos=''
-if [[ ${1:-} == --chaos ]]; then
-    [[ $# -ge 2 ]] || die "usage: run.sh --chaos SECONDS [DRIVER [SEED]]"
-    chaos=$2
-    shift 2
-fi
+profile=release archive=$QBR_BUILD/lib/libqemu_block_rs.a dev=()
+variants=(plain asan) selection=() chaos=''
+while [[ ${1:-} == -* ]]; do
+    case $1:${2:-} in
+    --dev:*) profile=dev archive=$QBR_BUILD/lib/dev/libqemu_block_rs.a dev=(--dev) ;;
+    -v:?*) variants=("$2") && shift ;;
+    -d:gluster | -d:quorum | -d:rbd | -d:replication) selection=(-d "$2") && shift ;;
+    --chaos:?*) chaos=$2 && shift ;;
+    *) die "$(sed -n '5,6s/^# //p' "${BASH_SOURCE[0]}")" ;;
+    esac
+    shift
+done
 failed=0
 
 need_packages gcc libc6-dev binutils pkg-config libglusterfs-dev librados-dev make valgrind
 # Outside of a tree of its own this builds what is not up to date; with QBR_ABI_NO_ARCHIVE=1 the archive is taken as it is.
-[[ -n ${QBR_ABI_NO_ARCHIVE:-} ]] || "$QBR_TOP/scripts/build/archive.sh"
+[[ -n ${QBR_ABI_NO_ARCHIVE:-} ]] || "$QBR_TOP/scripts/build/archive.sh" "${dev[@]}"
 mkdir -p "$out" "$QBR_LOG"
+# Runs share the objects and generated files, so one builds at a time. Their tests run side by side.
 take_lock abi
 
 # Looking up names for the backtraces of the panics that tests cause takes longer than all the rest.
@@ -87,17 +90,24 @@ build() {
     shift
     mkdir -p "$folder"
     run_logged "abi-build-$(basename "$folder")" make -j2 -f "$here/abi.mk" TOP="$QBR_TOP" OUT="$folder" \
-        GENERATED="$generated" ARCHIVE="$archive" FLAGS="$*" || die "the tests do not build"
+        GENERATED="$generated" PROFILE="$profile" ARCHIVE="$archive" FLAGS="$*" || die "the tests do not build"
 }
+
+plain=$out/plain/abi-test-$profile asan=$out/asan/abi-test-$profile
+build plain -O1
+if [[ -z $chaos && " ${variants[*]} " == *" asan "* ]]; then
+    build asan -O1 -fsanitize=address,undefined -fno-sanitize-recover=all -fno-omit-frame-pointer
+fi
+release_lock
 
 # Runs a test program; the further arguments are the command.
 run() {
     local variant=$1 status
     shift
-    "$@" 2> "$QBR_LOG/abi-$variant.log" | sed -E "s/^((ok|not ok|skip) - )/\1$variant: /" && status=0 || status=$?
+    "$@" 2> "$QBR_LOG/abi-$profile-$variant.log" | sed -E "s/^((ok|not ok|skip) - )/\1$variant: /" && status=0 || status=$?
     if ((status)); then
         failed=1
-        say "more is in $QBR_LOG/abi-$variant.log"
+        say "more is in $QBR_LOG/abi-$profile-$variant.log"
     fi
 }
 
@@ -105,19 +115,18 @@ run() {
 check_checker() {
     local variant=$1 status
     shift
-    "$@" --child overflow > "$QBR_LOG/abi-$variant-planted.log" 2>&1 && status=1 || status=0
+    "$@" --child overflow > "$QBR_LOG/abi-$profile-$variant-planted.log" 2>&1 && status=1 || status=0
     outcome "$status" "$variant: a planted heap overflow is found"
-    "$@" --child leak > "$QBR_LOG/abi-$variant-planted.log" 2>&1 && status=1 || status=0
+    "$@" --child leak > "$QBR_LOG/abi-$profile-$variant-planted.log" 2>&1 && status=1 || status=0
     outcome "$status" "$variant: a planted leak is found"
 }
 
 if [[ -n $chaos ]]; then
-    build plain -O1
-    mapfile -t drivers < <("$out/plain/abi-test" --chaos)
+    mapfile -t drivers < <("$plain" --chaos)
     [[ $# -eq 0 ]] || drivers=("$1")
     pids=()
     for driver in "${drivers[@]}"; do
-        "$out/plain/abi-test" --chaos "$driver" "$chaos" "${@:2}" 2> "$QBR_LOG/chaos-$driver.log" &
+        "$plain" --chaos "$driver" "$chaos" "${@:2}" 2> "$QBR_LOG/chaos-$profile-$driver.log" &
         pids+=($!)
     done
     for pid in "${pids[@]}"; do wait "$pid" || failed=1; done
@@ -128,26 +137,23 @@ for variant in "${variants[@]}"; do
     step "archive tests: $variant"
     case $variant in
     plain)
-        build plain -O1
-        run plain "$out/plain/abi-test" "$@"
+        run plain "$plain" "${selection[@]}" "$@"
         ;;
     asan)
-        build asan -O1 -fsanitize=address,undefined -fno-sanitize-recover=all -fno-omit-frame-pointer
-        nm "$out/asan/abi-test" | grep __asan_init > /dev/null && status=0 || status=1
+        nm "$asan" | grep __asan_init > /dev/null && status=0 || status=1
         outcome "$status" "asan: the sanitizer is in the program"
-        ! nm "$out/plain/abi-test" 2> /dev/null | grep __asan_init > /dev/null && status=0 || status=1
+        ! nm "$plain" | grep __asan_init > /dev/null && status=0 || status=1
         outcome "$status" "asan: the sanitizer is not in the plain program"
         export ASAN_OPTIONS=detect_stack_use_after_return=0:detect_leaks=1:abort_on_error=0
         export UBSAN_OPTIONS=print_stacktrace=1 LSAN_OPTIONS=suppressions=$here/lsan.supp:print_suppressions=0
-        check_checker asan "$out/asan/abi-test"
-        run asan "$out/asan/abi-test" "$@"
+        check_checker asan "$asan"
+        run asan "$asan" "${selection[@]}" "$@"
         ;;
     valgrind)
-        build plain -O1
         checked=(valgrind -q --error-exitcode=99 --leak-check=full --errors-for-leak-kinds=definite
             --show-leak-kinds=definite --suppressions="$here/valgrind.supp" --num-callers=30)
-        check_checker valgrind "${checked[@]}" "$out/plain/abi-test"
-        run valgrind "${checked[@]}" "$out/plain/abi-test" "$@"
+        check_checker valgrind "${checked[@]}" "$plain"
+        run valgrind "${checked[@]}" "$plain" "${selection[@]}" "$@"
         ;;
     *) die "there is no variant '$variant'" ;;
     esac

@@ -12,6 +12,7 @@
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/wait.h>
+#include <time.h>
 #include <unistd.h>
 
 #include "chaos.h"
@@ -30,10 +31,12 @@
 #define TIMEOUT_S 240
 
 struct test {
+    const char *file;
     const char *name;
     test_fn *run;
     void *opaque;
     pid_t pid;
+    double begin;
 };
 
 /* The last one is for test_run_one. */
@@ -44,13 +47,13 @@ static char (*texts)[MAX_TEXT];
 static char *text;
 static const char *program;
 
-void test_add(const char *name, test_fn *run, void *opaque)
+void test_register(const char *file, const char *name, test_fn *run, void *opaque)
 {
     if (count == MAX_TESTS) {
         fputs("MAX_TESTS is too small\n", stderr);
         abort();
     }
-    tests[count++] = (struct test) { .name = name, .run = run, .opaque = opaque };
+    tests[count++] = (struct test) { .file = file, .name = name, .run = run, .opaque = opaque };
 }
 
 void test_fail(const char *file, int line, const char *format, ...)
@@ -204,8 +207,17 @@ static void check_clean(void)
     CHECK_TEXT(events_take(), "");
 }
 
+double test_now(void)
+{
+    struct timespec time;
+
+    clock_gettime(CLOCK_MONOTONIC, &time);
+    return time.tv_sec + time.tv_nsec / 1e9;
+}
+
 static void start(struct test *test)
 {
+    test->begin = test_now();
     text = texts[test - tests];
     test->pid = fork();
     if (test->pid) {
@@ -250,7 +262,7 @@ static bool wait_for_one(void)
             continue;
         }
         if (WIFEXITED(status) && WEXITSTATUS(status) == 0) {
-            printf("ok - %s\n", tests[i].name);
+            printf("ok - %s (%.1f s)\n", tests[i].name, test_now() - tests[i].begin);
             return true;
         }
         return report(&tests[i], status);
@@ -280,10 +292,24 @@ static bool wanted(const char *name, char **patterns)
     return false;
 }
 
-/* Usage: abi-test [-j JOBS] [PART-OF-NAME...], or as chaos.h says */
+/* Whether a test's source is in tests/abi/DRIVER/, or directly in tests/abi/, where the tests of all drivers are. */
+static bool is_of_driver(const struct test *test, const char *driver)
+{
+    const char *below = test->file, *found;
+    size_t length;
+
+    while ((found = strstr(below, "/abi/"))) {
+        below = found + strlen("/abi/");
+    }
+    length = strcspn(below, "/");
+    return !below[length] || (length == strlen(driver) && !strncmp(below, driver, length));
+}
+
+/* Usage: abi-test [-j JOBS] [-d DRIVER] [PART-OF-NAME...], or as chaos.h says */
 int main(int argc, char **argv)
 {
     unsigned i, jobs = 4, running = 0, failed = 0;
+    const char *driver = NULL;
 
     program = argv[0];
     if (argc == 3 && !strcmp(argv[1], "--child")) {
@@ -293,6 +319,12 @@ int main(int argc, char **argv)
     if (argc > 2 && !strcmp(argv[0], "-j")) {
         jobs = atoi(argv[1]);
         argv += 2;
+        argc -= 2;
+    }
+    if (argc > 2 && !strcmp(argv[0], "-d")) {
+        driver = argv[1];
+        argv += 2;
+        argc -= 2;
     }
     setvbuf(stdout, NULL, _IOLBF, 0);
     texts = mmap(NULL, (MAX_TESTS + 1) * MAX_TEXT, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
@@ -300,7 +332,7 @@ int main(int argc, char **argv)
         return chaos_main(argc - 2, argv + 1);
     }
     for (i = 0; i < count; i++) {
-        if (*argv && !wanted(tests[i].name, argv)) {
+        if ((*argv && !wanted(tests[i].name, argv)) || (driver && !is_of_driver(&tests[i], driver))) {
             continue;
         }
         if (running == jobs) {

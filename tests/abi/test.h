@@ -14,7 +14,9 @@
 
 typedef void test_fn(void *opaque);
 
-void test_add(const char *name, test_fn *run, void *opaque);
+/* Registers a test. The folder of its source file tells which driver it belongs to. */
+#define test_add(name, run, opaque) test_register(__FILE__, name, run, opaque)
+void test_register(const char *file, const char *name, test_fn *run, void *opaque);
 /* Runs one now, in a process of its own, and prints a line only if it fails; false then. */
 bool test_run_one(const char *name, test_fn *run, void *opaque);
 
@@ -54,6 +56,8 @@ void test_check_contains(const char *file, int line, const char *what, const cha
 
 /* Whether the memory and the speed of the process are not its own: under Valgrind or a sanitizer. */
 bool test_is_instrumented(void);
+/* Seconds on the monotonic clock. */
+double test_now(void);
 /* How many times to repeat something: fewer under Valgrind. */
 unsigned test_rounds(unsigned rounds);
 /* Runs this program once more with one argument; its exit status. */
