@@ -42,11 +42,6 @@ qemu-*)
     # With the emulator, as only there a test decides how time passes; and with QEMU's own drivers beside ours to compare with.
     QEMU=${version%-builtin} BUILTIN=$builtin SYSTEM=1 "$QBR_TOP/scripts/qemu.sh" > /dev/null
     [[ -n $builtin ]] || "$QBR_TOP/scripts/build/c-modules.sh" "$version" > /dev/null
-    # Servers, and the programs that the results are compared with, come from the tree of this release.
-    suite=$(. /etc/os-release && echo "${VERSION_CODENAME:-}")
-    [[ $suite == bookworm ]] || suite=trixie
-    # Tests without servers run without it.
-    "$QBR_TOP/scripts/servers/root.sh" create "$suite" || (($? == 77))
     ;;
 *) die "there is no cell '$cell': debian12, debian13, qemu-VERSION or qemu-VERSION-builtin" ;;
 esac

@@ -2,16 +2,19 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """End-to-end tests of the drivers: real QEMU programs, a real Gluster and a real Ceph.
 
-usage: run.py --cell NAME [--driver NAME] [--filter WORD]... [--core] [--jobs N] [--keep] [--list]
+usage: run.py --cell NAME [--driver NAME] [--topic NAME]... [--filter WORD]... [--core] [--part together|alone] [--servers SUITE] [--jobs N] [--keep] [--list]
 
 Prints `ok - NAME`, `not ok - NAME` (with the reason in lines that begin with `# `) or `skip - NAME # reason` for every
 test; exit status 1 when one failed. On a machine with too much to do a server or a program may answer too late: a test that fails is run
 once more, alone, and `ok - NAME` tells it if that helps. Wrong data is never excused. Cells: debian12 and debian13 (the distribution's own programs with the drop-in module), qemu-VERSION
 and qemu-VERSION-builtin (programs with our driver in them). Drivers: gluster, quorum, rbd, replication; default: all that the
-cell can have.
+cell can have. --topic: the tests of test_NAME.py. --core: the tests of `make check`. --part: only the tests that are marked `alone`, or only the others; runs with
+different cells, drivers or parts have servers of their own, and can run side by side. --servers: the Debian tree of the servers
+(bookworm or trixie); default: that of the programs, or of this machine.
 """
 
 import argparse
+import glob
 import importlib
 import os
 import shutil
@@ -90,20 +93,25 @@ def main():
     parser = argparse.ArgumentParser(usage=__doc__)
     parser.add_argument("--cell", required=True, choices=CELLS)
     parser.add_argument("--driver", choices=DRIVERS)
+    parser.add_argument("--topic", action="append")
     parser.add_argument("--filter", action="append", default=[])
     parser.add_argument("--core", action="store_true")
+    parser.add_argument("--part", choices=("together", "alone"))
+    parser.add_argument("--servers", choices=("bookworm", "trixie"))
     parser.add_argument("--jobs", type=int, default=4)
     parser.add_argument("--keep", action="store_true")
     parser.add_argument("--list", action="store_true")
     args = parser.parse_args()
 
-    for topic in TOPICS:
-        if os.path.exists(os.path.join(HERE, f"test_{topic}.py")):
-            importlib.import_module(f"test_{topic}")
-    cell = Cell(args.cell)
+    # Every file runs; TOPICS only gives the order.
+    found = {name[len("test_"):-len(".py")] for name in glob.glob("test_*.py", root_dir=HERE)}
+    for topic in [topic for topic in TOPICS if topic in found] + sorted(found.difference(TOPICS)):
+        importlib.import_module(f"test_{topic}")
+    cell = Cell(args.cell, servers=args.servers)
     drivers = [name for name in DRIVERS if args.driver in (None, name) and (name not in ("quorum", "replication") or cell.has_quorum())]
     tests = [(number, function) for number, function in enumerate(TESTS)
-             if function.driver in drivers and (not args.core or function.core) and all(word in function.title for word in args.filter)]
+             if function.driver in drivers and (not args.core or function.core) and all(word in function.title for word in args.filter)
+             and (not args.topic or function.topic in args.topic) and args.part in (None, "alone" if function.alone else "together")]
     if args.list:
         print("\n".join(function.title for _, function in tests))
         return 0
@@ -113,8 +121,8 @@ def main():
         return 1
 
     needs_gluster = any(function.needs_gluster for _, function in tests)
-    gluster = Gluster(f"check-{cell.name.replace('.', '_')}", cell.gluster_suite())
-    clusters = Clusters(f"check-{cell.name.replace('.', '_')}", cell.gluster_suite())
+    instance = "-".join(filter(None, ("check", cell.name.replace(".", "_"), args.driver, args.part)))
+    gluster, clusters = Gluster(instance, cell.servers), Clusters(instance, cell.servers)
     status = 1
 
     def stop(number, _):

@@ -183,7 +183,7 @@ def clone(t, parent, name):
 
 def layered(t, parent, own):
     """A clone of a parent of that format (or none), encrypted anew, or with the parent's key; written by ours, and read by both."""
-    if own and t.cell.gluster_suite() == "bookworm":
+    if own and t.cell.servers == "bookworm":
         raise Skip("librbd 16 has no clones with keys of their own")
     start = FORMATS[parent][1] if parent else 0
     make(t, "parent", SIZE + start)
@@ -227,7 +227,7 @@ def check_hidden(plain_bytes, stored, what):
 
 def random_mix(t, kind, is_clone, trims):
     """Requests of all sizes side by side, with cached and merged writes, between snapshots."""
-    if is_clone and t.cell.gluster_suite() == "bookworm":
+    if is_clone and t.cell.servers == "bookworm":
         raise Skip("librbd 16 has no clones with keys of their own")
     start, key = FORMATS[kind][1], [(kind, PASSPHRASE)]
     model = Model(SIZE, SEED, trims)
@@ -295,7 +295,7 @@ def refused_beside_a_guest(t, *words):
     plain(t).load(spec(t, "parent"), content + bytes(8 * MIB))
     plain(t).rbd("snap", "create", "--no-progress", spec(t, "parent") + "@s")
     plain(t).rbd("clone", "--rbd-default-clone-format", "2", spec(t, "parent") + "@s", spec(t))
-    if t.cell.gluster_suite() == "bookworm":
+    if t.cell.servers == "bookworm":
         raise Skip("librbd 16 gives a clone no key of its own")
     encrypt(t, "a", "luks")
     secret = ("--object", f"secret,id=k,data={PASSPHRASE}")

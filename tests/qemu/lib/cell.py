@@ -94,23 +94,23 @@ class Tree:
 class Cell:
     """Runs the programs of one cell; stock() and with_c_drivers() have the C driver."""
 
-    def __init__(self, name, is_stock=False, is_c=False):
+    def __init__(self, name, is_stock=False, is_c=False, servers=None):
         suite, version, folder = CELLS[name]
         self.name, self.version, self.is_stock, self.is_c, self.prefix = name, version, is_stock, is_c, ()
         self.folder = os.path.join(BUILD, folder)
-        self.suite = suite
+        self.suite, self.servers = suite, servers or suite or host_suite()
         if is_stock and suite is None:
             # An integrated build has no C driver; the distribution's programs are the reference.
-            self.suite = host_suite()
+            self.suite = self.servers
             self.version = CELLS["debian12" if self.suite == "bookworm" else "debian13"][1]
 
     def stock(self):
-        return Cell(self.name, is_stock=True)
+        return Cell(self.name, is_stock=True, servers=self.servers)
 
     def with_c_drivers(self):
         """The very same programs with QEMU's own drivers as modules (scripts/build/c-modules.sh). Programs that have our drivers in
         them have no place for modules: then those of the build with modules of the same version."""
-        return Cell(self.name.removesuffix("-builtin"), is_c=True)
+        return Cell(self.name.removesuffix("-builtin"), is_c=True, servers=self.servers)
 
     def behind(self, *words):
         """The same cell, whose programs are started by these words."""
@@ -127,9 +127,6 @@ class Cell:
 
     def is_builtin(self):
         return self.name.endswith("-builtin")
-
-    def gluster_suite(self):
-        return self.suite or host_suite()
 
     def module(self, driver="gluster"):
         """The file that the programs must have loaded, or None when the driver is in the programs."""

@@ -26,9 +26,9 @@ def driver_of(topic):
 
 
 def test(core=False, alone=False, needs_gluster=None):
-    """Register a test. `core`: part of the smaller selection; `alone`: nothing else may run at the same time, as it measures
-    or as it changes volumes: then the library also has something to say to clients of other volumes; `needs_gluster`: it
-    uses the Gluster; default: if it is a test of that driver."""
+    """Register a test. `core`: `make check` runs it, and not only `make check-all`; `alone`: nothing else may use its servers
+    at the same time, as it measures or as it changes volumes: then the library also has something to say to clients
+    of other volumes; `needs_gluster`: it uses the Gluster; default: if it is a test of that driver."""
 
     def register(function):
         topic = function.__module__.removeprefix("test_")
