@@ -7,7 +7,8 @@
 # private Ceph that is started for it.
 # One line per test: ok when the verdict is the same as with the C driver and a pass; skip when neither can run it. On rbd each side has
 # a pool of its own, and the name of an image in the output is what it is on files.
-# Full output: build/log/iotests-VERSION-{ours,c}.log
+# The C drivers' verdicts change only with QEMU, so a run without any failure stores them for the next one.
+# Full output: build/log/iotests-VERSION[-rbd]-{ours,c}.log
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -45,11 +46,16 @@ c_drivers=$("$QBR_TOP/scripts/build/c-modules.sh" "$version")
 for driver in quorum ${on_rbd:+rbd}; do
     [[ ${QBR_QUORUM_OURS:-} == c || -f $c_drivers/block-$driver.so && -f $folder/block-$driver.so ]] || die "$driver is not a module in $folder"
 done
-take_lock "iotests-$version"
+name=iotests-$version${on_rbd:+-rbd}
+take_lock "$name"
+key=$({ cat "${BASH_SOURCE[0]}" "$folder/.configured" "$c_drivers"/block-*.so; echo "${TESTS[*]} ${QBR_CEPH_SUITE:-}"; } | sha256sum)
+verdicts=$c_drivers/verdicts-${key:0:16}.json
+sides=(ours)
+[[ -f $verdicts ]] || sides+=(c)
 
 # Names of sockets must be short.
 sockets=$(mktemp -d /tmp/qbr-iotests.XXXXXX)
-work=$QBR_BUILD/tests/iotests-$version
+work=$QBR_BUILD/tests/$name
 pids=()
 cleanup() {
     local pid
@@ -81,7 +87,7 @@ prepare_rbd() {
     ceph destroy > /dev/null 2>&1 || true
     ceph start || die "Ceph could not be started"
     eval "$(ceph env)"
-    for side in ours c; do
+    for side in "${sides[@]}"; do
         mkdir -p "$work/$side/tree/tests"
         cp -r "$source/tests/qemu-iotests" "$work/$side/tree/tests/"
         ln -s "$source/python" "$work/$side/tree/python"
@@ -130,9 +136,9 @@ run_side() {
 
 mkdir -p "$QBR_LOG"
 [[ -z $on_rbd ]] || prepare_rbd
-step "running ${#TESTS[@]} of QEMU $version's iotests, with our drivers and with the C drivers"
+step "running ${#TESTS[@]} of QEMU $version's iotests; drivers: ${sides[*]}"
 begin=$SECONDS
-for side in ours c; do
+for side in "${sides[@]}"; do
     variables=()
     [[ $side == ours ]] || variables=("QEMU_MODULE_DIR=$c_drivers")
     (
@@ -141,16 +147,16 @@ for side in ours c; do
         export folder work sockets python
         # shellcheck disable=SC2016
         exec setsid bash -c 'IFS=" " read -ra TESTS <<< "$1"; shift; run_side "$@"' - "${TESTS[*]}" "$side" "${variables[@]}"
-    ) > "$QBR_LOG/iotests-$version-$side.log" 2>&1 < /dev/null &
+    ) > "$QBR_LOG/$name-$side.log" 2>&1 < /dev/null &
     pids+=($!)
 done
 wait "${pids[@]}" || true
 pids=()
 
 bad=0
-python3 - "$work" "$QBR_LOG/iotests-$version-ours.log" "$QBR_LOG/iotests-$version-c.log" "${TESTS[@]}" << 'END' || bad=1
-import difflib, os, re, sys
-work = sys.argv.pop(1)
+python3 - "$work" "$verdicts" "$QBR_LOG/$name-ours.log" "$QBR_LOG/$name-c.log" "${TESTS[@]}" << 'END' || bad=1
+import difflib, json, os, re, sys
+work, stored = sys.argv.pop(1), sys.argv.pop(1)
 
 def results(path):
     """For each test: pass, fail or the reason why it was not run; what was left out; the lines about it."""
@@ -191,9 +197,15 @@ def on_rbd(found, side):
         one["verdict"] = "fail" if one["lines"] else "pass"
         one["lines"] = [line.replace(f"qbr{side}", "POOL") for line in one["lines"]]
 
-ours, c = results(sys.argv[1]), results(sys.argv[2])
+ours = results(sys.argv[1])
 on_rbd(ours, "ours")
-on_rbd(c, "c")
+if os.path.exists(stored):
+    with open(stored, encoding="utf-8") as file:
+        c = json.load(file)
+    os.remove(stored)
+else:
+    c = results(sys.argv[2])
+    on_rbd(c, "c")
 none = {"verdict": "no result", "out": [], "lines": []}
 bad = False
 for test in sys.argv[3:]:
@@ -214,6 +226,11 @@ for test in sys.argv[3:]:
         print(f"not ok - {name}: no result")
     else:
         print(f"skip - {name} # it fails with the C driver too, see {sys.argv[2]}")
+# A failure of the C driver excuses one of ours, so it is never stored.
+if not bad and all(one["verdict"] != "fail" for one in c.values()):
+    with open(stored + ".new", "w", encoding="utf-8") as file:
+        json.dump(c, file)
+    os.replace(stored + ".new", stored)
 sys.exit(bad)
 END
 if [[ -n $all_quorum ]]; then
