@@ -110,6 +110,8 @@ fetch() {
     step "unpacking it with Debian's patches"
     (cd "$tmp" && run_logged qemu-unpack dpkg-source --no-check -x ./*.dsc tree) ||
         die "the source of QEMU $version could not be unpacked"
+    # The sources of firmware are two thirds of the tree, and no build here reads them.
+    rm -rf "$tmp/tree/roms"
     printf '%s\n' "$version" > "$tmp/tree/$MARK"
     rm -rf "$folder.old"
     [[ ! -e $folder ]] || mv "$folder" "$folder.old" || die "$folder is in the way"

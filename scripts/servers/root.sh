@@ -9,7 +9,7 @@
 #   scripts/servers/root.sh destroy SUITE          remove it
 #
 # QBR_REFRESH=1 create also upgrades what is installed. Packages come from the mirror that this machine's apt uses, with
-# the proxy and certificates it uses; apt here is neither changed nor used. They are kept in build/cache/apt.
+# the proxy and certificates it uses; apt here is neither changed nor used. They are in build/cache/apt until they are installed.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -130,6 +130,7 @@ install_packages() {
     say "installing QEMU, Gluster, Ceph and build tools in it"
     # shellcheck disable=SC2046
     run_logged "root-$suite" tree_apt "$root" install $(packages "$suite") || die "installing packages in the $suite tree failed"
+    rm -f "$QBR_BUILD/cache/apt/$suite"/*.deb
     packages "$suite" > "$root/.complete.new"
     mv "$root/.complete.new" "$root/.complete"
 }
