@@ -4,22 +4,25 @@
 top := $(patsubst %/,%,$(dir $(abspath $(lastword $(MAKEFILE_LIST)))))
 
 # Variables given on make's command line or in the environment reach the scripts.
-$(foreach v,QEMU BUILTIN SYSTEM QEMU_SOURCE $(filter QBR_%,$(.VARIABLES)),$(if $(value $v),$(eval export $v)))
+$(foreach v,QEMU BUILTIN SYSTEM QEMU_SOURCE DRIVER STEPS $(filter QBR_%,$(.VARIABLES)),$(if $(value $v),$(eval export $v)))
 
-commands := demo check modules qemu servers servers-stop check-matrix bench deb
+commands := demo quick check check-all modules qemu servers servers-stop bench deb
 
 .PHONY: help $(commands)
 
 help:
 	@echo 'make demo          set up everything, start private servers, show real disk images going through our drivers'
-	@echo 'make check         set up and run all tests; the last line is "N passed, N failed" (and ", N skipped")'
+	@echo 'make quick         the tests without root and servers: format, lints, unit tests, the C ABI, some random trials'
+	@echo 'make check         those, and each driver once with real servers and real QEMU programs'
+	@echo 'make check-all     all tests, with every supported QEMU; takes hours'
+	@echo '                   For all three, DRIVER=rbd: one driver; STEPS="NAME ...": these steps (STEPS=list names them, STEPS=failed'
+	@echo '                   repeats). The last line is "N passed, N failed" (and ", N skipped")'
 	@echo 'make modules       build the drop-in modules for the installed distribution QEMU into build/modules/'
 	@echo 'make qemu          build a QEMU with our drivers into build/qemu-VERSION/'
 	@echo '                   QEMU=7.2, 10.0 (default) or 10.2; BUILTIN=1: without modules, into build/qemu-VERSION-builtin/;'
 	@echo '                   SYSTEM=1: with qemu-system-x86_64; STOCK=1: with the C drivers of QEMU, for comparisons'
 	@echo 'make servers       start private servers under build/; use it as: eval "$$(make -s servers)"'
 	@echo 'make servers-stop  stop them'
-	@echo 'make check-matrix  the tests with QEMU programs for every supported QEMU, as modules, and 10.0 without; as a table'
 	@echo 'make bench         compare with the C drivers and the bare library, into build/bench/DRIVER/; BENCH_DRIVER=quorum: that one only'
 	@echo 'make deb           Debian packages for the QEMU of Debian 12 and 13, with their source packages, into build/deb/'
 	@echo 'make help          this table'
@@ -27,9 +30,9 @@ help:
 	@echo 'They run on Debian 12 and 13, from any folder (make -C FOLDER), twice in a row, and install what they need. What'
 	@echo 'stays is in build/ (or the folder that QBR_BUILD names). Other variables: docs/testing.md.'
 	@echo
-	@echo 'Rights: demo, servers, bench, deb and check-matrix need root, or sudo, and may mount file systems; a container has that with'
-	@echo '--privileged. modules and qemu need root only to install packages. check takes what it gets: it skips what'
-	@echo 'cannot run, says why, and succeeds if all that ran has passed.'
+	@echo 'Rights: demo, servers, bench and deb need root, or sudo, and may mount file systems; a container has that with'
+	@echo '--privileged. quick, modules and qemu need root only to install packages. check and check-all take what they get: they'
+	@echo 'skip what cannot run, say why, and succeed if all that ran has passed.'
 
 $(commands):
 	@'$(top)/scripts/$@.sh'

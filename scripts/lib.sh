@@ -70,7 +70,7 @@ need_root() {
     ((EUID)) || return 0
     may_be_root || cannot "this needs root, as it mounts file systems and starts servers in them"
     local name keep=()
-    for name in "${!QBR_@}" QEMU BUILTIN SYSTEM STOCK QEMU_SOURCE CI TERM DEBUG SSL_CERT_FILE SSL_CERT_DIR CURL_CA_BUNDLE \
+    for name in "${!QBR_@}" QEMU BUILTIN SYSTEM STOCK QEMU_SOURCE DRIVER STEPS CI TERM DEBUG SSL_CERT_FILE SSL_CERT_DIR CURL_CA_BUNDLE \
         http_proxy https_proxy no_proxy; do
         [[ -z ${!name:-} ]] || keep+=("$name=${!name}")
     done

@@ -4,7 +4,7 @@
 #
 #   scripts/test/oracle.sh [--short] [--ops N] [--seed S] [--combo WORD] [--kind turns|twins] [--features NAMES] [--self-check] ...
 #
-# --short: about a minute, all combinations, for make check. Default: 577,000 operations, 3,850 in each of 150 trials. --self-check:
+# --short: about a minute, all combinations, for make check-all. Default: 577,000 operations, 3,850 in each of 150 trials. --self-check:
 # the C driver against itself, with some of its requests spoiled too, which has to be found. --erasure: images with their data in an
 # erasure-coded pool, on three OSDs with BlueStore. --features default: images as rbd create makes them, with the exclusive lock
 # and the object map; clients are killed, too, and the rbd tool changes the images meanwhile. --clones: images with up to 17 parents, of

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""scripts/build/integrate.py against the sources of every supported QEMU that is at hand (build/src/qemu-*).
+"""scripts/build/integrate.py against the sources of every supported QEMU that is at hand (build/src/qemu-*), or of
+the versions that the arguments name.
 
 Only the few files that it edits are copied, so this takes a second. Prints one line per test.
 """
@@ -163,7 +164,7 @@ TESTS = [apply_and_revert, second_apply_touches_nothing, new_adapter_is_taken_ov
 
 def main():
     global failed
-    for version in ("7.2", "10.0", "10.2"):
+    for version in sys.argv[1:] or ("7.2", "10.0", "10.2"):
         source = os.path.join(SOURCES, "qemu-" + version)
         for test in TESTS:
             name = f"integrate {test.__name__} {version}"

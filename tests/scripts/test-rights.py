@@ -25,14 +25,14 @@ DPKG_QUERY = """#!/bin/sh
 # What takes minutes in `make check`, and needs no rights.
 STUBS = {
     "scripts/build/archive.sh": "",
-    "scripts/test/check-adapters.py": "",
     "scripts/build/qemu-source.sh": "",
-    "scripts/build/qemu-headers.sh": "echo -DFOR_QEMU",
+    "scripts/build/c-modules.sh": "",
+    "scripts/qemu.sh": "",
+    "scripts/test/adapters.sh": "echo ok - an adapter",
     "tests/abi/run.sh": "echo ok - an export",
-    "tests/scripts/test-nothing.py": "",
     "tools/shellcheck": "",
     "tools/rustc": "echo rustc 1.85.0",
-    "tools/cargo": "echo cargo 1.85.0",
+    "tools/cargo": "echo cargo 1.85.0; echo ok - a unit",
 }
 
 
@@ -58,7 +58,7 @@ class Bench:
     def run(self, rights, *words):
         """Run a script with less than root's rights (options of setpriv); its exit status and what it says."""
         env = {**os.environ, "PATH": f"{self.tools}:{os.environ['PATH']}", "FAKE": self.folder, "QBR_BUILD": self.folder + "/build",
-               "QBR_NO_ROOT": "1", "QBR_LOCKS": "", "QBR_NO_INSTALL": "", "CCACHE_DISABLE": "1"}
+               "QBR_NO_ROOT": "1", "QBR_LOCKS": "", "QBR_NO_INSTALL": "", "CCACHE_DISABLE": "1", "DRIVER": "", "STEPS": ""}
         done = subprocess.run(["setpriv", *rights, *words], cwd=self.folder, env=env, text=True, stdin=subprocess.DEVNULL,
                               stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
         return done.returncode, done.stdout
@@ -98,13 +98,17 @@ def packages_are_installed_though_a_list_is_expired(bench):
     assert status == 0 and "not all package lists could be read" in said, said
 
 
-def check_runs_what_can_run_and_says_why_the_rest_is_skipped(bench):
+def write_stubs(bench):
     for name, text in STUBS.items():
         bench.write(name, f"#!/bin/sh\n{text}\n")
-    bench.write("adapter/driver.c", "int driver;\n")
+    bench.write("tests/qemu/run.py", "print('ok - without servers')\n")
     bench.write("installed", "")
+
+
+def check_runs_what_can_run_and_says_why_the_rest_is_skipped(bench):
+    write_stubs(bench)
     for rights, reason in ((CONTAINER, "needs to mount file systems"), (USER, "needs root")):
-        status, said = bench.run(rights, "env", "QBR_CHECK_CELLS=debian13", "scripts/check.sh")
+        status, said = bench.run(rights, "scripts/check.sh")
         assert status == 0, said
         *_, reasons, result = said.strip().splitlines()
         assert reasons.startswith("skipped: ") and "tree-trixie" in reasons and reason in reasons, said
@@ -112,7 +116,14 @@ def check_runs_what_can_run_and_says_why_the_rest_is_skipped(bench):
         shutil.rmtree(os.path.join(bench.folder, "build"))
 
 
-TESTS = [check_runs_what_can_run_and_says_why_the_rest_is_skipped, servers_in_a_container_say_which_right_they_lack,
+def quick_skips_nothing_for_an_ordinary_user(bench):
+    write_stubs(bench)
+    status, said = bench.run(USER, "scripts/quick.sh")
+    assert status == 0 and said.endswith(" passed, 0 failed\n"), said
+
+
+TESTS = [quick_skips_nothing_for_an_ordinary_user,
+         check_runs_what_can_run_and_says_why_the_rest_is_skipped, servers_in_a_container_say_which_right_they_lack,
          servers_of_an_ordinary_user_say_that_they_need_root, missing_packages_of_an_ordinary_user_are_named,
          ordinary_user_builds_without_root, packages_are_installed_though_a_list_is_expired]
 

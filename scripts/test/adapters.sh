@@ -1,0 +1,29 @@
+#!/usr/bin/env bash
+# SPDX-License-Identifier: GPL-2.0-or-later
+# The adapters and one version of QEMU's source: they compile without a warning, pass check-adapters.py, and integrate.py puts
+# them in and takes them out.
+#
+# Usage: adapters.sh VERSION        (7.2, 10.0 or 10.2)
+set -euo pipefail
+# shellcheck source=scripts/lib.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
+
+(($# == 1)) || die "usage: adapters.sh VERSION"
+need_build "$@"
+version=$1 status=0
+src=$("$QBR_TOP/scripts/build/qemu-source.sh" "$version")
+cflags=$("$QBR_TOP/scripts/build/qemu-headers.sh" --cflags "$version")
+read -ra flags <<< "$cflags"
+for file in "$QBR_TOP"/adapter/*.c; do
+    name="$(basename "$file") compiles against QEMU $version"
+    if gcc "${flags[@]}" -Wall -Wextra -Wno-unused-parameter -Wno-missing-field-initializers -Wno-sign-compare -Werror \
+        -I "$QBR_TOP/adapter" -I "$QBR_TOP/include" -c -o /dev/null "$file"; then
+        echo "ok - $name"
+    else
+        echo "not ok - $name"
+        status=1
+    fi
+done
+python3 -B "$QBR_TOP/scripts/test/check-adapters.py" "$src" || status=1
+python3 -B "$QBR_TOP/tests/scripts/test-integrate.py" "$version" || status=1
+exit "$status"

@@ -1,0 +1,310 @@
+#!/usr/bin/env python3
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""Run the steps of one tier of steps.py, several at a time. tier.sh starts it.
+
+usage: runner.py quick|check|check-all SUITE     (SUITE: the private tree of this machine's release)
+
+Variables: DRIVER (only the steps that test this driver), STEPS (only these: names or shell patterns; "failed" stands for those
+that failed or did not finish last time; "list" prints the names and runs nothing).
+
+build/log/TIER/ gets STEP.log, steps.txt (each step's result, wall time and processor time) and slowest.txt (the 20 slowest
+tests). A run with DRIVER or STEPS replaces only the results of its own steps. The last line of the output is "N passed, N failed"
+(and ", N skipped"); the exit status is 0 if something passed and nothing failed.
+"""
+
+import collections
+import contextlib
+import ctypes
+import fnmatch
+import glob
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import time
+
+sys.dont_write_bytecode = True
+import steps as table  # noqa: E402
+
+TOP = table.TOP
+BUILD = os.path.abspath(os.environ.get("QBR_BUILD") or os.path.join(TOP, "build"))
+# The exit status with which a script says that this machine can't run it (`cannot` in lib.sh).
+CANNOT = 77
+PR_SET_CHILD_SUBREAPER = 36
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+# Seconds that interrupted steps get to stop their servers.
+GRACE = 60
+SLOWEST = 20
+
+# `state` is ok, failed, skipped (this machine can't run the step) or unfinished (it needs a step that failed, or the run was
+# interrupted). Then numbers of tests, and seconds.
+Result = collections.namedtuple("Result", "state passed failed skipped wall processor", defaults=(0, 0, 0, 0, 0))
+
+
+class Records:
+    """The folder of one tier, with logs and results."""
+
+    ROW = "{:<36} {:<10} {:>6} {:>6} {:>7} {:>6} {:>11}\n"
+
+    def __init__(self, folder):
+        self.folder, self.results = folder, {}
+        for row in self._read("steps.txt").splitlines()[1:]:
+            name, state, *numbers = row.split()
+            self.results[name] = Result(state, *map(int, numbers))
+
+    def _read(self, name):
+        try:
+            with open(os.path.join(self.folder, name), encoding="utf-8", errors="replace") as file:
+                return file.read()
+        except FileNotFoundError:
+            return ""
+
+    def _write(self, name, lines):
+        path = os.path.join(self.folder, name)
+        with open(path + ".new", "w", encoding="utf-8") as file:
+            file.writelines(lines)
+        os.replace(path + ".new", path)
+
+    def log_path(self, name):
+        return os.path.join(self.folder, f"{name}.log")
+
+    def log(self, name):
+        return self._read(f"{name}.log")
+
+    def clear(self):
+        shutil.rmtree(self.folder, ignore_errors=True)
+        self.results = {}
+
+    def begin(self, names):
+        """Forget what these steps did last time."""
+        os.makedirs(self.folder, exist_ok=True)
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                os.remove(self.log_path(name))
+            self.set(name, Result("unfinished"))
+
+    def set(self, name, result):
+        self.results[name] = result
+        head = self.ROW.format("step", "result", "passed", "failed", "skipped", "wall/s", "processor/s")
+        self._write("steps.txt", [head, *(self.ROW.format(step, *row) for step, row in self.results.items())])
+
+    def write_slowest(self):
+        """From the lines `ok - NAME (1.5 s)` of all logs."""
+        timed = [(float(seconds), step, test) for step in self.results
+                 for test, seconds in re.findall(r"^(?:not )?ok - (.*) \(([0-9.]+) s\b[^()]*\)$", self.log(step), re.MULTILINE)]
+        self._write("slowest.txt", [f"{seconds:6.1f} s  {step}: {test}\n" for seconds, step, test in sorted(timed, reverse=True)[:SLOWEST]])
+
+
+def choose(steps, tier, driver, patterns, earlier):
+    """The tests that the user asks for and the steps that they need, in the order of the table. `earlier`: the last results."""
+    tests = [step for step in steps if tier in step.tiers]
+    if patterns:
+        extra = [step for step in steps if table.ON_REQUEST in step.tiers and tier == "check-all"]
+        named = []
+        for pattern in patterns:
+            if pattern == "failed":
+                found = [step for step in tests + extra if step.name in earlier and earlier[step.name].state in ("failed", "unfinished")]
+            else:
+                found = ([step for step in tests if fnmatch.fnmatchcase(step.name, pattern)]
+                         or [step for step in extra if fnmatch.fnmatchcase(step.name, pattern)])
+            if not found:
+                sys.exit(f"error: no step of make {tier} matches '{pattern}'; STEPS=list prints their names")
+            named += found
+        tests = named
+    names = {step.name for step in tests if driver is None or driver in step.drivers}
+    # A step stands behind those that it needs.
+    for step in reversed(steps):
+        if step.name in names:
+            names.update(step.needs, step.wants)
+    return [step for step in steps if step.name in names]
+
+
+def count(log):
+    """Passed, failed and skipped tests in a log: the lines of our own tests, and cargo's sums."""
+    sums = re.findall(r"^test result: \w+\. (\d+) passed; (\d+) failed; (\d+) ignored", log, re.MULTILINE)
+    return [len(re.findall(f"^{word} - ", log, re.MULTILINE)) + sum(int(numbers[index]) for numbers in sums)
+            for index, word in enumerate(("ok", "not ok", "skip"))]
+
+
+def supervise(command, log_path):
+    """In a child of the runner: run the command in a new session, and exit with its status.
+
+    Servers detach from the script that starts them. As their subreaper this process collects their processor time too.
+    """
+    status = 1
+    try:
+        os.setsid()
+        # The runner signals the whole process group, and this process has to outlive the command's cleanup.
+        for number in STOP_SIGNALS:
+            signal.signal(number, lambda *_: None)
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())
+        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+        with open(log_path, "wb") as log:
+            child = subprocess.Popen(["bash", "-c", command], cwd=TOP, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        while (ended := os.wait())[0] != child.pid:
+            pass
+        status = os.waitstatus_to_exitcode(ended[1])
+    finally:
+        os._exit(status if status >= 0 else 128 - status)
+
+
+def clock(seconds):
+    return f"{int(seconds) // 60}:{int(seconds) % 60:02d}"
+
+
+class Run:
+    """Starts steps in the order of the table, each when what it needs has ended and the running steps leave a processor idle."""
+
+    def __init__(self, steps, records, processors):
+        self.waiting, self.records, self.processors = list(steps), records, processors
+        # By process id: the step, and when it began.
+        self.running = {}
+        # By name of the step: its result, and why this machine can't run it.
+        self.results, self.reasons = {}, {}
+        self.begin = time.monotonic()
+
+    def say(self, text):
+        print(f"==> [{clock(time.monotonic() - self.begin):>5}] {text}", file=sys.stderr, flush=True)
+
+    def run(self):
+        """Returns the signal that interrupted the run, or None."""
+        # Blocked signals stay pending, so sigwait misses none. One that the caller ignores, as nohup does, stays ignored.
+        events = {signal.SIGCHLD, *(number for number in STOP_SIGNALS if signal.getsignal(number) != signal.SIG_IGN)}
+        signal.pthread_sigmask(signal.SIG_BLOCK, events)
+        self.records.begin(step.name for step in self.waiting)
+        try:
+            self._start_ready()
+            while self.running:
+                if (number := signal.sigwait(events)) != signal.SIGCHLD:
+                    return number
+                for ended in self._reap():
+                    self._finish(*ended)
+                self._start_ready()
+            return None
+        finally:
+            self._stop()
+            # The others stay blocked: a second Ctrl-C must not interrupt the cleanup.
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
+
+    def _start_ready(self):
+        for step in list(self.waiting):
+            if any(name not in self.results for name in step.needs + step.wants):
+                continue
+            lacking = next((name for name in step.needs if self.results[name].state != "ok"), None)
+            if lacking in self.reasons:
+                self._skip(step, self.reasons[lacking], f"it needs {lacking}")
+            elif lacking:
+                self.say(f"{step.name}: not run: it needs {lacking}")
+                self._set(step, Result("unfinished", skipped=1))
+            elif sum(other.processors for other, _ in self.running.values()) < self.processors:
+                self.say(f"{step.name} ...")
+                pid = os.fork() or supervise(step.command, self.records.log_path(step.name))
+                self.running[pid] = step, time.monotonic()
+            else:
+                continue
+            self.waiting.remove(step)
+
+    def _reap(self):
+        """For each step that has ended: the step, its exit status, its wall and processor seconds."""
+        while self.running:
+            pid, status, usage = os.wait4(-1, os.WNOHANG)
+            if not pid:
+                return
+            if pid in self.running:
+                step, begin = self.running.pop(pid)
+                yield step, os.waitstatus_to_exitcode(status), round(time.monotonic() - begin), round(usage.ru_utime + usage.ru_stime)
+
+    def _stop(self):
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            for pid in self.running:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(pid, number)
+            deadline = time.monotonic() + GRACE
+            while self.running and signal.sigtimedwait({signal.SIGCHLD}, max(0, deadline - time.monotonic())):
+                list(self._reap())
+
+    def _set(self, step, result):
+        self.results[step.name] = result
+        self.records.set(step.name, result)
+
+    def _skip(self, step, reason, shown):
+        self.say(f"{step.name}: skipped: {shown}")
+        self.reasons[step.name] = reason
+        self._set(step, Result("skipped", skipped=1))
+
+    def _finish(self, step, status, wall, processor):
+        log = self.records.log(step.name)
+        passed, failed, skipped = count(log)
+        if status == CANNOT and not failed:
+            reason = ["no reason is given", *re.findall(r"^error: (.*)", log, re.MULTILINE)][-1]
+            self._skip(step, reason, reason)
+            return
+        took = f"({clock(wall)}, processor {clock(processor)})"
+        ran_nothing = step.tiers and not passed + failed + skipped
+        if status or failed or ran_nothing:
+            failed = max(failed, 1)
+            what = "it ran no test" if ran_nothing and not status else f"{passed} passed, {failed} failed"
+            self.say(f"{step.name}: FAILED: {what} {took}, {self.records.log_path(step.name)}")
+            failures = "".join(re.findall(r"^not ok - .*\n(?:# .*\n)*", log, re.MULTILINE))
+            for line in failures.splitlines()[:60] or log.splitlines()[-40:]:
+                print(f"    | {line}", file=sys.stderr)
+        elif step.tiers:
+            self.say(f"{step.name}: {passed} passed{f', {skipped} skipped' if skipped else ''} {took}")
+        else:
+            self.say(f"{step.name}: done {took}")
+        self._set(step, Result("failed" if failed else "ok", passed, failed, skipped, wall, processor))
+
+    def summarize(self):
+        """Print failures, second tries, reasons for skipped steps and the sums; whether the run has succeeded."""
+        passed, failed, skipped, processor = (sum(getattr(result, field) for result in self.results.values())
+                                              for field in ("passed", "failed", "skipped", "processor"))
+        self.records.write_slowest()
+        self.say(f"done, processor {clock(processor)}; logs, steps.txt and slowest.txt are in {self.records.folder}")
+        for name, result in self.results.items():
+            log = self.records.log(name)
+            if result.state == "failed":
+                print("\n".join(re.findall(r"^not ok - .*", log, re.MULTILINE)) or f"not ok - {name}")
+            for test in re.findall(r"^ok - (.*), at the second try\)$", log, re.MULTILINE):
+                print(f"unstable: {test})")
+        for reason in dict.fromkeys(self.reasons.values()):
+            print(f"skipped: {' '.join(name for name in self.reasons if self.reasons[name] == reason)}: {reason}")
+        print(f"{passed} passed, {failed} failed{f', {skipped} skipped' if skipped else ''}")
+        return passed > 0 and failed == 0
+
+
+def destroy_servers():
+    """Destroy the servers that steps have left, as they were killed."""
+    for folder in glob.glob(os.path.join(glob.escape(BUILD), "servers", "*", "check-*")):
+        server, name = folder.split(os.sep)[-2:]
+        subprocess.run([os.path.join(TOP, "scripts", "servers", f"{server}.sh"), "destroy"], check=False,
+                       env={**os.environ, f"QBR_{server.upper()}": name}, stdin=subprocess.DEVNULL)
+
+
+def main():
+    if len(sys.argv) != 3 or sys.argv[1] not in table.TIERS:
+        sys.exit(__doc__)
+    tier, driver, patterns = sys.argv[1], os.environ.get("DRIVER") or None, os.environ.get("STEPS", "").split()
+    if driver not in (None, *table.DRIVERS):
+        sys.exit(f"error: DRIVER={driver}: it is one of: {' '.join(table.DRIVERS)}")
+    steps, records = table.steps(driver, sys.argv[2]), Records(os.path.join(BUILD, "log", tier))
+    if patterns == ["list"]:
+        print("\n".join(step.name for step in choose(steps, tier, driver, [], {}) if step.tiers))
+        return 0
+    run = Run(choose(steps, tier, driver, patterns, records.results), records, len(os.sched_getaffinity(0)))
+    if driver or patterns:
+        run.say(f"only a part of make {tier}: {' '.join(step.name for step in run.waiting if step.tiers)}")
+    else:
+        records.clear()
+    interrupted = run.run()
+    if tier != "quick":
+        destroy_servers()
+    if interrupted:
+        run.say(f"interrupted; make {tier} STEPS=failed runs the rest")
+        return 128 + interrupted
+    return 0 if run.summarize() else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

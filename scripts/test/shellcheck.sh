@@ -1,0 +1,19 @@
+#!/usr/bin/env bash
+# SPDX-License-Identifier: GPL-2.0-or-later
+# Run ShellCheck on every shell script of the project.
+set -euo pipefail
+# shellcheck source=scripts/lib.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
+
+command -v shellcheck > /dev/null || cannot "shellcheck is not installed"
+cd "$QBR_TOP"
+status=0
+for script in scripts/*.sh scripts/*/*.sh scripts/servers/in-root tests/*/run.sh .ci/run; do
+    if shellcheck -x -S warning "$script"; then
+        echo "ok - shellcheck $script"
+    else
+        echo "not ok - shellcheck $script"
+        status=1
+    fi
+done
+exit "$status"

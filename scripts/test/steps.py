@@ -1,0 +1,127 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""The steps of make quick, make check and make check-all, as a table for runner.py."""
+
+import collections
+import glob
+import os
+
+TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+DRIVERS = ("gluster", "quorum", "rbd", "replication")
+TIERS = ("quick", "check", "check-all")
+# A step with this tier runs only when STEPS names it to make check-all.
+ON_REQUEST = "on request"
+# A step without a tier is setup: it runs only if another step needs it, and counts only if it fails.
+SETUP, QUICK, CHECK, CHECK_ONLY, ALL = (), TIERS, TIERS[1:], ("check",), ("check-all",)
+
+# The distribution's cells with their tree and their version of QEMU, and the cells that are built here.
+DEBIAN_CELLS = {"debian13": ("trixie", "10.0"), "debian12": ("bookworm", "7.2")}
+BUILT_CELLS = {"qemu-10.0": ALL, "qemu-7.2": ALL, "qemu-10.2": ALL, "qemu-10.0-builtin": ALL,
+               "qemu-7.2-builtin": (ON_REQUEST,), "qemu-10.2-builtin": (ON_REQUEST,)}
+
+# The archive is a step of its own. Asking cargo again would wait for its lock.
+ABI = "QBR_ABI_NO_ARCHIVE=1 tests/abi/run.sh"
+
+# processors: how many the step keeps busy on average; steps.txt has the figures of the last run.
+# command: one command for bash, in the checkout. It prints `ok - `, `not ok - ` and `skip - ` lines; exit status 77 skips the step.
+# needs: steps that must have succeeded. wants: steps that must have ended, with any result.
+# drivers: the values of DRIVER that select the step.
+Step = collections.namedtuple("Step", "name tiers processors command needs wants drivers", defaults=((), (), DRIVERS))
+
+
+def steps(driver, host):
+    """All steps, each behind those that it needs. Earlier ones start first, so the cheap ones report failures early.
+
+    `driver`: the one driver to test, or None. `host`: the private tree of this machine's release.
+    """
+    return [*downloads(), *quick(driver), *builds(host), *core(), *others(driver, host), *cells(host)]
+
+
+def downloads():
+    for suite in ("trixie", "bookworm"):
+        yield Step(f"tree-{suite}", SETUP, 0.5, f"scripts/servers/root.sh create {suite}")
+    for version in ("10.0", "7.2", "10.2"):
+        yield Step(f"source-{version}", SETUP, 0.5, f"scripts/build/qemu-source.sh {version}")
+
+
+def abi(name, tiers, options, driver, archive):
+    # Some tests wait for timeouts, one for a minute.
+    return Step(name, tiers, 0.5, f"{ABI} {options} {f'-d {driver}' if driver else ''}", (archive,))
+
+
+def quick(driver):
+    yield Step("format", QUICK, 0.5, "scripts/test/rust.sh format")
+    yield Step("archive-dev", SETUP, 1.5, "scripts/build/archive.sh --dev")
+    yield abi("abi-dev", QUICK, "--dev -v plain", driver, "archive-dev")
+    # Cargo locks its target folder, so these take turns.
+    skipped = " ".join(f"--skip driver::{other}::" for other in DRIVERS if driver not in (None, other))
+    yield Step("unit", QUICK, 1.5, f"scripts/test/rust.sh test {skipped}", wants=("archive-dev",))
+    yield Step("clippy", QUICK, 1.5, "scripts/test/rust.sh clippy", wants=("archive-dev",))
+    yield Step("chaos-dev", QUICK, 1, f"{ABI} --dev --chaos 10 {driver or ''}", ("archive-dev",))
+    yield Step("shellcheck", QUICK, 1, "scripts/test/shellcheck.sh", drivers=())
+    for path in sorted(glob.glob("tests/scripts/test-*.py", root_dir=TOP)):
+        name = os.path.basename(path).removeprefix("test-").removesuffix(".py")
+        # It needs a source of QEMU, so adapters.sh runs it.
+        if name != "integrate":
+            yield Step(f"scripts-{name}", QUICK, 0.5, f"python3 -B {path}", drivers=())
+
+
+def builds(host):
+    # Link-time optimisation, which takes most of the time, has one thread.
+    yield Step("archive", SETUP, 1, "scripts/build/archive.sh")
+    for cell, (suite, version) in DEBIAN_CELLS.items():
+        needs = (f"tree-{suite}", f"source-{version}", *(("archive",) if suite == host else ()))
+        yield Step(f"build@{cell}", SETUP, 1, f"scripts/test/cell.sh --prepare-only {cell}", needs)
+    for cell in BUILT_CELLS:
+        modular = cell.removesuffix("-builtin")
+        # A cell without modules is compared with the C drivers of the one with modules.
+        needs = ("archive", f"source-{modular.removeprefix('qemu-')}", *((f"build@{modular}",) if cell != modular else ()))
+        yield Step(f"build@{cell}", SETUP, 1.5, f"scripts/test/cell.sh --prepare-only {cell}", needs)
+
+
+def qemu_tests(name, tiers, processors, cell, driver, suite, options, variables=""):
+    """Tests of tests/qemu, with servers of the tree `suite`. Most tests of quorum and replication need no server."""
+    command = f"{variables} python3 tests/qemu/run.py --cell {cell} --driver {driver} --servers {suite} {options}"
+    build, tree = (f"build@{cell}",), (f"tree-{suite}",)
+    needs, wants = (tree + build, ()) if driver in ("gluster", "rbd") else (build, tree)
+    return Step(f"{name}@{cell}", tiers, processors, command, needs, wants, (driver,))
+
+
+def core():
+    """Each driver once, all with Debian 13's tree. Debian's programs can't load our quorum and replication."""
+    yield qemu_tests("rbd-core", CHECK_ONLY, 1.2, "debian13", "rbd", "trixie", "--core --jobs 3")
+    # These need the qtest accelerator, which Debian's emulator does not have.
+    yield qemu_tests("rbd-core", CHECK_ONLY, 1, "qemu-10.0", "rbd", "trixie", "--core --topic rbd_migration --topic rbd_threads")
+    yield qemu_tests("gluster-core", CHECK_ONLY, 0.7, "debian13", "gluster", "trixie", "--core")
+    yield qemu_tests("quorum-core", CHECK_ONLY, 1, "qemu-10.0", "quorum", "trixie", "--core --jobs 2", "QBR_QUORUM_TABLE=quick")
+    yield qemu_tests("replication-core", CHECK_ONLY, 0.7, "qemu-10.0", "replication", "trixie", "--core --jobs 2")
+
+
+def others(driver, host):
+    qemu, tree = ("build@qemu-10.0",), (f"tree-{host}",)
+    yield Step("iotests-quorum@qemu-10.0", ALL, 1, "scripts/test/iotests.sh 10.0 quorum", qemu, drivers=("quorum",))
+    yield Step("iotests-rbd@qemu-10.0", ALL, 1, "scripts/test/iotests.sh 10.0 rbd", qemu + tree, drivers=("rbd",))
+    yield Step("oracle@qemu-10.0", ALL, 1.5, "scripts/test/oracle.sh --short", qemu + tree, drivers=("rbd",))
+    yield Step("unit-replication@qemu-10.0", ALL, 1, "scripts/test/unit-replication.sh 10.0", qemu, drivers=("replication",))
+    yield abi("abi-asan", CHECK, "-v asan", driver, "archive")
+    yield abi("abi", ALL, "-v plain", driver, "archive")
+    yield Step("chaos", ALL, 2, f"{ABI} --chaos 60 {driver or ''}", ("archive",))
+    yield Step("loom", CHECK, 1, "scripts/test/rust.sh loom")
+    yield Step("rustdoc", CHECK, 1, "scripts/test/rust.sh doc")
+    yield Step("unit-oldest-rust", ALL, 1.5, f"scripts/test/rust.sh --in {host} test", tree)
+    yield Step("rustdoc-oldest-rust", ALL, 1, f"scripts/test/rust.sh --in {host} doc", tree)
+    for version, tiers in (("10.0", CHECK), ("7.2", ALL), ("10.2", ALL)):
+        yield Step(f"adapters-{version}", tiers, 1, f"scripts/test/adapters.sh {version}", (f"source-{version}",))
+    for suite, tiers in (("trixie", CHECK), ("bookworm", ALL)):
+        yield Step(f"fake-rados-{suite}", tiers, 0.5, f"scripts/test/fake-rados.sh {suite}", (f"tree-{suite}",), drivers=("rbd",))
+
+
+def cells(host):
+    """All of tests/qemu in every cell. Tests that are marked `alone` mostly wait, so they are steps of their own, beside busy ones."""
+    every = [(cell, ALL, suite) for cell, (suite, _) in DEBIAN_CELLS.items()] + [(cell, tiers, host) for cell, tiers in BUILT_CELLS.items()]
+    for cell, tiers, suite in every:
+        for driver in ("rbd", "gluster"):
+            yield qemu_tests(f"{driver}-alone", tiers, 0.5, cell, driver, suite, "--part alone")
+            yield qemu_tests(driver, tiers, 1.3, cell, driver, suite, "--part together --jobs 3")
+    for cell, tiers in BUILT_CELLS.items():
+        yield qemu_tests("quorum", tiers, 1, cell, "quorum", host, "--jobs 2")
+        yield qemu_tests("replication", tiers, 0.7, cell, "replication", host, "--jobs 2")

@@ -1,0 +1,44 @@
+#!/usr/bin/env bash
+# SPDX-License-Identifier: GPL-2.0-or-later
+# Get the rights and the packages for a tier of tests, and start runner.py, which describes the variables and the output.
+#
+# Usage: tier.sh quick|check|check-all
+# Without root, or in a container that may not mount file systems, the steps that need it are skipped, and the end says why.
+set -euo pipefail
+# shellcheck source=scripts/lib.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
+# shellcheck source=scripts/build/qemu-common.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../build/qemu-common.sh"
+
+tier=${1:-}
+runner=(python3 "$QBR_TOP/scripts/test/runner.py" "$tier" "$(host_suite)")
+[[ ${STEPS:-} != list ]] || exec "${runner[@]}"
+
+# What the steps need on this machine. It is installed beforehand, as two apt-get can't run at the same time.
+packages() {
+    archive_packages
+    echo g++ make python3 shellcheck valgrind
+    [[ $tier != quick ]] || return 0
+    source_packages
+    qemu_packages 7.2
+    blkio_packages 10.0
+    echo librbd-dev python3-rados glusterfs-common libgnutls28-dev libfdt-dev libslirp-dev flex bison debootstrap e2fsprogs iproute2 strace
+}
+
+if ((EUID)) && [[ $tier != quick ]]; then
+    if may_be_root && { sudo -n true 2> /dev/null || { [[ -t 0 ]] && sudo -v; }; }; then need_root "$@"; fi
+    export QBR_NO_ROOT=1
+    say "going on without root: tests that need it, and packages that aren't installed, are skipped"
+fi
+need_build "$@"
+PATH=$PATH:/usr/sbin:/sbin
+take_lock check
+if may_be_root; then
+    # shellcheck disable=SC2046
+    need_packages $(packages | tr ' ' '\n' | sort -u)
+    need_rust
+fi
+command -v python3 > /dev/null || need_packages python3
+# Steps have no terminal at which sudo could ask for a password.
+((EUID == 0)) || export QBR_NO_ROOT=1
+exec "${runner[@]}"
