@@ -261,6 +261,8 @@ static bool wait_for_one(void)
         if (tests[i].pid != pid) {
             continue;
         }
+        /* A later test may get the same process id. */
+        tests[i].pid = 0;
         if (WIFEXITED(status) && WEXITSTATUS(status) == 0) {
             printf("ok - %s (%.1f s)\n", tests[i].name, test_now() - tests[i].begin);
             return true;
