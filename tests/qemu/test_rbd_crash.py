@@ -145,7 +145,8 @@ def crashes(t, kind, ceph=None, locks_first=False):
     t.note(f"{count} programs killed; after {newer} of them there was something newer than what had to be there")
 
 
-cases("rbd_crash", [(f"flushed writes survive a crash, and nothing else is there, on images {kind}", crashes, kind) for kind in KINDS])
+cases("rbd_crash", [(f"flushed writes survive a crash, and nothing else is there, on images {kind}", crashes, kind) for kind in KINDS],
+      core=True)
 
 
 @test(alone=True)

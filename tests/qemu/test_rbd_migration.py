@@ -186,7 +186,7 @@ def machine_moves_between_ours_and_back(t):
     move_along(t, False, False, False)
 
 
-@test()
+@test(core=True)
 def machine_moves_from_ours_to_librbd_and_back(t):
     move_along(t, False, True, False)
 
@@ -213,7 +213,7 @@ def nobody_has_the_lock_between_source_and_target(t):
         gap(t, source, target)
 
 
-@test()
+@test(core=True)
 def guest_moves_with_requests_in_its_queues(t):
     """What it has asked for is done, by the source or by the target; what it asked for without a word, when it goes on."""
     with moving(t) as scene, QueueGuest(t.cell, t.work, 2) as here, QueueGuest(t.cell, t.work, 2, "-incoming", "defer") as there:

@@ -37,7 +37,7 @@ def check_flags(t):
     check(not found, f"the image is marked: {found}")
 
 
-@test()
+@test(core=True)
 def four_threads_on_one_image_agree_with_a_model(t):
     """In turn they share objects, and have objects of their own to remove; with snapshots, for which the lock is handed over."""
     ceph, size, piece = plain(t), 8 * MIB, 65536
