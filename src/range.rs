@@ -104,6 +104,13 @@ impl ByteRange {
         })
     }
 
+    /// The range in consecutive pieces of `most` bytes; the last one may be shorter.
+    pub fn chunks(self, most: i64) -> impl Iterator<Item = Self> {
+        let rests =
+            std::iter::successors(Some(self), move |rest| Some(rest.advance(rest.truncate(most).bytes)));
+        rests.map(move |rest| rest.truncate(most)).take_while(|chunk| !chunk.is_empty())
+    }
+
     /// As many bytes, `by` bytes further on. What has no offset is left out.
     #[must_use]
     pub fn shift(self, by: i64) -> Self {
@@ -132,6 +139,18 @@ impl ByteRange {
         let rest = self.advance(head);
         rest.truncate(rest.bytes.saturating_sub(rest.bytes.rem_euclid(alignment)))
     }
+}
+
+/// A number of bytes as a length in memory. Saturates: what doesn't fit in a `usize` fits in no buffer either.
+#[must_use]
+pub fn as_len(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
+/// A length in memory as a number of bytes.
+#[must_use]
+pub fn as_u64(length: usize) -> u64 {
+    u64::try_from(length).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -50,6 +50,57 @@ mod tests {
         }
     }
 
+    const IMAGE: &str = "src/driver/rbd/image/";
+    /// The layers of an rbd image, the lowest first. Those from `dispatch` on may see `Image`.
+    const IMAGE_LAYERS: [&str; 9] = [
+        "state",
+        "chain",
+        "objects",
+        "cache",
+        "refresh",
+        "exclusive_lock",
+        "operations",
+        "dispatch",
+        "worker",
+    ];
+
+    #[test]
+    fn layers_of_an_rbd_image_import_only_lower_layers() {
+        let modules = Modules::new();
+        // `Image` itself is in `mod.rs`, between `operations` and `dispatch`.
+        let height = |module: &[String]| match module {
+            [driver, rbd, image, rest @ ..] if [driver, rbd, image] == ["driver", "rbd", "image"] => {
+                let layer = |name: &str| IMAGE_LAYERS.iter().position(|layer| *layer == name);
+                let known = |name| layer(name).unwrap_or_else(|| panic!("{IMAGE}{name} is no layer"));
+                Some(rest.first().map_or(2 * known("operations") + 1, |name| 2 * known(name)))
+            }
+            _ => None,
+        };
+        let mut imports = 0;
+        for module in modules.0.keys().filter(|module| height(module).is_some()) {
+            for other in modules.imports(module).iter().filter(|other| height(other).is_some()) {
+                assert!(height(other) <= height(module), "{} imports {}", module.join("/"), other.join("/"));
+                imports += 1;
+            }
+        }
+        assert!(imports > 50, "the imports are not understood");
+    }
+
+    #[test]
+    fn only_the_top_layers_of_an_rbd_image_have_methods_of_image() {
+        let with_methods = files("src").into_iter().filter(|(_, text)| code(text).contains("impl Image {"));
+        let paths: Vec<_> = with_methods.map(|(path, _)| path).collect();
+        assert_eq!(paths, ["dispatch.rs", "mod.rs", "worker/mod.rs"].map(|name| format!("{IMAGE}{name}")));
+    }
+
+    #[test]
+    fn only_the_sender_changes_data_objects() {
+        // Without its name nobody can change an object. Reads get the name in `data/`.
+        let naming = files(IMAGE).into_iter().filter(|(_, text)| code(text).contains("names.name("));
+        let paths: Vec<_> = naming.map(|(path, _)| path).collect();
+        assert_eq!(paths, [format!("{IMAGE}objects/sender.rs")]);
+    }
+
     #[test]
     fn drivers_have_no_unsafe_code_and_no_c_types() {
         for (path, text) in files("src/driver") {

@@ -7,7 +7,7 @@ use std::ffi::{c_char, c_int, c_uint, CStr, CString};
 use std::ptr::{self, NonNull};
 
 use super::arg;
-use super::guard::{self, Explain, Start};
+use super::guard::{self, Explain};
 use super::reopen;
 use crate::abi::{
     QBR_BLOCK_DATA, QBR_BLOCK_OFFSET_VALID, QBR_BLOCK_ZERO, QBR_O_NOCACHE, QBR_O_RDWR, QBR_PREALLOC_FALLOC,
@@ -16,7 +16,7 @@ use crate::abi::{
 };
 use crate::driver::rbd::create_options::CreateOptions;
 use crate::driver::rbd::options::{OptionsError, PAIRS, SECRET_PAIRS};
-use crate::driver::rbd::{self, Access, Error as RbdError, Mode, Rbd, SingleRead, SingleWrite};
+use crate::driver::rbd::{self, Access, Error as RbdError, Mode, Rbd};
 use crate::errno::{Errno, ToErrno};
 use crate::host::image::{
     rbd_info, secret_base64, set_cluster_size, snapshot_name, snapshot_table, RbdEncryption,
@@ -367,18 +367,9 @@ pub unsafe extern "C" fn qbr_rbd_co_preadv(
     };
     // SAFETY: the vector and its memory are valid until the request ends, which `block_on` sees to.
     let iov = unsafe { GuestIov::from_raw(qiov) };
-    let simple = async |rq: &_, read: SingleRead<'_>| Ok(read.send(rq).await?.then_some(0));
-    let other = async |rq: &_, state: &Rbd| state.read(rq, &iov, range).await.map(|()| 0);
+    let body = async |rq: &_, state: &Rbd| state.read(rq, &iov, range).await.map(|()| 0);
     // SAFETY: the block layer passes a valid node.
-    unsafe {
-        guard::request_or(
-            c"qbr_rbd_co_preadv",
-            bs,
-            |state: &Rbd| state.single_read(&iov, range).into(),
-            simple,
-            other,
-        )
-    }
+    unsafe { guard::request(c"qbr_rbd_co_preadv", bs, body) }
 }
 
 /// `.bdrv_co_pwritev`. Writes @bytes bytes of @qiov from @offset on. Coroutine. 0 or -errno.
@@ -399,8 +390,7 @@ pub unsafe extern "C" fn qbr_rbd_co_pwritev(
     // SAFETY: the vector and its memory are valid until the request ends, which `block_on` sees to.
     let iov = unsafe { GuestIov::from_raw(qiov) };
     let is_durable = flags & QBR_REQ_FUA != 0;
-    let simple = async |rq: &_, write: SingleWrite<'_>| Ok(write.send(rq).await?.then_some(0));
-    let other = async |rq: &_, state: &Rbd| {
+    let body = async |rq: &_, state: &Rbd| {
         if let Some(sector) = state.sector_to_share(range) {
             // SAFETY: the block layer passes a valid node.
             unsafe { Bs::from_raw(arg::not_null(bs)?) }.serialise(sector)?;
@@ -408,20 +398,7 @@ pub unsafe extern "C" fn qbr_rbd_co_pwritev(
         state.write(rq, &iov, range, is_durable).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe {
-        guard::request_or(
-            c"qbr_rbd_co_pwritev",
-            bs,
-            |state: &Rbd| {
-                if !is_durable && state.write_behind(&iov, range) {
-                    return Start::Done(0);
-                }
-                state.single_write(&iov, range).into()
-            },
-            simple,
-            other,
-        )
-    }
+    unsafe { guard::request(c"qbr_rbd_co_pwritev", bs, body) }
 }
 
 /// `.bdrv_co_pwrite_zeroes`. Has @bytes bytes from @offset on read as zeroes, and gives their space back; @flags make no difference.

@@ -7,7 +7,7 @@ use std::mem::{self, ManuallyDrop};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::memory::Memory;
-use super::pool::Pooled;
+use super::pool::{Loan, Pool, Pooled};
 use super::request::Request;
 use crate::errno::Errno;
 use crate::iov::{GuestIov, Span};
@@ -37,7 +37,28 @@ impl Pooled for Buffer {
     }
 }
 
+impl Pool<Buffer> {
+    /// One buffer of at least `bytes` bytes. Waits while other requests use too much memory.
+    ///
+    /// # Errors
+    /// `ENOMEM`; `EINVAL` for more than 2 GiB.
+    pub async fn borrow(&self, rq: &Request, bytes: usize) -> Result<Loan<'_, Buffer>, Errno> {
+        match self.take(1, bytes)? {
+            Some(buffer) => Ok(buffer),
+            None => self.take_in_turn(rq, 1, bytes).await,
+        }
+    }
+}
+
 impl Buffer {
+    /// A buffer of `bytes` bytes that belongs to no pool.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    pub fn with_length(bytes: usize) -> Result<Self, Errno> {
+        Self::new(1, bytes)
+    }
+
     /// Lends the memory to operations that are about to be submitted.
     pub fn lend(&mut self) -> Lent<'_> {
         self.lent.store(true, Ordering::Relaxed);

@@ -9,5 +9,5 @@ mod operation_count;
 mod park;
 #[path = "../../src/host/reader_count.rs"]
 mod reader_count;
-#[path = "../../src/driver/rbd/image/turns.rs"]
-mod turns;
+#[path = "../../src/driver/rbd/image/objects/batches.rs"]
+mod batches;

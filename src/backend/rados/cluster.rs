@@ -98,6 +98,13 @@ impl Cluster {
         CStr::from_bytes_until_nul(&value).ok().map(CStr::to_owned)
     }
 
+    /// Whether the library gives up an operation that gets no answer. The setting may change while the client is connected.
+    #[must_use]
+    pub fn has_op_timeout(&self) -> bool {
+        let timeout = self.get(c"rados_osd_op_timeout").and_then(|value| value.into_string().ok());
+        timeout.and_then(|value| value.parse().ok()) != Some(0.0)
+    }
+
     /// Connects. Blocks until there is a monitor, or until `client_mount_timeout`.
     ///
     /// # Errors

@@ -144,8 +144,8 @@ impl PoolHandle {
     }
 
     /// Submits one operation that no request waits for. If that fails `ended` is dropped, else it is called once: see
-    /// [`PoolHandle::change_alone`].
-    pub(super) fn submit_alone<F: FnOnce(Result<(), Errno>) + Send + 'static>(
+    /// [`PoolHandle::change_detached`].
+    pub(super) fn submit_detached<F: FnOnce(Result<(), Errno>) + Send + 'static>(
         &self,
         object: &CStr,
         ended: F,
@@ -155,7 +155,7 @@ impl PoolHandle {
         // SAFETY: it was made above. This runs only if the library has refused the operation, and so does not call back.
         let take_back = move || unsafe { Box::from_raw(ended) };
         let completion =
-            new_completion(ended.cast(), completed_alone::<F>).inspect_err(|_| drop(take_back()))?;
+            new_completion(ended.cast(), completed_detached::<F>).inspect_err(|_| drop(take_back()))?;
         let give_up = move || {
             // SAFETY: our share of it, which the callback would have given back.
             unsafe { rados_aio_release(completion) };
@@ -191,7 +191,7 @@ impl PoolHandle {
 }
 
 /// An operation has ended that no request waits for. On a thread of the library's.
-unsafe extern "C" fn completed_alone<F: FnOnce(Result<(), Errno>)>(
+unsafe extern "C" fn completed_detached<F: FnOnce(Result<(), Errno>)>(
     completion: rados_completion_t,
     ended: *mut c_void,
 ) {
@@ -199,7 +199,7 @@ unsafe extern "C" fn completed_alone<F: FnOnce(Result<(), Errno>)>(
     let ret = unsafe { rados_aio_get_return_value(completion) };
     // SAFETY: our share of it, which nobody else gives back.
     unsafe { rados_aio_release(completion) }
-    // SAFETY: `submit_alone` passed it, and the library calls back once.
+    // SAFETY: `submit_detached` passed it, and the library calls back once.
     let ended = unsafe { Box::from_raw(ended.cast::<F>()) };
     // A panic has been printed, and there is nothing else to be done about it here.
     let _printed = unwind::catch(|| ended(Errno::check(ret.into()).map(drop)));

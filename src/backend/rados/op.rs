@@ -389,13 +389,13 @@ impl PoolHandle {
     ///
     /// # Errors
     /// The library's.
-    pub fn change_alone(
+    pub fn change_detached(
         &self,
         object: &CStr,
         op: WriteOp,
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Result<(), Errno> {
-        self.submit_alone(object, ended, op.into_call())
+        self.submit_detached(object, ended, op.into_call())
     }
 
     /// A new number for a snapshot of objects in this pool.

@@ -110,6 +110,14 @@ fn is_nothing(errno: Errno) -> bool {
     [libc::ENOENT, libc::EPERM, libc::EACCES, libc::EOPNOTSUPP].contains(&errno.code())
 }
 
+/// The configured size in bytes of the blocks that a discard frees; 0 if discards are exact.
+pub(super) fn discard_granularity(cluster: &Cluster) -> u64 {
+    if cluster.get(c"rbd_skip_partial_discard").is_some_and(|value| value.as_c_str() == c"false") {
+        return 0;
+    }
+    cluster.get(c"rbd_discard_granularity_bytes").and_then(|value| uint(&value)).unwrap_or(64 << 10)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

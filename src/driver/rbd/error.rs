@@ -177,12 +177,15 @@ pub enum Error {
     /// Another client has shut this one out.
     #[error("rbd image '{0}': this client was blocklisted, most likely as another one has taken over the image's lock; 'rbd status' and 'rbd lock ls' show who. Nothing was written since. Reopen the node to go on with a new connection")]
     Blocklisted(String),
-    /// The lock went away while it was needed. What has to be whole begins again; nothing else was changed since.
+    /// This client has lost the exclusive lock in the middle of a change. The request starts again, if it can.
     #[error("the lock of the image was lost meanwhile: an administrator has ended it, or another client has taken it")]
     LockLost,
-    /// The data of a parent has moved to another image meanwhile. What has to be whole begins again, with the chain opened again.
+    /// A flatten or a migration has moved the data of a parent. The request starts again when the chain has been reopened.
     #[error("the parents of the image have changed meanwhile")]
     ParentMoved,
+    /// Another request has changed what this one relied on, such as an entry of the object map. The request starts again.
+    #[error("the image has changed meanwhile")]
+    Again,
     /// A number says everything.
     #[error("{0}")]
     Errno(Errno),
@@ -194,7 +197,7 @@ impl ToErrno for Error {
             Self::Options(error) => error.errno(),
             Self::Format(error) => error.errno(),
             Self::Feature(error) => error.errno(),
-            Self::Secret(_) => Errno::EIO,
+            Self::Secret(_) | Self::Again => Errno::EIO,
             Self::Encryption { source, .. } => source.errno(),
             Self::Conf { errno, .. }
             | Self::Setting { errno, .. }
@@ -252,6 +255,11 @@ from_format!(
 );
 
 impl Error {
+    /// Whether this is no failure, but asks the dispatcher to start the request again.
+    pub(super) fn is_restart(&self) -> bool {
+        matches!(self, Self::LockLost | Self::ParentMoved | Self::Again)
+    }
+
     /// What to add to the message.
     #[must_use]
     pub fn hint(&self) -> Option<&str> {

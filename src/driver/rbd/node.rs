@@ -3,13 +3,14 @@
 
 //! What QEMU has open: an image with the options and the connection by which it was found, and what the node may do with it.
 
+use std::ffi::CString;
 use std::sync::Arc;
 
 use super::cluster::connect::Key;
 use super::cluster::share::Connection;
 use super::error::Error;
 use super::format::encryption::Probe;
-use super::image::{BlockStatus, Image, Listed, SingleRead, SingleWrite};
+use super::image::{BlockStatus, Image, Operation};
 use super::options::Options;
 use super::refusal::Access;
 use super::trash::remove_orphans;
@@ -48,10 +49,19 @@ pub struct Mode {
     pub is_cached: bool,
 }
 
+/// A snapshot as users see it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SnapInfo {
+    /// The name of the snapshot.
+    pub name: CString,
+    /// The size of the image at the snapshot, in bytes.
+    pub size: u64,
+}
+
 impl Rbd {
     /// A node of an image that has just been opened.
     pub(super) fn new(image: Arc<Image>, origin: Origin, mode: Mode) -> Self {
-        image.use_cache(mode.is_cached);
+        image.set_cached(mode.is_cached);
         Self { image, origin: Arc::new(origin), mode, mode_before: mode }
     }
 
@@ -62,15 +72,15 @@ impl Rbd {
     pub(super) fn reopen(&self, mode: Mode) -> Result<Self, Error> {
         // DIVERGES: a reopen changes whether writes are cached.
         self.image.change_access(mode.access)?;
-        self.image.use_cache(mode.is_cached);
+        self.image.set_cached(mode.is_cached);
         let (image, origin) = (Arc::clone(&self.image), Arc::clone(&self.origin));
         Ok(Self { image, origin, mode, mode_before: self.mode })
     }
 
     /// Closes a node that was made by a reopen which does not take place.
     pub fn abort(self) {
-        self.image.restore_access(self.mode_before.access);
-        self.image.use_cache(self.mode_before.is_cached);
+        self.image.state().set_access(self.mode_before.access);
+        self.image.set_cached(self.mode_before.is_cached);
         self.close();
     }
 
@@ -92,37 +102,43 @@ impl Rbd {
     /// The length in bytes.
     #[must_use]
     pub fn length(&self) -> i64 {
-        self.image.announce_size().saturating_sub(self.image.data_start()).max(0)
+        self.image.report_size().saturating_sub(self.data_offset()).max(0)
     }
 
     /// Whether the image is encrypted, and read and written as if it were not.
     #[must_use]
     pub fn is_decrypted(&self) -> bool {
-        self.image.data_start() > 0
+        self.data_offset() > 0
     }
 
     /// The size of a sector in bytes, if a write begins or ends within one: then no other write may touch that sector meanwhile.
     #[must_use]
     pub fn sector_to_share(&self, range: ByteRange) -> Option<u32> {
-        self.image.sector_to_share(range)
+        let data = self.image.state().data();
+        (!data.is_aligned(range)).then(|| u32::try_from(data.sector_size()).unwrap_or(u32::MAX))
+    }
+
+    /// The length of the LUKS header in bytes, if the node decrypts; else 0.
+    fn data_offset(&self) -> i64 {
+        self.image.state().data().data_offset()
     }
 
     /// A range of the disk as a range of the image, which may begin with a header of encryption.
     fn in_image(&self, range: ByteRange) -> ByteRange {
-        range.shift(self.image.data_start())
+        range.shift(self.data_offset())
     }
 
     /// The size of an object in bytes.
     #[must_use]
     pub fn object_size(&self) -> u32 {
-        u32::try_from(self.image.object_size()).unwrap_or(u32::MAX)
+        u32::try_from(self.image.state().layout().object_size()).unwrap_or(u32::MAX)
     }
 
     /// How many bytes the image's objects take in its pool; `None` if it has no object map that is right. Does not wait: while another
     /// client has the lock this is what the open, or an earlier query, has found.
     #[must_use]
     pub fn allocated(&self) -> Option<i64> {
-        self.image.allocated()
+        self.image.disk_usage()
     }
 
     /// How the image is encrypted, seen when it was opened.
@@ -131,29 +147,12 @@ impl Rbd {
         self.origin.probe
     }
 
-    /// A read as one operation, if it can be one. Kept apart from [`Rbd::read`], so that the future of nearly all requests is small.
-    pub fn single_read<'a>(&'a self, iov: &'a GuestIov<'_>, range: ByteRange) -> Option<SingleRead<'a>> {
-        self.image.single_read(iov, self.in_image(range))
-    }
-
     /// Reads a range. Objects that aren't there, and what lies behind their ends, read as zeroes.
     ///
     /// # Errors
     /// The cluster's.
     pub async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         self.image.read(rq, iov, self.in_image(range)).await
-    }
-
-    /// Takes a write that need not be durable yet. False if it has to wait for something.
-    pub fn write_behind(&self, iov: &GuestIov<'_>, range: ByteRange) -> bool {
-        self.mode.access == Access::Write && self.image.write_behind(iov, self.in_image(range))
-    }
-
-    /// A write as one operation, if it can be one: see [`Rbd::single_read`].
-    pub fn single_write<'a>(&'a self, iov: &'a GuestIov<'_>, range: ByteRange) -> Option<SingleWrite<'a>> {
-        (self.mode.access == Access::Write)
-            .then(|| self.image.single_write(iov, self.in_image(range)))
-            .flatten()
     }
 
     /// Writes a range; the image grows if the range ends behind its end. With `is_durable` the bytes are durable then. See
@@ -208,8 +207,8 @@ impl Rbd {
     /// As [`Rbd::write`]; `EFBIG` for a size that no image can have.
     pub async fn truncate(&self, rq: &Request, size: u64) -> Result<(), Error> {
         self.check_writable()?;
-        let start = u64::try_from(self.image.data_start()).unwrap_or(0);
-        self.image.truncate(rq, size.saturating_add(start)).await
+        let start = u64::try_from(self.data_offset()).unwrap_or(0);
+        self.image.execute(rq, Operation::Resize(size.saturating_add(start))).await.map(drop)
     }
 
     /// What the beginning of a range holds. Without `want_zero` everything may be said to be data.
@@ -227,8 +226,14 @@ impl Rbd {
 
     /// The users' snapshots as far as they are known, the oldest first. Never asks the cluster: QEMU's monitor must not wait.
     #[must_use]
-    pub fn snapshot_list(&self) -> Vec<Listed> {
-        self.image.snapshot_list()
+    pub fn snapshot_list(&self) -> Vec<SnapInfo> {
+        let snapshots = self.image.state().snapshots();
+        let users = snapshots.iter().filter(|snapshot| snapshot.is_users()).map(|snapshot| &snapshot.info);
+        users
+            .filter_map(|info| {
+                Some(SnapInfo { name: CString::new(info.name.clone()).ok()?, size: info.size })
+            })
+            .collect()
     }
 
     /// Makes a snapshot. An id that QEMU gives it is not looked at: `savevm` passes on what the disk before has chosen. Main loop; blocks on
@@ -236,8 +241,9 @@ impl Rbd {
     ///
     /// # Errors
     /// `EINVAL` without a name; `ERANGE` for one that is too long; `EEXIST`; as [`Rbd::write`].
+    // DIVERGES: the id of another disk's snapshot is ignored; the C driver refuses one that is not the name.
     pub async fn snapshot_create(&self, rq: &Request, name: &[u8]) -> Result<(), Error> {
-        self.image.snapshot_create(rq, name).await
+        self.image.execute(rq, Operation::SnapshotCreate(name)).await.map(drop)
     }
 
     /// Removes a snapshot, which may be named by its id. Main loop; blocks on the network.
@@ -250,7 +256,11 @@ impl Rbd {
         id: Option<&[u8]>,
         name: Option<&[u8]>,
     ) -> Result<(), Error> {
-        let orphan = self.image.snapshot_delete(rq, id, name).await?;
+        let operation = Operation::SnapshotRemove(name.or(id).unwrap_or_default());
+        if name.is_none() || id.is_some_and(|id| !id.is_empty() && Some(id) != name) {
+            return Err(operation.explain(Errno::EINVAL.into()));
+        }
+        let orphan = self.image.execute(rq, operation).await?;
         remove_orphans(&self.origin.options, self.origin.key.as_ref(), orphan);
         Ok(())
     }
@@ -260,7 +270,7 @@ impl Rbd {
     /// # Errors
     /// `ENOENT`; as [`Rbd::write`], and then some objects may have been rolled back and others not.
     pub async fn snapshot_goto(&self, rq: &Request, name: &[u8]) -> Result<(), Error> {
-        self.image.snapshot_goto(rq, name).await
+        self.image.execute(rq, Operation::Rollback(name)).await.map(drop)
     }
 
     /// Gives the lock back before another process goes on with the image. Main loop; blocks for some seconds at most.

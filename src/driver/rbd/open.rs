@@ -14,8 +14,8 @@ use super::cluster::share::Connection;
 use super::error::Error;
 use super::filename::FileName;
 use super::format::encryption::Probe;
-use super::image::{Image, Passphrase};
-use super::load::{load, Keys};
+use super::image::Image;
+use super::load::{load, Keys, Passphrase};
 use super::node::{Mode, Origin, Rbd};
 use super::options::{Encryption, Options, OptionsError, LEGACY_WARNING};
 use super::refusal::Access;
@@ -143,10 +143,9 @@ fn begin(image: &Arc<Image>, options: &Options, access: Access) -> Result<Option
     match image.watch() {
         // Who may only read may not be allowed to watch, and then doesn't learn of changes.
         Err(errno) if access != Access::Read => return Err(open_error(options, "watching it", errno)),
-        _ => run(async |rq| image.read_header_again(rq).await)?,
+        _ => image.refresh()?,
     }
-    // For the first query, which is the only one of `qemu-img info`. After an error the size on disk is unknown until a later one.
-    drop(run(async |rq| image.measure(rq).await));
+    image.measure();
     let probe = run(async |rq| Ok(image.probe(rq).await?));
     probe.map_err(|error| open_error(options, "reading its first bytes", error.errno()))
 }

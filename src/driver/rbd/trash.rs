@@ -10,6 +10,7 @@ use super::cluster::run;
 use super::cluster::share::Connection;
 use super::error::Error;
 use super::format::records::ParentSpec;
+use super::image::Operation;
 use super::load::{load, Keys};
 use super::options::Options;
 use super::refusal::Access;
@@ -38,11 +39,9 @@ fn remove(options: &Options, key: Option<&Key>, spec: &ParentSpec) -> Result<Opt
     let header = Header::of_parent(connection.cluster(), spec)?;
     let parent = run(async |rq| load(rq, header, None, &Keys::Passphrases(Vec::new()), Access::Write).await)?
         .start()?;
-    let removed = run(async |rq| {
-        parent.watch()?;
-        parent.read_header_again(rq).await?;
-        parent.remove_from_trash(rq, spec.snapshot).await
-    });
+    let removed = parent.watch().map_err(Error::from).and_then(|()| parent.refresh());
+    let removed = removed
+        .and_then(|()| run(async |rq| parent.execute(rq, Operation::TrashRemove(spec.snapshot)).await));
     parent.close(connection);
     removed
 }

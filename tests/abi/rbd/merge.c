@@ -65,13 +65,14 @@ TEST(rbd_small_writes_to_an_object_that_a_clone_lacks_copy_it_up_once)
     BlockDriverState bs = { 0 };
     struct rbd_request *writes[COUNT];
     QEMUIOVector *blocks[COUNT];
-    unsigned i;
+    unsigned i, reads;
 
     ceph_image("parent", OBJECT, ORDER, CEPH_LAYERING);
     fill_objects("parent", 0, 1, 7);
     ceph_image(IMAGE, OBJECT, ORDER, CEPH_LAYERING);
     ceph_set_parent(IMAGE, "parent", ceph_snapshot("parent", "one"), OBJECT);
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    reads = ceph_count(CEPH_READ);
     start_writes(&bs, writes, blocks);
     /* The second write hears that the object is missing when the first one has made it. */
     ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
@@ -84,7 +85,7 @@ TEST(rbd_small_writes_to_an_object_that_a_clone_lacks_copy_it_up_once)
             answer_all();
         }
     }
-    CHECK_INT(ceph_count(CEPH_READ), 1);
+    CHECK_INT(ceph_count(CEPH_READ) - reads, 1);
     CHECK_INT(ceph_log_count(" 8192+24576"), 1);
     check_image(&bs, 0, COUNT * BLOCK, 0);
     check_image(&bs, COUNT * BLOCK, OBJECT - COUNT * BLOCK, COUNT * BLOCK + 7);

@@ -13,7 +13,7 @@ use super::readiness::{Readiness, Reason};
 use crate::backend::rados::{Answers, Cluster, PoolHandle, Replies, WriteOp};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::calls::Call;
-use crate::driver::rbd::format::features::OpFeatures;
+use crate::driver::rbd::format::features::{Features, OpFeatures};
 use crate::driver::rbd::format::header::{Identity, Snapshot, State};
 use crate::driver::rbd::format::lock::{self, Info};
 use crate::driver::rbd::format::names::ImageId;
@@ -122,8 +122,11 @@ impl Header {
         state.map_err(|error| self.check_error(error))
     }
 
-    /// What else was done with the image.
-    pub(crate) async fn operations(&self, rq: &Request) -> Result<OpFeatures, Error> {
+    /// The op features of an image with these features.
+    pub(crate) async fn op_features(&self, rq: &Request, features: Features) -> Result<OpFeatures, Error> {
+        if !features.contains(Features::OPERATIONS) {
+            return Ok(OpFeatures::default());
+        }
         self.lookup(rq).operations(&self.object).await.map_err(|error| self.check_error(error))
     }
 

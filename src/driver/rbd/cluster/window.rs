@@ -4,51 +4,50 @@
 //! Several operations under way together, each on an object of its own.
 
 use crate::backend::rados::Operation;
-use crate::errno::Errno;
 use crate::host::Request;
 
 /// How many objects one request has under way at a time.
 pub(crate) const WINDOW: usize = 32;
 
-/// Operations that are under way together, each with what it is about.
-pub(crate) struct Window<T>([Option<(T, Operation)>; WINDOW]);
+/// Operations that are in flight together, each with its item: what the operation is about.
+pub(crate) struct Window<T> {
+    slots: [Option<(T, Option<Operation>)>; WINDOW],
+}
 
 impl<T> Window<T> {
-    /// Nothing yet.
     pub(crate) fn new() -> Self {
-        Self(std::array::from_fn(|_| None))
+        Self { slots: [const { None }; WINDOW] }
     }
 
-    /// Starts as many operations as there is room for. False if there is nothing left to do.
-    pub(crate) fn fill(
-        &mut self,
-        items: &mut impl Iterator<Item = T>,
-        mut start: impl FnMut(&T) -> Result<Operation, Errno>,
-    ) -> Result<bool, Errno> {
-        let mut any = false;
-        for slot in &mut self.0 {
-            let Some(item) = items.next() else { break };
-            let done = start(&item)?;
-            *slot = Some((item, done));
-            any = true;
+    /// Takes as many items from `next` as there is room for. False if there was none.
+    pub(crate) fn fill(&mut self, mut next: impl FnMut() -> Option<T>) -> bool {
+        for slot in &mut self.slots {
+            let Some(item) = next() else { break };
+            *slot = Some((item, None));
         }
-        Ok(any)
+        matches!(self.slots, [Some(_), ..])
     }
 
-    /// Waits for all of them, and hands over what each returned. The first error counts.
-    pub(crate) async fn settle(
+    /// Starts the operation of each item, up to the first error. [`Window::complete`] has to follow, also after an error.
+    pub(crate) fn start<E>(&mut self, mut start: impl FnMut(&T) -> Result<Operation, E>) -> Result<(), E> {
+        for (item, operation) in self.slots.iter_mut().map_while(Option::as_mut) {
+            *operation = Some(start(item)?);
+        }
+        Ok(())
+    }
+
+    /// Waits for all operations, and calls `completed` with each item and its result: a count or `-errno`. Returns the first error.
+    pub(crate) async fn complete<E>(
         &mut self,
         rq: &Request,
-        mut completed: impl FnMut(&T, i64) -> Result<(), Errno>,
-    ) -> Result<(), Errno> {
+        mut completed: impl FnMut(&T, i64) -> Result<(), E>,
+    ) -> Result<(), E> {
         rq.settled().await;
         let mut result = Ok(());
-        for (item, done) in self.0.iter_mut().filter_map(Option::take) {
-            let one = match done.await {
-                Ok(ret) => completed(&item, ret),
-                Err(errno) => Err(errno),
-            };
-            result = result.and(one);
+        for (item, operation) in self.slots.iter_mut().map_while(Option::take) {
+            let Some(operation) = operation else { continue };
+            let ret = operation.await.unwrap_or_else(|errno| errno.to_ret().into());
+            result = result.and(completed(&item, ret));
         }
         result
     }
@@ -68,20 +67,18 @@ pub(crate) async fn join_each<T, E>(
     Ok(())
 }
 
-/// Does one operation for each of `items`, [`WINDOW`] at a time, and hands over what each returned. Nothing is in flight when it
-/// returns, whatever happened: the caller may hold a lock that requests wait for, and what it does next relies on that.
-pub(crate) async fn for_each<T>(
+/// Does one operation for each of `items`, a [`Window`] at a time, and ends after a window with an error. No operation is in flight when this
+/// returns, so the caller may drop its guard then.
+pub(crate) async fn for_each<T, E>(
     rq: &Request,
     mut items: impl Iterator<Item = T>,
-    mut start: impl FnMut(&T) -> Result<Operation, Errno>,
-    mut completed: impl FnMut(&T, i64) -> Result<(), Errno>,
-) -> Result<(), Errno> {
+    mut start: impl FnMut(&T) -> Result<Operation, E>,
+    mut completed: impl FnMut(&T, i64) -> Result<(), E>,
+) -> Result<(), E> {
     let mut window = Window::new();
-    loop {
-        let filled = window.fill(&mut items, &mut start);
-        window.settle(rq, &mut completed).await?;
-        if !filled? {
-            return Ok(());
-        }
+    while window.fill(|| items.next()) {
+        let started = window.start(&mut start);
+        window.complete(rq, &mut completed).await.and(started)?;
     }
+    Ok(())
 }

@@ -1,255 +1,127 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! An open image: what its node and its other clients do with it.
+//! An open image, in layers. Each layer owns its state, and calls only layers below it:
 //!
-//! Imports in this folder run one way: `background -> snapshots, resize -> write, zero -> session -> refresh -> status, read -> data`.
+//! | layer | job |
+//! | --- | --- |
+//! | [`worker`] | the image's threads and notifications; open, reopen, migration and close |
+//! | [`dispatch`] | the way of each request through the layers; the one loop that starts a request again |
+//! | [`operations`] | resize, snapshots, rollback, disk usage |
+//! | [`exclusive_lock`] | guards under which the image may be changed; acquire and release |
+//! | [`refresh`] | reading the header again; validating reads |
+//! | [`cache`] | write-back and write-around |
+//! | [`objects`] | changes of data objects, with object map and copyup |
+//! | [`chain`] | reads and block status of the image and its parents |
+//! | [`state`] | the header as it was last read; the write context and its guards |
+//!
+//! A layer that needs the lock, or new parents, returns an error for which [`Error::is_restart`](super::error::Error::is_restart) is true.
 
-mod allocated;
-mod background;
-mod belief;
-mod buffers;
 mod cache;
-mod change;
-mod context;
-mod copied;
-mod copy_up;
-mod data;
-mod detach;
-mod dirty;
-mod early;
-mod extents;
-mod known;
-mod known_map;
-mod layer;
-mod new_object;
+mod chain;
+mod dispatch;
+mod exclusive_lock;
 mod objects;
-mod parent;
-mod queue;
-mod read;
-mod read_clone;
-mod read_dirty;
-mod read_one;
+mod operations;
 mod refresh;
-mod removed;
-mod resize;
-mod roll_back;
-mod seen;
-mod session;
-mod snapshots;
-mod spare;
-mod status;
-mod timed_out;
-mod turns;
-mod unlock;
-mod usage;
-mod write;
-mod write_back;
-mod write_behind;
-mod write_early;
-mod write_part;
-mod zero;
+mod state;
+mod worker;
 
-pub(crate) use context::WriteContext;
-pub use read::SingleRead;
-pub use snapshots::Listed;
-pub use status::BlockStatus;
-pub(crate) use unlock::{has_same_key, unlock, Passphrase};
-pub use write::SingleWrite;
+pub use chain::BlockStatus;
+pub(crate) use chain::{parent_error, read_raw, read_start, Ancestry, ParentLink, Parents, Walk};
+pub(crate) use operations::Operation;
+pub(crate) use state::{ImageState, WriteContext};
 
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::Arc;
 
-use super::cluster::header::Header;
-use super::format::encryption::{Probe, PROBE_SIZE};
-use super::format::header::Snapshot;
-use super::owner::Owner;
-use super::refusal::Access;
-use crate::errno::Errno;
-use crate::host::{Claims, Request};
-use crate::range::ByteRange;
-use belief::Belief;
-use buffers::Buffers;
-use cache::{Cache, Settings};
-use context::SharedContext;
-use copied::Copied;
-pub(crate) use data::DataObjects;
-use known_map::KnownMap;
-pub(crate) use layer::Layers;
-pub(crate) use parent::{ParentLink, Parents};
-use queue::WriteQueue;
-use seen::Seen;
-use timed_out::TimedOut;
-use usage::Usage;
+use super::data::ChainCrypto;
+use cache::Cache;
+use chain::Chain;
+use exclusive_lock::ExclusiveLock;
+use objects::{Objects, Writer};
+use operations::DiskUsage;
+use refresh::Refresh;
 
 /// An open image, or a snapshot of one.
 #[derive(Debug)]
 pub(crate) struct Image {
-    owner: Arc<Owner>,
-    data: DataObjects,
-    /// Whether its node may write.
-    is_writable: AtomicBool,
-    context: SharedContext,
-    parents: Mutex<Option<Arc<Parents>>>,
-    /// Taken by who opens the parents again.
-    reopening: Claims,
-    layers: Arc<Layers>,
-    /// How many bytes of the direct parent show where the image has no object; 0 without a parent.
-    overlap: AtomicI64,
-    /// The size in bytes.
-    size: AtomicI64,
-    /// The largest size that QEMU may know, in bytes.
-    announced_size: AtomicI64,
-    /// QEMU has made the node inactive, so it was active here, and no other client has changed the image since.
+    state: Arc<ImageState>,
+    chain: Arc<Chain>,
+    objects: Arc<Objects>,
+    writer: Writer,
+    cache: Arc<Cache>,
+    refresh: Arc<Refresh>,
+    lock: ExclusiveLock,
+    usage: DiskUsage,
+    /// The largest raw size that QEMU may know, in bytes.
+    reported_size: AtomicI64,
+    /// QEMU has inactivated the node, and no other client has changed the image since.
     was_active: AtomicBool,
-    /// All snapshots, for those who may not wait for the context.
-    snapshots: Mutex<Arc<Vec<Snapshot>>>,
-    /// Objects that get the data of their parent.
-    copying: Claims,
-    copied: Copied,
-    seen: Seen,
-    timed_out: Arc<TimedOut>,
-    /// An object map that was read without the lock.
-    known_map: Mutex<Option<KnownMap>>,
-    /// How much space the image takes.
-    usage: Usage,
-    /// What the user was told last of why nothing can be written.
-    reported: Mutex<Option<String>>,
-    /// Another client has removed the image, or the snapshot that is read: no object of it exists.
-    is_removed: AtomicBool,
-    /// Until when the header is believed that what is read here is still there.
-    belief: Belief,
-    /// How many notifications of this client's own are under way that the header has changed.
-    announcing: AtomicU32,
-    /// What a discard gives back is a multiple of that within an object, in bytes; 0: it is exact.
-    discard_granularity: u64,
-    buffers: Buffers,
-    queue: WriteQueue,
-    cache: Cache,
 }
 
 impl Image {
-    /// An image whose header has just been read.
-    pub(crate) fn new(
-        header: Header,
-        data: DataObjects,
-        parents: Option<(ParentLink, Parents)>,
-        layers: Arc<Layers>,
-        context: WriteContext,
-        access: Access,
-        size: i64,
-    ) -> Self {
-        let overlap = parents.as_ref().map_or(0, |(link, parents)| parents.overlap(link, &data));
+    /// Builds the layers of an image whose header has just been read.
+    pub(crate) fn new(state: ImageState, ancestry: Ancestry, crypto: Arc<ChainCrypto>) -> Self {
+        let state = Arc::new(state);
+        let chain = Arc::new(Chain::new(Arc::clone(&state), ancestry, crypto));
+        let objects = Arc::new(Objects::new(Arc::clone(&state), Arc::clone(&chain)));
+        let cache = Arc::new(Cache::new(Arc::clone(&state), Arc::clone(&objects)));
+        let refresh = Arc::new(Refresh::new(Arc::clone(&state), Arc::clone(&chain), Arc::clone(&cache)));
         Self {
-            discard_granularity: zero::discard_granularity(header.pool.cluster()),
-            cache: Cache::new(Settings::new(header.pool.cluster())),
-            owner: Arc::new(Owner::new(header)),
-            parents: Mutex::new(parents.map(|(_, parents)| Arc::new(parents))),
-            reopening: Claims::default(),
-            layers,
-            overlap: AtomicI64::new(overlap),
-            data,
-            is_writable: AtomicBool::new(access == Access::Write),
-            size: AtomicI64::new(size),
-            announced_size: AtomicI64::new(size),
+            writer: Writer::new(Arc::clone(&objects)),
+            lock: ExclusiveLock::new(
+                Arc::clone(&state),
+                Arc::clone(&objects),
+                Arc::clone(&cache),
+                Arc::clone(&refresh),
+            ),
+            usage: DiskUsage::new(Arc::clone(&state), Arc::clone(&chain)),
+            reported_size: AtomicI64::new(state.size()),
             was_active: AtomicBool::new(false),
-            snapshots: Mutex::new(Arc::new(context.snapshots.clone())),
-            context: SharedContext::new(context),
-            copying: Claims::default(),
-            copied: Copied::default(),
-            seen: Seen::default(),
-            timed_out: Arc::default(),
-            known_map: Mutex::new(None),
-            usage: Usage::new(),
-            reported: Mutex::new(None),
-            is_removed: AtomicBool::new(false),
-            belief: Belief::new(Instant::now()),
-            announcing: AtomicU32::new(0),
-            buffers: Buffers::default(),
-            queue: WriteQueue::default(),
+            state,
+            chain,
+            objects,
+            cache,
+            refresh,
         }
     }
 
-    /// The header.
-    fn header(&self) -> &Header {
-        &self.owner.header
+    /// The handles of the image, and its header as it was last read.
+    pub(crate) fn state(&self) -> &ImageState {
+        &self.state
     }
 
-    /// The size in bytes, as far as it is known.
-    pub(crate) fn size(&self) -> i64 {
-        self.size.load(Ordering::Acquire)
+    /// The ciphers of the image and its parents.
+    pub(crate) fn crypto(&self) -> &Arc<ChainCrypto> {
+        self.chain.crypto()
     }
 
-    /// How many bytes of the direct parent show where the image has no object, and the chain that begins with it. There is a chain as long as
-    /// there is a parent: an outdated one stays until the new one is open.
-    fn parents(&self) -> (i64, Option<Arc<Parents>>) {
-        let parents = self.parents.lock().unwrap_or_else(PoisonError::into_inner);
-        (self.overlap.load(Ordering::Acquire), parents.clone())
-    }
-
-    /// How the images of the chain are encrypted.
-    pub(crate) fn layers(&self) -> Arc<Layers> {
-        Arc::clone(&self.layers)
-    }
-
-    /// Where the data begins that a disk shows, in bytes.
-    pub(crate) fn data_start(&self) -> i64 {
-        self.data.start()
-    }
-
-    /// See `Rbd::sector_to_share`.
-    pub(crate) fn sector_to_share(&self, range: ByteRange) -> Option<u32> {
-        let sector = self.data.layer.as_ref()?.sector_size();
-        (self.data.whole_sectors(range) != range).then(|| u32::try_from(sector).unwrap_or(u32::MAX))
-    }
-
-    /// How the image is encrypted, also if it isn't decrypted here.
-    pub(crate) async fn probe(&self, rq: &Request) -> Result<Option<Probe>, Errno> {
-        let (overlap, parents) = self.parents();
-        let start = unlock::first_bytes(rq, &self.data, overlap, parents.as_deref(), PROBE_SIZE).await?;
-        Ok(start.first_chunk().and_then(Probe::new))
-    }
-
-    /// The size in bytes, for QEMU.
-    pub(crate) fn announce_size(&self) -> i64 {
-        let size = self.size();
-        self.announced_size.store(size, Ordering::Release);
+    /// The raw size in bytes, for QEMU.
+    pub(crate) fn report_size(&self) -> i64 {
+        let size = self.state.size();
+        self.reported_size.store(size, Ordering::Release);
         size
     }
 
-    /// Takes over what QEMU knows of a node that this one replaces.
+    /// See [`DiskUsage::get`].
+    pub(crate) fn disk_usage(&self) -> Option<i64> {
+        self.usage.get()
+    }
+
+    /// See [`Cache::set_enabled`].
+    pub(crate) fn set_cached(&self, is_cached: bool) {
+        self.cache.set_enabled(is_cached);
+    }
+
+    /// Takes over what QEMU knows of the image `old`, which this one replaces.
     pub(crate) fn take_over(&self, old: &Self) {
-        self.announced_size.fetch_max(old.announced_size.load(Ordering::Acquire), Ordering::AcqRel);
+        self.reported_size.fetch_max(old.reported_size.load(Ordering::Acquire), Ordering::AcqRel);
         self.was_active.fetch_or(old.was_active.load(Ordering::Acquire), Ordering::AcqRel);
     }
 
-    /// Whether these are the objects of the same image, and of the same snapshot.
-    pub(crate) fn is_same(&self, data: &DataObjects) -> bool {
-        self.data.identity == data.identity && self.data.snapshot == data.snapshot
-    }
-
-    /// The size of an object in bytes.
-    pub(crate) fn object_size(&self) -> u64 {
-        self.data.identity.layout.object_size()
-    }
-
-    /// All snapshots as far as they are known, the oldest first. Does not wait.
-    fn known_snapshots(&self) -> Arc<Vec<Snapshot>> {
-        Arc::clone(&self.snapshots.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    /// For what the image is open.
-    fn access(&self) -> Access {
-        if self.is_writable.load(Ordering::Acquire) {
-            Access::Write
-        } else {
-            Access::Read
-        }
-    }
-
-    /// Whether the connection serves for further nodes: this client is not blocklisted, and need not be before another one writes.
+    /// Whether the connection can serve further nodes: this client is not blocklisted, and the next owner of the lock need not blocklist it.
     pub(crate) fn is_usable(&self) -> bool {
-        self.header().check_not_blocklisted().is_ok() && !self.timed_out.is_full()
+        self.state.header().check_not_blocklisted().is_ok() && !self.objects.sender().has_lost_track()
     }
 }

@@ -1,231 +1,371 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Reading the header again after it has changed.
+//! Keeping up with the image's header: reading it again, reopening the parents, and validating reads against it. Source: RBD format
+//! document, sections 7.3 and 9.
+//!
+//! When another client removes the image or the snapshot that is read, a missing object is no hole. And an OSD answers a read of a removed
+//! snapshot with the newest data, unless the object was written with another snapshot since.
 
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
-use std::time::Duration;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use super::data::as_len;
-use super::{Image, ParentLink, Parents, WriteContext};
+use super::cache::{Cache, WriteBack};
+use super::chain::{Ancestry, Chain, ParentLink, Parents, Revalidation, Sources};
+use super::state::{ImageState, WriteContext};
+use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::cluster::run;
 use crate::driver::rbd::error::Error;
-use crate::driver::rbd::format::features::{Features, OpFeatures};
+use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::header::{Snapshot, State};
 use crate::driver::rbd::format::notify::Message;
+use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::owner::lock::{Event, State as Lock};
 use crate::driver::rbd::refusal::{self, Access};
 use crate::errno::{Errno, ToErrno};
-use crate::host::{qemu, spawn_blocking, Request};
+use crate::host::{spawn_blocking, spawn_waiting, Claims, Request};
 
-/// How long the other clients have to acknowledge that the header has changed, in milliseconds. Those that don't find out themselves.
-const ANNOUNCE_TIMEOUT: u64 = 5000;
-/// How long the main loop waits for the header to be read, as long as for closing.
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the other clients have to acknowledge `HeaderUpdate`, in milliseconds.
+const NOTIFY_TIMEOUT: u64 = 5000;
+/// How long requests wait for a parent that names a removed image, as it does for a moment during its flatten.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause between two attempts to reopen the parents.
+const REOPEN_PAUSE: Duration = Duration::from_millis(100);
 
-impl Image {
-    /// Notes that the header has changed, and has the image's thread read it. Any thread; does not block.
-    pub(super) fn note_change(&self) {
-        self.need_refresh();
-        self.forget_known_map();
-        self.owner.jobs.add(|jobs| jobs.refresh = true);
+/// Brings the layers below up to date with the header.
+#[derive(Debug)]
+pub(super) struct Refresh {
+    state: Arc<ImageState>,
+    chain: Arc<Chain>,
+    cache: Arc<Cache>,
+    /// The last check that the image, or the snapshot, still exists.
+    revalidation: Revalidation,
+    /// Lets one request at a time reopen the parents.
+    reopening: Claims,
+    /// How many `HeaderUpdate` notifications of this client are in flight.
+    notifying: AtomicU32,
+}
+
+impl Refresh {
+    pub(super) fn new(state: Arc<ImageState>, chain: Arc<Chain>, cache: Arc<Cache>) -> Self {
+        let revalidation = Revalidation::new(Instant::now());
+        Self { state, chain, cache, revalidation, reopening: Claims::default(), notifying: AtomicU32::new(0) }
     }
 
-    /// Notes that the header has to be read before the next write.
-    pub(super) fn need_refresh(&self) {
-        self.header().readiness.set(Reason::NeedsRefresh, true);
+    /// Records that another client may have changed the header, the lock and the object map. Any thread; does not block.
+    pub(super) fn invalidate(&self) {
+        self.state.require_refresh();
+        self.lock_changed();
     }
 
-    /// Has the header read before the size counts. The notification of a new size may have got lost. Only who has the lock knows the size.
+    /// As [`Refresh::invalidate`], and has the worker read the header.
+    pub(super) fn schedule(&self) {
+        self.invalidate();
+        self.state.owner().jobs.add(Job::Refresh);
+    }
+
+    /// Records that the exclusive lock may have another owner, and wakes the tasks that wait for it. Any thread; does not block.
+    pub(super) fn lock_changed(&self) {
+        self.state.owner().watcher.note_lock_news();
+        self.chain.drop_unlocked_map();
+    }
+
+    /// Requires a refresh unless this client owns the exclusive lock: the notification of a new size may have been lost.
     pub(super) fn doubt_size(&self) {
-        if self.owner.lock.state() == Lock::Disabled || !self.has_lock() {
-            self.need_refresh();
+        if self.state.owner().lock.state() == Lock::Disabled || !self.state.is_lock_owner() {
+            self.state.require_refresh();
         }
     }
 
-    /// Reads the header again if it has changed.
-    pub(super) async fn refresh(&self, rq: &Request) -> Result<(), Error> {
-        let mut context = self.context.write(rq).await?;
-        self.refresh_if_needed(rq, &mut context).await
+    /// Takes the exclusive guard, and refreshes if that is required.
+    ///
+    /// # Errors
+    /// As [`Refresh::refresh`].
+    pub(super) async fn block_and_refresh(&self, rq: &Request) -> Result<(), Error> {
+        let mut guard = self.state.context().block_writes(rq).await?;
+        self.refresh_if_required(rq, &mut guard).await
     }
 
-    /// As [`Image::refresh`], for a caller that has the context.
-    pub(super) async fn refresh_if_needed(
+    /// # Errors
+    /// As [`Refresh::refresh`].
+    pub(super) async fn refresh_if_required(
         &self,
         rq: &Request,
         context: &mut WriteContext,
     ) -> Result<(), Error> {
-        if !self.header().readiness.has(Reason::NeedsRefresh) {
-            return Ok(());
+        if self.state.header().readiness.has(Reason::NeedsRefresh) {
+            self.refresh(rq, context).await?;
         }
-        self.read_header(rq, context).await
+        Ok(())
     }
 
-    /// Reads the header, also if nobody has told that it has changed.
-    pub(crate) async fn read_header_again(&self, rq: &Request) -> Result<(), Error> {
-        let mut context = self.context.write(rq).await?;
-        self.read_header(rq, &mut context).await
-    }
-
-    /// Reads the header. If that fails the next write has to do it.
-    pub(super) async fn read_header(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
-        // A change that is announced from here on may not be in the answer.
-        self.header().readiness.set(Reason::NeedsRefresh, false);
-        let read = self.try_read_header(rq, context).await;
-        read.inspect_err(|_| self.need_refresh())
+    /// Reads the header, and applies it. After an error a refresh stays required.
+    ///
+    /// # Errors
+    /// The cluster's; a feature or a parent that can't be used.
+    pub(super) async fn refresh(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
+        // The flag is cleared first: the answer may lack a change that is notified from here on.
+        self.state.header().readiness.set(Reason::NeedsRefresh, false);
+        self.apply_header(rq, context).await.inspect_err(|_| self.state.require_refresh())
     }
 
     /// What the header says now, and its snapshots.
-    pub(super) async fn read_state(&self, rq: &Request) -> Result<(State, Vec<Snapshot>), Error> {
-        self.header().state(rq, &self.data.identity, self.access() == Access::Read).await
-    }
-
-    /// Goes by what the header says of the size. Cached writes behind a new end are dropped: if the image grows again it has zeroes there.
-    fn follow_size(&self, size: i64) {
-        if size < self.size.swap(size, Ordering::AcqRel) {
-            let (layout, end) = (self.data.identity.layout, u64::try_from(size).unwrap_or(0));
-            let length = |object| layout.object_length(object, end);
-            self.cache.dirty.cut(as_len(self.data.sector_size()), length);
-        }
-    }
-
-    async fn try_read_header(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
-        let (state, snapshots) = self.read_state(rq).await?;
-        refusal::check_open(self.access(), state.features, state.incompatible)?;
-        self.follow_parent(rq, &state, &snapshots).await?;
-        if self.data.snapshot.is_none() {
-            self.follow_size(state.size);
-        }
-        context.operations = if state.features.contains(Features::OPERATIONS) {
-            self.header().operations(rq).await?
-        } else {
-            OpFeatures::default()
-        };
-        if state.snap_context != context.state.snap_context {
-            (context.writer, context.remover) = self.data.writers(&state)?;
-        }
-        let is_there = |id: u64| snapshots.iter().any(|snap| snap.info.id == id && snap.is_users());
-        // A removed snapshot goes to the trash before its objects are removed.
-        if self.data.snapshot.is_some_and(|id| !is_there(id)) {
-            self.note_removed();
-        }
-        *self.snapshots.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(snapshots.clone());
-        if let Some(map) = context.map.as_ref().filter(|_| !state.flags.object_map_is_valid()) {
-            map.distrust();
-        }
-        if state.features.contains(Features::EXCLUSIVE_LOCK) {
-            self.owner.note(Event::Enabled);
-        } else {
-            self.owner.note(Event::Disabled);
-            context.map = None;
-        }
-        context.state = state;
-        context.snapshots = snapshots;
-        Ok(())
-    }
-
-    /// The parent that the header names, as the image or its snapshot shows it.
-    fn parent_link(&self, state: &State, snapshots: &[Snapshot]) -> Option<ParentLink> {
-        let overlap = match self.data.snapshot {
-            None => state.parent_overlap,
-            Some(id) => snapshots
-                .iter()
-                .find(|snapshot| snapshot.info.id == id)
-                .and_then(|found| found.parent_overlap),
-        };
-        ParentLink::new(state.parent.as_ref(), overlap)
-    }
-
-    /// Whether the image still shows what the header says of the parent.
-    pub(super) fn shows_parent_of(&self, state: &State, snapshots: &[Snapshot]) -> bool {
-        let (shown, parents) = self.parents();
-        match (self.parent_link(state, snapshots), parents) {
-            (Some(link), Some(parents)) => {
-                link.spec == *parents.spec() && parents.overlap(&link, &self.data) == shown
-            }
-            (link, parents) => link.is_none() && parents.is_none(),
-        }
-    }
-
-    /// Goes by what the header says of the parent: it shows less of that after a shrink, and none after it was flattened. Another parent
-    /// takes the place of one that was migrated, or of none if the image was opened while it was being cloned.
-    async fn follow_parent(&self, rq: &Request, state: &State, snapshots: &[Snapshot]) -> Result<(), Error> {
-        let link = self.parent_link(state, snapshots);
-        let before = self.parents().1;
-        let mut parents = before.clone().filter(|parents| !parents.is_outdated());
-        if link.as_ref().map(|link| &link.spec) != parents.as_ref().map(|parents| parents.spec()) {
-            parents = match link.clone() {
-                Some(link) => {
-                    let outdated = before.filter(|parents| *parents.spec() == link.spec);
-                    let cluster = Arc::clone(self.header().pool.cluster());
-                    let layers = Arc::clone(&self.layers);
-                    // Opening a pool blocks.
-                    let open =
-                        move || run(async |rq| Parents::open_again(rq, &cluster, &link, &layers).await);
-                    let mut opened = spawn_blocking(rq, open).await?;
-                    if opened.as_ref().is_ok_and(Parents::is_empty)
-                        && self.read_state(rq).await?.0.parent != state.parent
-                    {
-                        // The parent is gone because another one has taken its place since the header was read.
-                        opened = Err(Errno::ENOENT.into());
-                    }
-                    match (opened, outdated) {
-                        (Ok(opened), _) => Some(Arc::new(opened)),
-                        // A parent names an image that is gone. Only requests that need the parents wait until it doesn't any more.
-                        (Err(error), Some(outdated)) if error.errno() == Errno::ENOENT => Some(outdated),
-                        (Err(error), _) => return Err(error),
-                    }
-                }
-                None => None,
-            };
-        }
-        let mut place = self.parents.lock().unwrap_or_else(PoisonError::into_inner);
-        let shown =
-            link.zip(parents.as_ref()).map_or(0, |(link, parents)| parents.overlap(&link, &self.data));
-        self.overlap.store(shown, Ordering::Release);
-        *place = parents;
-        Ok(())
-    }
-
-    /// Reads the header, as after a migration. QEMU asks for the length right afterwards, and takes what is behind it for zeroes. So the
-    /// length must not be an old one, also not because a watch was lost, or because the header could not be read.
-    ///
-    /// A node that was active before becomes so again in any case, unless another client has changed the image since. After a migration that has
-    /// failed QEMU starts the virtual machine whatever this says, and a write to an inactive node aborts it. So writes wait for the header then,
-    /// and QEMU goes on with the length that it knows.
     ///
     /// # Errors
-    /// `ETIMEDOUT` if it can't be read in [`REFRESH_TIMEOUT`]. The node stays inactive then, and another attempt makes it active.
-    pub(crate) fn invalidate_cache(&self) -> Result<(), Error> {
-        self.need_refresh();
-        self.forget_known_map();
-        // Blocks: while the main loop runs, requests get through to a node that QEMU has not made active yet, and abort it.
-        if self.owner.jobs.refresh(REFRESH_TIMEOUT) {
-            return Ok(());
-        }
-        if self.was_active.load(Ordering::Acquire) {
-            qemu::report_warning(&format!(
-                "rbd image '{}' is active again, but its header can't be read now; nothing is written before it is",
-                self.header().text()
-            ));
-            return Ok(());
-        }
-        let errno = Errno::from_code(libc::ETIMEDOUT);
-        Err(Error::Open { image: self.header().text(), what: "reading its header again", errno })
+    /// The cluster's.
+    pub(super) async fn read_header(&self, rq: &Request) -> Result<(State, Vec<Snapshot>), Error> {
+        self.state.header().state(rq, &self.state.data().identity, self.state.access() == Access::Read).await
     }
 
-    /// Tells the other clients that the header has changed, and waits until they know.
-    pub(super) async fn announce(&self, rq: &Request) {
-        self.announcing.fetch_add(1, Ordering::AcqRel);
-        // A client that doesn't answer is gone, or finds out later; the change itself has been made.
-        drop(self.header().notify(rq, &Message::HeaderUpdate, ANNOUNCE_TIMEOUT).await);
-        self.announcing.fetch_sub(1, Ordering::AcqRel);
+    async fn apply_header(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
+        let (state, data) = (&self.state, self.state.data());
+        let (header, snapshots) = self.read_header(rq).await?;
+        refusal::check_open(state.access(), header.features, header.incompatible)?;
+        let link = self.parent_link(&header, &snapshots);
+        self.chain.set_ancestry(self.open_ancestry(rq, &header, link).await?);
+        if data.snapshot.is_none() && header.size < state.set_size(header.size) {
+            // If the image grows again it has to read as zeroes there.
+            self.cache.truncate(u64::try_from(header.size).unwrap_or(0));
+        }
+        let op_features = state.header().op_features(rq, header.features).await?;
+        let mut new = WriteContext::new(data, &header, op_features)?;
+        // A removed snapshot goes to the trash before its objects are removed.
+        if !self.has_snapshot(&snapshots) {
+            state.set_removed();
+        }
+        state.set_snapshots(snapshots);
+        let has_lock = header.features.contains(Features::EXCLUSIVE_LOCK);
+        state.owner().transition(if has_lock { Event::Enabled } else { Event::Disabled });
+        new.map = context.map.take().filter(|_| has_lock);
+        if let Some(map) = new.map.as_ref().filter(|_| !header.flags.object_map_is_valid()) {
+            map.set_invalid();
+        }
+        *context = new;
+        Ok(())
     }
 
-    /// Whether a notification of the client with that number is this client's own announcement.
-    pub(super) fn is_announcing(&self, instance: u64) -> bool {
-        self.announcing.load(Ordering::Acquire) > 0 && self.header().is_own(instance)
+    /// Whether a discard may go on although a refresh is required: nothing has changed in the header, except that snapshots were removed. A
+    /// refresh waits for all writes, and in a full pool those wait for discards.
+    pub(super) async fn can_be_skipped(&self, rq: &Request, context: &WriteContext) -> bool {
+        self.state.header().readiness.is_ready_but_for(Reason::NeedsRefresh)
+            && self.read_header(rq).await.is_ok_and(|(header, snapshots)| {
+                (header.snap_context == context.snap_context
+                    || header.snap_context.is_rest_of(&context.snap_context))
+                    && (header.size, header.features, header.flags)
+                        == (self.state.size(), context.features, context.flags)
+                    && header.parent == context.parent
+                    && self
+                        .chain
+                        .ancestry()
+                        .has_link(self.state.data(), self.parent_link(&header, &snapshots).as_ref())
+            })
+    }
+
+    /// Whether the snapshot that is read, if there is one, is among the users' snapshots.
+    fn has_snapshot(&self, snapshots: &[Snapshot]) -> bool {
+        self.state
+            .data()
+            .snapshot
+            .is_none_or(|id| snapshots.iter().any(|snap| snap.info.id == id && snap.is_users()))
+    }
+
+    /// The parent that the header names for the image, or for the snapshot that is read.
+    fn parent_link(&self, header: &State, snapshots: &[Snapshot]) -> Option<ParentLink> {
+        let overlap = match self.state.data().snapshot {
+            None => header.parent_overlap,
+            Some(id) => snapshots.iter().find(|snapshot| snapshot.info.id == id)?.parent_overlap,
+        };
+        ParentLink::new(header.parent.as_ref(), overlap)
+    }
+
+    /// The ancestry for a link. It has the open parents, unless they are outdated or the link names another parent, as after a migration.
+    async fn open_ancestry(
+        &self,
+        rq: &Request,
+        header: &State,
+        link: Option<ParentLink>,
+    ) -> Result<Ancestry, Error> {
+        let Some(link) = link else { return Ok(Ancestry::default()) };
+        let ancestry = |parents| Ancestry::new(self.state.data(), &link, parents);
+        let old = self.chain.ancestry().parents.filter(|parents| *parents.spec() == link.spec);
+        if let Some(old) = old.clone().filter(|parents| parents.outdated_for().is_none()) {
+            return Ok(ancestry(old));
+        }
+        let (cluster, crypto, first) =
+            (Arc::clone(self.state.header().pool.cluster()), Arc::clone(self.chain.crypto()), link.clone());
+        // Opening a pool blocks.
+        let mut opened =
+            spawn_blocking(rq, move || run(async |rq| Parents::open(rq, &cluster, &first, &crypto).await))
+                .await?;
+        if opened.as_ref().is_ok_and(Parents::is_empty)
+            && self.read_header(rq).await?.0.parent != header.parent
+        {
+            // The parent is gone because another one has taken its place since the header was read.
+            opened = Err(Errno::ENOENT.into());
+        }
+        match (opened, old) {
+            (Ok(opened), _) => Ok(ancestry(Arc::new(opened))),
+            // A parent names a removed image. The outdated chain stays, so only requests that need the parents wait.
+            (Err(error), Some(old)) if error.errno() == Errno::ENOENT => Ok(ancestry(old)),
+            (Err(error), _) => Err(error),
+        }
+    }
+
+    /// Reopens outdated parents, unless another request has done so. Between the attempts other requests can write. The caller has no guard.
+    ///
+    /// # Errors
+    /// As [`Refresh::refresh`]; `ENOENT` if a parent names a removed image for longer than [`REOPEN_TIMEOUT`].
+    pub(super) async fn reopen_parents(&self, rq: &Request) -> Result<(), Error> {
+        let _claim = self.reopening.claim(rq, 0..1).await?;
+        loop {
+            let mut guard = self.state.context().block_writes(rq).await?;
+            let outdated_for = self.try_reopen_parents(rq, &mut guard).await?;
+            drop(guard);
+            match outdated_for {
+                None => return Ok(()),
+                Some(time) if time > REOPEN_TIMEOUT => return Err(Errno::ENOENT.into()),
+                #[expect(clippy::disallowed_methods, reason = "nobody notifies changes of a parent's header")]
+                Some(_) => spawn_waiting(rq, || std::thread::sleep(REOPEN_PAUSE)).await?,
+            }
+        }
+    }
+
+    /// One attempt. Returns for how long the parents have been outdated, if they still are.
+    async fn try_reopen_parents(
+        &self,
+        rq: &Request,
+        context: &mut WriteContext,
+    ) -> Result<Option<Duration>, Error> {
+        let outdated_for = || self.chain.ancestry().parents?.outdated_for();
+        if outdated_for().is_some() {
+            self.refresh(rq, context).await?;
+        }
+        Ok(outdated_for())
+    }
+
+    /// Writes all dirty bytes back, for a caller with the exclusive guard. Such a caller can't restart, so this reopens the parents in place.
+    ///
+    /// # Errors
+    /// The cluster's; [`Error::LockLost`]. What could not be written stays dirty.
+    pub(super) async fn write_back(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
+        while self.cache.is_dirty() {
+            match Box::pin(WriteBack::all(&self.cache, rq, context)).await {
+                // Objects that have failed before may be left.
+                Ok(()) => {}
+                Err(Error::ParentMoved) => {
+                    if self.try_reopen_parents(rq, context).await?.is_some() {
+                        return Err(Errno::ENOENT.into());
+                    }
+                }
+                Err(error) => {
+                    let error = self.state.header().check_error(error);
+                    WriteBack::report_if_blocklisted(&self.cache);
+                    return Err(error);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the result of a read is still that of the image. The caller has no guard.
+    ///
+    /// # Errors
+    /// `ENOENT` if the image or the snapshot was removed; [`Error::Again`] if the image has another parent now; the cluster's.
+    pub(super) async fn validate(&self, rq: &Request, sources: Sources) -> Result<(), Error> {
+        // Rare branches are on the heap, which keeps the future of a read small.
+        if sources.has_unconfirmed_hole {
+            Box::pin(self.confirm_holes(rq)).await?;
+        }
+        if let Some(used) = sources.ancestry.filter(|_| !self.state.learns_of_changes()) {
+            Box::pin(self.revalidate_if_due(rq)).await?;
+            if !used.is_same(&self.chain.ancestry()) {
+                return Err(Error::Again);
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the snapshot that is read, if there is one, still exists. The caller has no guard.
+    ///
+    /// # Errors
+    /// `ENOENT` if it was removed; the cluster's.
+    pub(super) async fn validate_snapshot(&self, rq: &Request) -> Result<(), Error> {
+        if self.state.data().snapshot.is_none() {
+            return Ok(());
+        }
+        if !self.revalidation.is_valid(self.state.learns_of_changes()) {
+            Box::pin(self.revalidate_if_due(rq)).await?;
+        }
+        // A task with the exclusive guard may be in the middle of a refresh.
+        if self.state.header().readiness.has(Reason::NeedsRefresh)
+            || self.state.context().peek(|_| ()).is_none()
+        {
+            Box::pin(self.block_and_refresh(rq)).await?;
+        }
+        Ok(self.state.check_not_removed()?)
+    }
+
+    /// Makes sure that missing objects are holes.
+    async fn confirm_holes(&self, rq: &Request) -> Result<(), Error> {
+        if self.state.data().snapshot.is_some() {
+            self.state.require_refresh();
+            self.block_and_refresh(rq).await?;
+            self.state.check_not_removed()?;
+            // The snapshot's object map confirms the next holes.
+            self.chain.load_unlocked_map(rq).await?;
+        } else if !self.state.learns_of_changes() {
+            self.revalidate_if_due(rq).await?;
+        }
+        Ok(self.state.check_not_removed()?)
+    }
+
+    /// After the revalidation deadline: finds out whether the image or the snapshot was removed, and follows a change of its parent.
+    async fn revalidate_if_due(&self, rq: &Request) -> Result<(), Error> {
+        let check = async || match self.exists(rq).await {
+            Err(error) if error.errno() != Errno::ENOENT => Err(error),
+            Ok(true) => Ok(()),
+            _ => {
+                self.state.set_removed();
+                Ok(())
+            }
+        };
+        self.revalidation.check_if_due(rq, check).await
+    }
+
+    /// Whether the image or the snapshot exists. Refreshes if the header has another parent or overlap.
+    async fn exists(&self, rq: &Request) -> Result<bool, Error> {
+        let (header, snapshots) = self.read_header(rq).await?;
+        if !self.chain.ancestry().has_link(self.state.data(), self.parent_link(&header, &snapshots).as_ref())
+        {
+            self.state.require_refresh();
+            // `ENOENT` from a parent must not pass for the removal of this image.
+            let parent_error =
+                |error: Error| if error.errno() == Errno::ENOENT { Errno::EAGAIN.into() } else { error };
+            self.block_and_refresh(rq).await.map_err(parent_error)?;
+        }
+        let (None, Kind::Format2(id)) = (self.state.data().snapshot, &self.state.header().kind) else {
+            return Ok(self.has_snapshot(&snapshots));
+        };
+        // An image loses its name before its data is removed.
+        match self.state.header().lookup(rq).is_removed(id.as_str().as_bytes()).await {
+            // A client may be allowed to read this image, and nothing else of the pool.
+            Err(error) if error.errno().is_denied() => Ok(true),
+            removed => removed.map(|removed| !removed),
+        }
+    }
+
+    /// Notifies the other clients that the header has changed, and waits for their acknowledgements. A client that doesn't answer is gone, or
+    /// refreshes when its watch is back.
+    pub(super) async fn notify_header_update(&self, rq: &Request) {
+        self.notifying.fetch_add(1, Ordering::AcqRel);
+        drop(self.state.header().notify(rq, &Message::HeaderUpdate, NOTIFY_TIMEOUT).await);
+        self.notifying.fetch_sub(1, Ordering::AcqRel);
+    }
+
+    /// Whether a `HeaderUpdate` from the client with that instance id is the one that this image is sending.
+    pub(super) fn is_own_update(&self, instance: u64) -> bool {
+        self.notifying.load(Ordering::Acquire) > 0 && self.state.header().is_own(instance)
     }
 }

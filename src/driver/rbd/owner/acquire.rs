@@ -16,13 +16,14 @@ use super::Owner;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::lock::{self, Info, Locker};
 use crate::driver::rbd::format::notify::{decode_response, ClientId, Message, Reply};
+use crate::driver::rbd::jobs::{self, Job};
 use crate::errno::{Errno, ToErrno};
 use crate::host::{qemu, spawn_blocking, Request};
 
 /// How long the others have to answer a request for the lock, in milliseconds.
 const REQUEST_TIMEOUT: u64 = 5000;
 /// How long the others have to acknowledge what they are told about the lock, in milliseconds.
-const TELL_TIMEOUT: u64 = 1000;
+const NOTIFY_TIMEOUT: u64 = 1000;
 /// How long to wait for an owner that has promised to give the lock back, before it is asked again.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait before an owner that hasn't answered is asked again.
@@ -44,14 +45,14 @@ pub(crate) enum Next {
 
 impl Owner {
     /// Notes what has happened to the lock.
-    pub(crate) fn note(&self, event: Event) -> State {
-        let (before, after) = self.lock.note(event, &self.header.readiness);
-        if after.is_left_over() && !before.is_left_over() {
+    pub(crate) fn transition(&self, event: Event) -> State {
+        let (before, after) = self.lock.transition(event, &self.header.readiness);
+        if after.is_stale() && !before.is_stale() {
             if before == State::Releasing {
                 // That was an attempt to settle it.
-                self.jobs.settle_later();
+                self.jobs.add_after(Job::ReleaseStale, jobs::RETRY);
             } else {
-                self.jobs.add(|jobs| jobs.settle = true);
+                self.jobs.add(Job::ReleaseStale);
             }
         }
         before
@@ -59,7 +60,7 @@ impl Owner {
 
     /// Another client has the lock, or says so: this one writes nothing before it has taken it again.
     pub(crate) fn lose_lock(&self) {
-        if self.note(Event::Claim) == State::Locked {
+        if self.transition(Event::Claim) == State::Locked {
             qemu::report_warning(&format!(
                 "rbd image '{}' has lost its exclusive lock to another client, and takes it again before the next write",
                 self.header.text()
@@ -215,7 +216,7 @@ impl Owner {
     /// Puts the handle of a new watch into the cookie of the lock, or finds that the lock was lost while there was none.
     pub(crate) async fn renew_cookie(&self, rq: &Request, watch: u64) {
         let Ok(mut cookie) = self.cookie.write(rq).await else {
-            self.note(Event::Doubt);
+            self.transition(Event::Doubt);
             return;
         };
         let Some(old) = cookie.filter(|old| *old != watch) else { return };
@@ -225,15 +226,15 @@ impl Owner {
             // The cookie is another one: the lock is another client's, or still this one's, if an earlier renewal was not answered.
             Err(errno) if errno == Errno::EBUSY || errno == Errno::ENOENT => self.lose_lock(),
             Err(_) => {
-                self.note(Event::Doubt);
+                self.transition(Event::Doubt);
             }
         }
     }
 
     /// Tells the other clients about the lock. Those that don't hear it find out by asking.
-    pub(crate) async fn tell(&self, rq: &Request, message: impl FnOnce(ClientId) -> Message) {
+    pub(crate) async fn notify_lock(&self, rq: &Request, message: impl FnOnce(ClientId) -> Message) {
         if let Some(client) = self.client() {
-            drop(self.header.notify(rq, &message(client), TELL_TIMEOUT).await);
+            drop(self.header.notify(rq, &message(client), NOTIFY_TIMEOUT).await);
         }
     }
 

@@ -96,58 +96,58 @@ impl State {
     }
 
     /// Whether the cluster has, or may have, a lock of this client that it does not use.
-    pub(crate) fn is_left_over(self) -> bool {
+    pub(crate) fn is_stale(self) -> bool {
         matches!(self, Self::Unknown | Self::Claimed)
     }
 
-    /// Whether this client promises the lock to another one that requests it. Nobody but the owner may answer such a request.
-    pub(crate) fn promises(self) -> bool {
+    /// Whether this client answers a request for the lock. Only the owner may.
+    pub(crate) fn answers_requests(self) -> bool {
         matches!(self, Self::Locked | Self::Releasing | Self::Unknown)
     }
 }
 
 /// The lock of an open image.
 #[derive(Debug, Default)]
-pub(crate) struct ExclusiveLock(Mutex<Kept>);
+pub(crate) struct ManagedLock(Mutex<Inner>);
 
-/// What is kept of it.
+/// The state behind the mutex.
 #[derive(Debug, Default)]
-struct Kept {
+struct Inner {
     state: State,
     /// This client has taken the lock to change the image, and has given it to another one that had requested it. It takes the lock
     /// again when that one has given it back: as long as nobody has the lock the image looks as if it were not in use.
     is_wanted: bool,
 }
 
-impl ExclusiveLock {
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+impl ManagedLock {
+    fn inner(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Where the lock is now.
     pub(crate) fn state(&self) -> State {
-        self.kept().state
+        self.inner().state
     }
 
     /// Changes the state, and with it whether writes may go out. The states before and after.
-    pub(crate) fn note(&self, event: Event, readiness: &Readiness) -> (State, State) {
-        let mut kept = self.kept();
-        let before = kept.state;
-        kept.state = before.after(event);
+    pub(crate) fn transition(&self, event: Event, readiness: &Readiness) -> (State, State) {
+        let mut inner = self.inner();
+        let before = inner.state;
+        inner.state = before.after(event);
         // Under the mutex, so that the last state counts.
-        readiness.set(Reason::NotLocked, !kept.state.allows_writes());
-        (before, kept.state)
+        readiness.set(Reason::NotLocked, !inner.state.allows_writes());
+        (before, inner.state)
     }
 
     /// Sets whether this client wants to have the lock again after it has given it to another one.
-    pub(crate) fn want(&self, is_wanted: bool) {
-        self.kept().is_wanted = is_wanted;
+    pub(crate) fn set_wanted(&self, is_wanted: bool) {
+        self.inner().is_wanted = is_wanted;
     }
 
     /// Whether this client wants the lock, and does not have it.
-    pub(crate) fn is_missed(&self) -> bool {
-        let kept = self.kept();
-        kept.is_wanted && kept.state == State::Unlocked
+    pub(crate) fn should_reacquire(&self) -> bool {
+        let inner = self.inner();
+        inner.is_wanted && inner.state == State::Unlocked
     }
 }
 
@@ -208,24 +208,24 @@ mod tests {
 
     #[test]
     fn request_is_answered_by_who_has_the_lock_or_may_have_it() {
-        let promising = STATES.into_iter().filter(|state| state.promises());
+        let promising = STATES.into_iter().filter(|state| state.answers_requests());
         assert_eq!(promising.collect::<Vec<_>>(), [State::Locked, State::Releasing, State::Unknown]);
     }
 
     #[test]
     fn lock_that_was_given_away_is_missed_until_it_is_not_wanted() {
-        let (lock, readiness) = (ExclusiveLock::default(), Readiness::default());
-        lock.note(Event::Enabled, &readiness);
-        assert!(!readiness.is_ready() && !lock.is_missed());
-        lock.want(true);
-        assert!(lock.is_missed());
-        lock.note(Event::Acquire, &readiness);
-        lock.note(Event::Acquired, &readiness);
-        assert!(readiness.is_ready() && !lock.is_missed());
-        lock.note(Event::Release, &readiness);
-        lock.note(Event::Free, &readiness);
-        assert!(lock.is_missed());
-        lock.want(false);
-        assert!(!lock.is_missed());
+        let (lock, readiness) = (ManagedLock::default(), Readiness::default());
+        lock.transition(Event::Enabled, &readiness);
+        assert!(!readiness.is_ready() && !lock.should_reacquire());
+        lock.set_wanted(true);
+        assert!(lock.should_reacquire());
+        lock.transition(Event::Acquire, &readiness);
+        lock.transition(Event::Acquired, &readiness);
+        assert!(readiness.is_ready() && !lock.should_reacquire());
+        lock.transition(Event::Release, &readiness);
+        lock.transition(Event::Free, &readiness);
+        assert!(lock.should_reacquire());
+        lock.set_wanted(false);
+        assert!(!lock.should_reacquire());
     }
 }

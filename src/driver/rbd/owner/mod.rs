@@ -5,25 +5,24 @@
 //! the lock's owner, the object map.
 
 pub(super) mod acquire;
-pub(super) mod jobs;
 pub(super) mod lock;
 pub(super) mod object_map;
 mod quiesce;
 pub(super) mod snapshot_maps;
 pub(super) mod watch;
 
-use jobs::JobQueue;
-use lock::{Cookie, ExclusiveLock};
+use lock::{Cookie, ManagedLock};
 use watch::ImageWatcher;
 
 use super::cluster::header::Header;
+use super::jobs::JobQueue;
 use crate::host::RwLock;
 
 /// An open image as its other clients see it.
 #[derive(Debug)]
 pub(super) struct Owner {
     pub(super) header: Header,
-    pub(super) lock: ExclusiveLock,
+    pub(super) lock: ManagedLock,
     /// Held by whoever changes the lock in the cluster. Taken after the write context, if both are.
     pub(super) cookie: RwLock<Cookie>,
     pub(super) watcher: ImageWatcher,
@@ -35,7 +34,7 @@ impl Owner {
     pub(super) fn new(header: Header) -> Self {
         Self {
             header,
-            lock: ExclusiveLock::default(),
+            lock: ManagedLock::default(),
             cookie: RwLock::new(None),
             watcher: ImageWatcher::default(),
             jobs: JobQueue::default(),

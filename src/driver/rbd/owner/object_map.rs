@@ -40,7 +40,7 @@ pub(crate) struct LockedMap {
     object: CString,
     states: RwLock<ObjectMap>,
     /// Whether an object that is absent in the map does not exist.
-    trusted: AtomicBool,
+    is_valid: AtomicBool,
     /// Ranges of objects that are being changed.
     changing: Claims,
     /// How many writes are in flight, by the numbers of their objects modulo [`PLACES`].
@@ -94,7 +94,7 @@ impl LockedMap {
         let header = &owner.header;
         let Kind::Format2(id) = &header.kind else { return Ok(None) };
         let object = id.object_map(None);
-        let mut trusted = flags.object_map_is_valid();
+        let mut is_valid = flags.object_map_is_valid();
         let states = match load_locked(header, rq, &object).await {
             Ok(Some(states)) if states.len() >= needed => Ok(states),
             // Who has the map's lock has the image's, too; or this client was blocklisted.
@@ -104,7 +104,7 @@ impl LockedMap {
             // What is there can't be right: every object may exist.
             wrong => {
                 invalidate(header, rq).await?;
-                trusted = false;
+                is_valid = false;
                 match wrong {
                     Ok(states) => remake(header, rq, &object, needed, states.is_none()).await,
                     Err(errno) => Err(errno),
@@ -115,7 +115,7 @@ impl LockedMap {
             Ok(states) => Ok(Some(Self {
                 object,
                 states: RwLock::new(states),
-                trusted: AtomicBool::new(trusted),
+                is_valid: AtomicBool::new(is_valid),
                 changing: Claims::default(),
                 in_flight: Arc::new([const { AtomicU32::new(0) }; PLACES]),
             })),
@@ -144,22 +144,27 @@ impl LockedMap {
     }
 
     /// Whether an object that is absent in the map does not exist.
-    pub(crate) fn is_trusted(&self) -> bool {
-        self.trusted.load(Ordering::Acquire)
+    pub(crate) fn is_valid(&self) -> bool {
+        self.is_valid.load(Ordering::Acquire)
     }
 
     /// Notes that the map is marked as invalid.
-    pub(crate) fn distrust(&self) {
-        self.trusted.store(false, Ordering::Release);
+    pub(crate) fn set_invalid(&self) {
+        self.is_valid.store(false, Ordering::Release);
     }
 
     /// Whether an object is known not to exist.
     pub(crate) fn is_absent(&self, object: u64) -> bool {
-        self.is_trusted() && self.states().state(object) == Some(State::Absent)
+        self.is_valid() && self.states().state(object) == Some(State::Absent)
     }
 
     /// Has the map say that objects exist, before they are written.
-    pub(crate) async fn note(&self, owner: &Owner, rq: &Request, range: Range<u64>) -> Result<(), Error> {
+    pub(crate) async fn pre_update(
+        &self,
+        owner: &Owner,
+        rq: &Request,
+        range: Range<u64>,
+    ) -> Result<(), Error> {
         let _claim = self.changing.claim(rq, range.clone()).await?;
         self.update(owner, rq, &range, State::Exists, None).await
     }
@@ -191,7 +196,7 @@ impl LockedMap {
     /// Removes objects with `remove`: the map says that they are pending before, and absent afterwards. In a full pool an OSD does a
     /// removal at once, while a write that was sent before waits for space and creates the object again. So an object with a write in
     /// flight counts as existing afterwards; `remove` is told whether there may be such a write.
-    pub(crate) async fn removing(
+    pub(crate) async fn remove(
         &self,
         owner: &Owner,
         rq: &Request,
@@ -285,9 +290,9 @@ impl LockedMap {
 
     /// Marks the map as invalid. If that fails nobody knows what the map says, and this client has to take the lock anew.
     pub(crate) async fn invalidate(&self, owner: &Owner, rq: &Request) -> Result<(), Error> {
-        self.distrust();
+        self.set_invalid();
         invalidate(&owner.header, rq).await.inspect_err(|_| {
-            owner.note(Event::Doubt);
+            owner.transition(Event::Doubt);
         })
     }
 }

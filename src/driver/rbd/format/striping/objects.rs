@@ -32,6 +32,12 @@ impl ObjectRange {
         Pieces { at: self.first, next: self.head, left: self.length, unit: self.unit, gap: self.gap }
     }
 
+    /// Whether this has all bytes of the request `range`, in one piece.
+    #[must_use]
+    pub fn is_all_of(&self, range: ByteRange) -> bool {
+        self.is_one_piece() && i64::try_from(self.length) == Ok(range.bytes())
+    }
+
     /// A range of an object for an operation without memory.
     #[must_use]
     pub fn of(object: u64, offset: u64, length: u64) -> Self {

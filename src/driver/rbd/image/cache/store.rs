@@ -1,0 +1,363 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! What the cache holds, and which writes it admits.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use super::dirty::{DirtyObjects, Piece, Taken, IDLE};
+use super::overlay::Overlay;
+use super::settings::Settings;
+use super::write_around::WriteArounds;
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::striping::Layout;
+use crate::driver::rbd::image::objects::{Change, Objects};
+use crate::driver::rbd::image::state::{ImageState, SharedGuard};
+use crate::driver::rbd::jobs::Job;
+use crate::errno::Errno;
+use crate::host::{qemu, Request};
+use crate::iov::GuestIov;
+use crate::range::{as_len, ByteRange};
+
+/// A write of this many bytes is large: it is written around the cache, or else only copied while the cluster has little to do.
+const LARGE: usize = 1 << 20;
+
+/// What the cache has done with a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Admission {
+    /// The write may be acknowledged.
+    Accepted,
+    /// Nothing. The caller drops its guard, calls [`Cache::wait_for_room`], and tries again.
+    NoRoom,
+    /// Nothing. The caller writes through.
+    WriteThrough,
+}
+
+/// The acknowledged writes of an image that are not durable yet.
+#[derive(Debug)]
+pub(crate) struct Cache {
+    state: Arc<ImageState>,
+    objects: Arc<Objects>,
+    settings: Settings,
+    /// The node was opened with `cache.direct=off`.
+    is_enabled: AtomicBool,
+    has_seen_flush: AtomicBool,
+    /// The timer of [`Job::WriteBack`] is set.
+    is_timer_set: AtomicBool,
+    /// [`Job::MakeRoom`] is queued.
+    is_room_requested: AtomicBool,
+    /// The user has been told what becomes of the acknowledged bytes.
+    is_reported: AtomicBool,
+    /// Held while a write takes room, which dirty bytes and write-arounds share.
+    room: Mutex<()>,
+    dirty: Arc<DirtyObjects>,
+    arounds: Arc<WriteArounds>,
+}
+
+impl Cache {
+    /// An empty cache that is not enabled.
+    pub(crate) fn new(state: Arc<ImageState>, objects: Arc<Objects>) -> Self {
+        let settings = Settings::new(state.header().pool.cluster());
+        Self {
+            state,
+            objects,
+            settings,
+            is_enabled: AtomicBool::new(false),
+            has_seen_flush: AtomicBool::new(!settings.writethrough_until_flush),
+            is_timer_set: AtomicBool::new(false),
+            is_room_requested: AtomicBool::new(false),
+            is_reported: AtomicBool::new(false),
+            room: Mutex::new(()),
+            dirty: Arc::default(),
+            arounds: Arc::default(),
+        }
+    }
+
+    pub(super) fn state(&self) -> &ImageState {
+        &self.state
+    }
+
+    pub(super) fn objects(&self) -> &Objects {
+        &self.objects
+    }
+
+    pub(super) fn dirty(&self) -> &Arc<DirtyObjects> {
+        &self.dirty
+    }
+
+    /// Chooses whether writes may be acknowledged before they are durable. Nothing is dirty, and no write is in flight.
+    pub(crate) fn set_enabled(&self, is_enabled: bool) {
+        self.is_enabled.store(is_enabled, Ordering::Relaxed);
+    }
+
+    /// Records that the node's user flushes.
+    pub(crate) fn saw_flush(&self) {
+        self.has_seen_flush.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether writes may be acknowledged before they are durable.
+    pub(crate) fn is_active(&self) -> bool {
+        self.is_enabled.load(Ordering::Relaxed)
+            && self.has_seen_flush.load(Ordering::Relaxed)
+            && self.settings.max_dirty > 0
+    }
+
+    /// Decides how a write within the image is acknowledged, and takes it unless it is written through. The cache is active. Does not wait.
+    pub(crate) fn write(&self, guard: &SharedGuard<'_>, iov: &GuestIov<'_>, range: ByteRange) -> Admission {
+        if self.write_around(guard, iov, range).is_some() {
+            return Admission::Accepted;
+        }
+        let is_idle = || self.bytes().saturating_add(range.len()) <= self.settings.max_dirty / 4;
+        // A part of a sector can't be encrypted without the rest.
+        let may_copy = (range.len() < LARGE || is_idle())
+            && self.state.data().is_aligned(range)
+            && !self.arounds.overlaps(self.state.layout().objects(range));
+        if may_copy {
+            self.copy(iov, range)
+        } else {
+            Admission::WriteThrough
+        }
+    }
+
+    /// Submits a large write that is a single operation, and doesn't wait for it. `None` if the write doesn't qualify.
+    fn write_around(&self, guard: &SharedGuard<'_>, iov: &GuestIov<'_>, range: ByteRange) -> Option<()> {
+        let data = self.state.data();
+        // Writes of whole objects can't be merged, so they count as large.
+        if range.len() < LARGE && range.len() != as_len(data.layout().object_size()) || data.crypto.is_some()
+        {
+            return None;
+        }
+        let target = data.layout().objects(range).next().filter(|first| first.is_all_of(range))?;
+        let span = iov.span(0, range.len())?;
+        // librados has the only copy, so the operation must not fail for a reason that a second attempt would mend.
+        let may_fail = self.objects.is_guarded(guard, &target)
+            || guard.needs_pre_update(target.object)
+            || data.pool.cluster().has_op_timeout();
+        if may_fail || self.dirty.has(target.object) {
+            return None;
+        }
+        let write = {
+            let _room = self.lock_room();
+            // There stays room for any write that is not large.
+            let limit = self.settings.max_dirty.saturating_sub(self.dirty.bytes().max(LARGE));
+            let write = self.arounds.begin(limit, &target)?;
+            self.dirty.trim_pool(self.settings.max_dirty.saturating_sub(self.arounds.bytes()));
+            write
+        };
+        let share = guard.share();
+        let ended = move |result: Result<(), Errno>| {
+            if let Err(errno) = result {
+                write.lose(errno);
+            }
+            // A request that waits for this write must be able to take the exclusive guard then.
+            drop(share);
+            drop(write);
+        };
+        self.objects.change_detached(guard, target, Change::Write(span), ended).ok()
+    }
+
+    /// Makes the bytes of a write dirty, if there is room.
+    fn copy(&self, iov: &GuestIov<'_>, range: ByteRange) -> Admission {
+        // A quarter of the cache, in whole MiB, is reserved for write-arounds.
+        let reserved = (self.settings.max_dirty / 4) >> 20 << 20;
+        let room = self.lock_room();
+        let around = self.arounds.bytes();
+        let limit = self.settings.max_dirty.saturating_sub(around.max(reserved));
+        let taken =
+            self.dirty.take(limit, pieces(self.state.layout(), range), |from, to| iov.copy_to(from, to));
+        drop(room);
+        // Without memory a part of the bytes may be dirty. The write-through writes that part back first.
+        let Ok(taken) = taken else { return Admission::WriteThrough };
+        // After a failure nobody knows when there is room. A write-through only waits for its own objects.
+        let has_failed = taken == Taken::No && self.dirty.has_failed();
+        if taken != Taken::Yes && !has_failed {
+            self.request_room();
+        }
+        self.set_timer();
+        match taken {
+            Taken::Yes | Taken::YesAndEnough => Admission::Accepted,
+            // A write only waits if a write-through would have to wait, too. The end of a write-around wakes no waiting request.
+            Taken::No if !has_failed && around <= reserved && self.overlaps(range) => Admission::NoRoom,
+            Taken::No => Admission::WriteThrough,
+        }
+    }
+
+    fn lock_room(&self) -> MutexGuard<'_, ()> {
+        self.room.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until there may be room. The caller has no guard.
+    ///
+    /// # Errors
+    /// Why the worker can't write anything back.
+    pub(crate) async fn wait_for_room(&self, rq: &Request) -> Result<(), Errno> {
+        let room = self.dirty.wait_for_room(rq);
+        self.request_room();
+        Errno::check(room.await?).map(drop)
+    }
+
+    fn request_room(&self) {
+        if !self.is_room_requested.swap(true, Ordering::Relaxed) {
+            self.state.owner().jobs.add(Job::MakeRoom);
+        }
+    }
+
+    /// The worker begins [`Job::MakeRoom`]: writes from here on request it again.
+    pub(super) fn begin_making_room(&self) {
+        self.is_room_requested.store(false, Ordering::Relaxed);
+    }
+
+    fn set_timer(&self) {
+        if !self.is_timer_set.load(Ordering::Relaxed) && !self.is_timer_set.swap(true, Ordering::Relaxed) {
+            self.state.owner().jobs.add_after(Job::WriteBack, self.settings.max_age);
+        }
+    }
+
+    /// The worker begins to write everything back. If nothing is dirty this returns false, and frees the memory of an idle cache.
+    pub(crate) fn begin_round(&self) -> bool {
+        self.begin_making_room();
+        self.is_timer_set.store(false, Ordering::Relaxed);
+        // This takes a mutex that every write takes. So a write whose bytes are not seen below finds the timer unset.
+        self.dirty.begin_round();
+        if self.is_dirty() {
+            return true;
+        }
+        if !self.dirty.release_if_idle(Instant::now()) {
+            let jobs = &self.state.owner().jobs;
+            jobs.add_after(Job::WriteBack, IDLE);
+            // A write may have set the same timer just now, and its delay counts.
+            if self.is_timer_set.load(Ordering::Relaxed) {
+                jobs.add_after(Job::WriteBack, self.settings.max_age);
+            }
+        }
+        false
+    }
+
+    /// The worker has ended a round. After an error the requests that have waited for room fail.
+    pub(crate) fn end_round(&self, result: Result<(), Errno>) {
+        if let Err(errno) = result {
+            self.dirty.refuse_waiting(errno);
+        }
+        if self.state.header().check_not_blocklisted().is_ok() {
+            self.set_timer();
+        }
+    }
+
+    /// Whether there are dirty bytes. Write-arounds don't count.
+    pub(crate) fn is_dirty(&self) -> bool {
+        self.dirty.bytes() > 0
+    }
+
+    /// Whether all acknowledged bytes are durable.
+    pub(crate) fn is_clean(&self) -> bool {
+        !self.is_dirty() && !self.arounds.is_unsettled()
+    }
+
+    /// The dirty bytes and those of write-arounds in flight.
+    fn bytes(&self) -> usize {
+        self.dirty.bytes().saturating_add(self.arounds.bytes())
+    }
+
+    /// Whether a write-through of a range could overtake acknowledged bytes.
+    pub(crate) fn overlaps(&self, range: ByteRange) -> bool {
+        let ranges = || self.state.layout().objects(range);
+        self.bytes() > 0
+            && (ranges().any(|range| self.dirty.has(range.object)) || self.arounds.overlaps(ranges()))
+    }
+
+    /// Waits for the write-arounds to the objects of a range; without a range, for all.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    pub(crate) async fn wait_for_write_arounds(
+        &self,
+        rq: &Request,
+        range: Option<ByteRange>,
+    ) -> Result<(), Errno> {
+        self.arounds.wait(rq, |object| self.touches(range, object)).await
+    }
+
+    /// Whether a range has bytes in an object. `None` stands for the whole image.
+    pub(super) fn touches(&self, range: Option<ByteRange>, object: u64) -> bool {
+        let before = |end: i64| self.state.layout().object_length(object, u64::try_from(end).unwrap_or(0));
+        range.is_none_or(|range| before(range.end()) > before(range.offset()))
+    }
+
+    /// The cache's part of a read. The caller gets it before it asks the cluster, whose answer may lack bytes that are written back meanwhile.
+    ///
+    /// # Errors
+    /// That of a lost write-around in the range; `ENOMEM`.
+    pub(crate) async fn read(&self, rq: &Request, range: ByteRange) -> Result<Overlay, Errno> {
+        self.wait_for_write_arounds(rq, Some(range)).await?;
+        self.arounds.check(|| self.state.layout().objects(range))?;
+        let mut overlay = Overlay::default();
+        if self.is_dirty() {
+            for piece in pieces(self.state.layout(), range) {
+                self.dirty.read(piece, |at, bytes| overlay.push(at, bytes))?;
+            }
+        }
+        Ok(overlay)
+    }
+
+    /// Drops the dirty bytes behind the end of an image that has shrunk to `size` bytes. The caller has the exclusive guard.
+    pub(crate) fn truncate(&self, size: u64) {
+        let data = self.state.data();
+        self.dirty.cut(as_len(data.sector_size()), |object| data.layout().object_length(object, size));
+    }
+
+    /// Fails if a write-around was lost, and tells the user once.
+    ///
+    /// # Errors
+    /// That of the first lost write.
+    pub(crate) fn check_not_lost(&self) -> Result<(), Error> {
+        let Some(loss) = self.arounds.loss() else { return Ok(()) };
+        let errno = self.state.header().check(loss.errno);
+        if loss.is_new {
+            qemu::report_error(&format!(
+                "rbd image '{}': {} bytes of acknowledged writes are lost, as the cluster has refused them: {errno}",
+                self.state.header().text(),
+                loss.bytes
+            ));
+        }
+        Err(errno.into())
+    }
+
+    /// Tells the user what becomes of the acknowledged bytes, once until [`Cache::reset_report`].
+    pub(crate) fn report(&self, what: &str) {
+        let bytes = self.bytes();
+        if bytes > 0 && !self.is_reported.swap(true, Ordering::Relaxed) {
+            let name = self.state.header().text();
+            qemu::report_error(&format!("rbd image '{name}': {bytes} bytes of acknowledged writes {what}"));
+        }
+    }
+
+    /// Allows another report, as a write-back of everything has succeeded.
+    pub(crate) fn reset_report(&self) {
+        self.is_reported.store(false, Ordering::Relaxed);
+    }
+
+    /// Gives up what can't be written before the image is closed. No write-back is in flight.
+    pub(crate) async fn abandon(&self, rq: &Request) {
+        self.report("are lost, as the image is closed and they can't be written");
+        self.dirty.forget();
+        // Only a lack of memory fails the wait, and the connection must outlive the operations.
+        while self.wait_for_write_arounds(rq, None).await.is_err() {
+            std::thread::yield_now();
+        }
+        self.arounds.forget_loss();
+    }
+}
+
+/// The pieces of a request that are contiguous in an object.
+fn pieces(layout: Layout, range: ByteRange) -> impl Iterator<Item = Piece> + Clone {
+    layout.objects(range).flat_map(|range| {
+        let mut next = range.offset;
+        range.pieces().map(move |piece| {
+            let offset = next;
+            next = next.saturating_add(piece.length);
+            Piece { object: range.object, offset, at: as_len(piece.at), length: piece.length }
+        })
+    })
+}

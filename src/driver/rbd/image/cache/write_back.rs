@@ -1,0 +1,149 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Writing dirty bytes to the cluster. The caller brings the guard.
+//!
+//! A flush writes back in its own coroutine. The worker does it when much is dirty, or after the maximum age. So does a task with the exclusive
+//! guard, before it changes the write context. Bytes that can't be written stay dirty, and every flush tries them again.
+
+use std::sync::Arc;
+
+use super::dirty::{Next, Sending, MAX_DETACHED_OPS};
+use super::store::Cache;
+use crate::driver::rbd::cluster::window::WINDOW;
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::striping::ObjectRange;
+use crate::driver::rbd::image::objects::{Change, Extents};
+use crate::driver::rbd::image::state::{SharedGuard, WriteContext};
+use crate::errno::Errno;
+use crate::host::Request;
+use crate::range::ByteRange;
+
+/// One write-back of the writes that were acknowledged before it began. It goes through their objects a window at a time.
+pub(crate) struct WriteBack<'a> {
+    cache: &'a Cache,
+    objects: Vec<u64>,
+    /// The number of the newest write that has to become durable.
+    last: u64,
+}
+
+impl<'a> WriteBack<'a> {
+    /// A write-back of the dirty objects of a range; without a range, of all.
+    pub(crate) fn new(cache: &'a Cache, range: Option<ByteRange>) -> Self {
+        let mut objects = cache.dirty().objects();
+        objects.retain(|object| cache.touches(range, *object));
+        Self { cache, objects, last: cache.dirty().last() }
+    }
+
+    /// How many windows of objects there are.
+    pub(crate) fn windows(&self) -> usize {
+        self.objects.len().div_ceil(WINDOW)
+    }
+
+    /// Takes one step with a window: writes its objects, or drops the guard and waits for another request that writes them. True when the window
+    /// is durable; otherwise the caller repeats the call with a new guard.
+    ///
+    /// # Errors
+    /// The cluster's; a restart.
+    pub(crate) async fn step(
+        &self,
+        rq: &Request,
+        guard: SharedGuard<'_>,
+        window: usize,
+    ) -> Result<bool, Error> {
+        let rest = self.objects.get(window.saturating_mul(WINDOW)..).unwrap_or_default();
+        let (now, later) = rest.split_at_checked(WINDOW).unwrap_or((rest, &[]));
+        // Later windows begin now as far as they need no waiting, or a large flush would take a round trip for each window.
+        let is_prepared =
+            |object: &u64| !guard.needs_pre_update(*object) && !self.may_need_copyup(&guard, *object);
+        let ahead: Vec<_> = later.iter().copied().take(MAX_DETACHED_OPS).filter(is_prepared).collect();
+        for sending in self.cache.dirty().take_detached(&ahead, self.last, || guard.share()) {
+            // After an error the bytes are dirty again, and their window writes them.
+            drop(send_detached(self.cache, &guard, sending));
+        }
+        match self.cache.dirty().next(rq, now, self.last) {
+            Next::Nothing => return Ok(true),
+            Next::Write(sending) => send(self.cache, rq, &guard, &sending).await?,
+            Next::Wait(ended) => {
+                drop(guard);
+                ended.await?;
+            }
+        }
+        Ok(false)
+    }
+
+    fn may_need_copyup(&self, context: &WriteContext, object: u64) -> bool {
+        self.cache.objects().may_need_copyup(context, object)
+    }
+
+    /// Tries each dirty object once, for a caller with the exclusive guard.
+    ///
+    /// # Errors
+    /// The first one of the cluster; a restart.
+    pub(crate) async fn all(cache: &Cache, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
+        let mut result = Ok(());
+        for objects in cache.dirty().objects().chunks(WINDOW) {
+            let written = match cache.dirty().next(rq, objects, u64::MAX) {
+                Next::Nothing => Ok(()),
+                // Can't happen: every write-back holds a guard.
+                Next::Wait(_) => Err(Errno::EBUSY.into()),
+                Next::Write(sending) => send(cache, rq, context, &sending).await,
+            };
+            result = result.and(written);
+        }
+        result
+    }
+
+    /// Starts to write the objects that are due, without waiting for them, so that the cluster is never idle. False if nothing is in flight
+    /// afterwards, or that has failed: then the worker writes everything back.
+    pub(crate) async fn make_room(cache: &Cache, rq: &Request) -> bool {
+        cache.begin_making_room();
+        let Some(guard) = cache.state().try_shared() else { return false };
+        let mut due = cache.dirty().due();
+        due.retain(|object| !cache.objects().may_need_copyup(&guard, *object));
+        let taken = cache.dirty().take_detached(&due, u64::MAX, || guard.share());
+        cache.objects().pre_update(rq, &guard, taken.iter().map(Sending::object)).await.is_ok()
+            && taken
+                .into_iter()
+                .all(|sending| matches!(send_detached(cache, &guard, sending), Ok(()) | Err(Error::Again)))
+            && cache.dirty().has_detached()
+    }
+
+    /// Whether a detached write-back is in flight.
+    pub(crate) fn has_detached(cache: &Cache) -> bool {
+        cache.dirty().has_detached()
+    }
+
+    /// Waits until no detached write-back is in flight. No new one may begin meanwhile.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    pub(crate) async fn wait_for_detached(cache: &Cache, rq: &Request) -> Result<(), Errno> {
+        cache.dirty().wait_for_detached(rq).await
+    }
+
+    /// After an error: tells the user once that acknowledged bytes are lost, if this client is blocklisted.
+    pub(crate) fn report_if_blocklisted(cache: &Cache) {
+        if cache.state().header().check_not_blocklisted().is_err() {
+            cache.report("can't be written any more, as this client was blocklisted");
+        }
+    }
+}
+
+/// Writes objects, which are in ascending order, and records the outcome of each.
+async fn send(cache: &Cache, rq: &Request, context: &WriteContext, sending: &[Sending]) -> Result<(), Error> {
+    let objects: Vec<(u64, &[Arc<Extents>])> =
+        sending.iter().map(|one| (one.object(), one.generations())).collect();
+    let outcome = |object: u64, is_durable| {
+        let index = sending.binary_search_by_key(&object, Sending::object);
+        index.ok().and_then(|index| sending.get(index)).inspect(|one| one.set_durable(is_durable));
+    };
+    cache.objects().write_extents(rq, context, &objects, &outcome).await
+}
+
+/// Starts to write one object. If a clone lacks the object after all, the operation fails, and the next attempt copies up.
+fn send_detached(cache: &Cache, context: &WriteContext, sending: Sending) -> Result<(), Error> {
+    let (range, generations) = (ObjectRange::of(sending.object(), 0, 0), sending.generations().to_vec());
+    let ended = move |result: Result<(), Errno>| sending.set_durable(result.is_ok());
+    cache.objects().change_detached(context, range, Change::Extents(&generations), ended)
+}

@@ -1,0 +1,318 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The image and its parents as something to read: data, block status, and what is known of missing objects.
+//!
+//! This layer reads the parents' headers, but never the image's own. A read returns [`Sources`], which the refresh layer validates.
+
+mod existence;
+mod parent;
+mod read;
+mod revalidation;
+mod status;
+mod unlocked_map;
+mod walk;
+
+pub(crate) use parent::{parent_error, ParentLink, Parents};
+pub(crate) use read::{read_raw, read_start};
+pub(crate) use revalidation::Revalidation;
+pub use status::BlockStatus;
+pub(crate) use walk::{Ancestry, Walk};
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::state::{ImageState, WriteContext};
+use crate::driver::rbd::data::ChainCrypto;
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::object_map::ObjectMap;
+use crate::host::{Buffer, Pool, Request};
+use crate::iov::{ReadMemory, Span};
+use crate::range::ByteRange;
+use existence::ExistenceCache;
+use read::{Existence, Outcome, OwnObjects, Reader};
+use unlocked_map::UnlockedMap;
+use walk::Part;
+
+/// An open image with its parents.
+#[derive(Debug)]
+pub(super) struct Chain {
+    state: Arc<ImageState>,
+    /// An outdated chain stays here until the new one is open.
+    parents: Mutex<Option<Arc<Parents>>>,
+    /// See [`Ancestry::overlap`]. It changes under the mutex of `parents`.
+    overlap: AtomicI64,
+    crypto: Arc<ChainCrypto>,
+    existence: ExistenceCache,
+    unlocked_map: UnlockedMap,
+    /// Bounce buffers of reads. A request takes them last: while it has one it only waits for the cluster.
+    buffers: Pool<Buffer>,
+}
+
+/// What the result of a read relies on in the image's own header.
+#[derive(Debug, Default)]
+pub(super) struct Sources {
+    /// An object of the image was missing. That is only a hole if the image, or the snapshot, has not been removed.
+    pub(super) has_unconfirmed_hole: bool,
+    /// The ancestry, if a parent was read. A flatten may have removed that parent.
+    pub(super) ancestry: Option<Ancestry>,
+}
+
+/// What one read knows and learns of the image's own objects.
+struct Own<'a> {
+    chain: &'a Chain,
+    may_predict: bool,
+    has_unconfirmed_hole: bool,
+}
+
+impl OwnObjects for Own<'_> {
+    fn existence(&self, object: u64) -> Existence {
+        if self.chain.with_own_map(|context| context.is_absent(object)) == Some(true) {
+            Existence::Absent
+        } else if self.may_predict && self.chain.is_probably_missing(object) {
+            Existence::Unlikely
+        } else {
+            Existence::Possible
+        }
+    }
+
+    fn found(&mut self, object: u64, exists: bool) {
+        self.chain.set_exists(object, exists);
+        self.has_unconfirmed_hole |= !exists && !self.chain.is_hole(object);
+    }
+}
+
+impl Chain {
+    pub(super) fn new(state: Arc<ImageState>, ancestry: Ancestry, crypto: Arc<ChainCrypto>) -> Self {
+        Self {
+            state,
+            parents: Mutex::new(ancestry.parents),
+            overlap: AtomicI64::new(ancestry.overlap),
+            crypto,
+            existence: ExistenceCache::default(),
+            unlocked_map: UnlockedMap::default(),
+            buffers: Pool::default(),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Arc<Parents>>> {
+        self.parents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn crypto(&self) -> &Arc<ChainCrypto> {
+        &self.crypto
+    }
+
+    /// The parents and the overlap as they are now.
+    pub(super) fn ancestry(&self) -> Ancestry {
+        let parents = self.lock();
+        Ancestry { overlap: self.overlap.load(Ordering::Acquire), parents: parents.clone() }
+    }
+
+    /// Replaces the parents and the overlap. The caller has the exclusive guard.
+    pub(super) fn set_ancestry(&self, ancestry: Ancestry) {
+        let mut parents = self.lock();
+        self.overlap.store(ancestry.overlap, Ordering::Release);
+        *parents = ancestry.parents;
+    }
+
+    /// The overlap in bytes; 0 without a parent.
+    pub(super) fn overlap(&self) -> u64 {
+        u64::try_from(self.overlap.load(Ordering::Acquire)).unwrap_or(0)
+    }
+
+    /// Lowers the overlap to `size` bytes, as `set_size` does in the header. The caller has the exclusive guard.
+    pub(super) fn limit_overlap(&self, size: i64) {
+        self.overlap.fetch_min(size, Ordering::AcqRel);
+    }
+
+    /// Whether the parent shows in an object while the image lacks it.
+    pub(super) fn has_parent_data(&self, object: u64) -> bool {
+        let overlap = self.overlap();
+        overlap > 0 && self.state.layout().object_length(object, overlap) > 0
+    }
+
+    /// Whether an object with parent data is likely to be missing. Only a hint.
+    pub(super) fn is_probably_missing(&self, object: u64) -> bool {
+        self.has_parent_data(object) && self.existence.is_probably_missing(object)
+    }
+
+    /// Whether an object with parent data existed when it was last accessed. Only a hint.
+    pub(super) fn has_existed(&self, object: u64) -> bool {
+        self.existence.has_existed(object)
+    }
+
+    /// Records for these hints whether an object exists.
+    pub(super) fn set_exists(&self, object: u64, exists: bool) {
+        if self.has_parent_data(object) {
+            self.existence.set(object, exists, || self.state.layout().object_count(self.overlap()));
+        }
+    }
+
+    /// Reads a range of the image.
+    ///
+    /// # Errors
+    /// The cluster's; [`Error::ParentMoved`].
+    pub(super) async fn read(
+        &self,
+        rq: &Request,
+        range: ByteRange,
+        memory: ReadMemory<'_>,
+    ) -> Result<Sources, Error> {
+        let ancestry = if self.overlap() > 0 { self.ancestry() } else { Ancestry::default() };
+        let mut own = Own { chain: self, may_predict: true, has_unconfirmed_hole: false };
+        let outcome = loop {
+            let mut reader = Reader::new(ancestry.walk(self.state.data()), memory, own);
+            reader.push(Part { depth: 0, range, at: 0 });
+            reader.run(rq, &self.buffers).await?;
+            let outcome;
+            (outcome, own) = reader.finish();
+            if !outcome.is_mispredicted {
+                break outcome;
+            }
+            own.may_predict = false;
+        };
+        let has_read_parent = self.validate_parents(rq, &ancestry, &outcome).await?;
+        Ok(Sources {
+            has_unconfirmed_hole: own.has_unconfirmed_hole,
+            ancestry: has_read_parent.then_some(ancestry),
+        })
+    }
+
+    /// Reads what the parents show in ranges of the image, one range behind the other in `memory`, and the last range first. Returns the
+    /// holes, whose memory stays untouched. For an image that is open for writing.
+    ///
+    /// # Errors
+    /// The cluster's; [`Error::ParentMoved`].
+    pub(super) async fn read_parents(
+        &self,
+        rq: &Request,
+        ancestry: &Ancestry,
+        ranges: impl Iterator<Item = ByteRange>,
+        memory: Span<'_>,
+    ) -> Result<Vec<Range<usize>>, Error> {
+        let mut reader = Reader::new(ancestry.walk(self.state.data()), ReadMemory::Buffer(memory), ());
+        reader.collect_holes();
+        let mut at: usize = 0;
+        for range in ranges {
+            reader.push_missing(Part { depth: 0, range, at });
+            at = at.saturating_add(range.len());
+        }
+        reader.run(rq, &self.buffers).await?;
+        let (outcome, ()) = reader.finish();
+        self.validate_parents(rq, ancestry, &outcome).await?;
+        Ok(outcome.holes.unwrap_or_default())
+    }
+
+    /// Checks what a read has got from the parents, by the rules of [`parent`]. Returns whether it has got anything.
+    async fn validate_parents(
+        &self,
+        rq: &Request,
+        ancestry: &Ancestry,
+        outcome: &Outcome,
+    ) -> Result<bool, Error> {
+        let Some(parents) = &ancestry.parents else { return Ok(false) };
+        // Rare branches are on the heap, which keeps the future of a read small.
+        if !outcome.missing.is_empty() {
+            Box::pin(parents.revalidate(rq)).await?;
+            for (depth, object) in &outcome.missing {
+                parents.get(*depth).inspect(|parent| parent.set_absent(*object));
+            }
+        } else if outcome.deepest == 0 {
+            return Ok(false);
+        } else if outcome.deepest == 1 && self.state.is_watched() {
+            // The direct parent stays until the image is flattened, of which the watch tells.
+            parents.check_not_outdated()?;
+        } else {
+            Box::pin(parents.revalidate_if_due(rq)).await?;
+        }
+        Ok(true)
+    }
+
+    /// What the beginning of a range holds: data where the image or a parent has an object, else zeroes. Without `want_zero` and without an
+    /// object map everything counts as data.
+    ///
+    /// # Errors
+    /// The cluster's; [`Error::ParentMoved`].
+    pub(super) async fn block_status(
+        &self,
+        rq: &Request,
+        want_zero: bool,
+        range: ByteRange,
+    ) -> Result<(BlockStatus, Sources), Error> {
+        let ancestry = self.ancestry();
+        let mut walk = ancestry.walk(self.state.data());
+        walk.push(Part { depth: 0, range, at: 0 });
+        let (mut sources, mut parent_lacks_object) = (Sources::default(), false);
+        let mut found = BlockStatus { bytes: range.bytes(), zero: false };
+        while let Some(part) = walk.pop() {
+            let data = walk.data(part.depth);
+            let by_map = |map: &ObjectMap| status::by_map(data.layout(), map, part.range);
+            let known = match walk.parent(part.depth) {
+                Some(parent) => parent.with_map(by_map),
+                None if self.state.is_lock_owner() => self
+                    .with_own_map(|context| context.valid_map().map(|map| by_map(&map.states())))
+                    .flatten(),
+                None => self.load_unlocked_map(rq).await?.map(|map| by_map(&map)),
+            };
+            let missing = |object| match part.depth {
+                0 => sources.has_unconfirmed_hole |= !self.is_hole(object),
+                _ => parent_lacks_object = true,
+            };
+            found = match known {
+                Some(known) => known,
+                None if part.depth == 0 && !want_zero => break,
+                None => status::by_stat(rq, data, part.range, missing).await?,
+            };
+            if found.zero {
+                walk.descend(Part { range: part.range.truncate(found.bytes), ..part });
+            }
+        }
+        if let Some(parents) = ancestry.parents.as_ref().filter(|_| found.zero && parent_lacks_object) {
+            parents.revalidate(rq).await?;
+        }
+        Ok((found, sources))
+    }
+
+    /// Looks at the write context for its object map; `None` unless this client owns the lock before and after.
+    pub(super) fn with_own_map<T>(&self, look: impl FnOnce(&WriteContext) -> T) -> Option<T> {
+        let found = self.state.is_lock_owner().then(|| self.state.context().peek(look)).flatten();
+        found.filter(|_| self.state.is_lock_owner())
+    }
+
+    /// A current object map for a client that does not own the lock; `None` if there is none.
+    ///
+    /// # Errors
+    /// The cluster's.
+    pub(super) async fn load_unlocked_map(&self, rq: &Request) -> Result<Option<Arc<ObjectMap>>, Error> {
+        self.unlocked_map.current(rq, &self.state, self.overlap()).await
+    }
+
+    /// An object map that another client may be changing; `None` if there is no valid one.
+    ///
+    /// # Errors
+    /// The cluster's; `EAGAIN` while a task has the exclusive guard.
+    pub(super) async fn sample_map(&self, rq: &Request) -> Result<Option<Arc<ObjectMap>>, Error> {
+        match self.state.data().snapshot {
+            Some(_) => self.load_unlocked_map(rq).await,
+            None => Ok(unlocked_map::sample(rq, &self.state).await?.map(Arc::new)),
+        }
+    }
+
+    /// Drops the map that was loaded without the lock, as another client may change the image. The map of a snapshot stays.
+    pub(super) fn drop_unlocked_map(&self) {
+        if self.state.data().snapshot.is_none() {
+            self.unlocked_map.clear();
+        }
+    }
+
+    /// Whether a missing object is known to be a hole, and not missing because the image or the snapshot was removed.
+    fn is_hole(&self, object: u64) -> bool {
+        self.state.check_not_removed().is_ok()
+            && match self.state.data().snapshot {
+                None => self.state.learns_of_changes(),
+                Some(_) => self.unlocked_map.snapshot_lacks(self.overlap(), object),
+            }
+    }
+}

@@ -1,0 +1,318 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The parents of a clone: snapshots that have the data of the objects that the clone lacks. Source: RBD format document, sections 14.3 and 19.1.
+//!
+//! The open of a clone opens all its parents. The driver does not watch them. The content of a snapshot never changes, but its objects may: a
+//! flatten of a parent gives it the objects of the grandparent, which may be removed afterwards. Two rules follow:
+//!
+//! - An object that a parent lacks is a hole only if the parents' headers are unchanged afterwards. The parent remembers such a hole.
+//! - A remembered hole hides a later flatten, and an OSD may answer a read of a removed snapshot with newer data. So reads of a grandparent
+//!   check the headers again after a deadline.
+
+use std::ffi::CString;
+use std::fmt::Display;
+use std::iter;
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::time::{Duration, Instant};
+
+use super::revalidation::Revalidation;
+use crate::backend::rados::{Cluster, PoolHandle};
+use crate::driver::rbd::cluster::header::Header;
+use crate::driver::rbd::cluster::lookup::Lookup;
+use crate::driver::rbd::data::{ChainCrypto, Crypto, DataObjects};
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::header::{Snapshot, State};
+use crate::driver::rbd::format::object_map::{ObjectMap, State as ObjectState};
+use crate::driver::rbd::format::records::ParentSpec;
+use crate::driver::rbd::format::striping::check_size;
+use crate::driver::rbd::owner::snapshot_maps;
+use crate::driver::rbd::refusal::{self, Access};
+use crate::errno::{Errno, ToErrno};
+use crate::host::Request;
+
+/// The most parents of an image. A longer chain counts as a loop.
+const MAX_PARENTS: usize = 256;
+
+/// What a header says of the direct parent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ParentLink {
+    pub(crate) spec: ParentSpec,
+    /// How many bytes of the image, from its beginning, show the parent; above 0.
+    pub(crate) overlap: i64,
+}
+
+impl ParentLink {
+    /// The link of an image or of a snapshot; `None` if it shows no parent.
+    pub(crate) fn new(spec: Option<&ParentSpec>, overlap: Option<u64>) -> Option<Self> {
+        let overlap = i64::try_from(overlap?).unwrap_or(i64::MAX);
+        spec.filter(|_| overlap > 0).map(|spec| Self { spec: spec.clone(), overlap })
+    }
+
+    /// The overlap of `child`, cut at the end of its parent.
+    fn overlap_with(&self, child: &DataObjects, parent: &Parent) -> i64 {
+        self.overlap.min(parent.size.saturating_sub(child.shift_to(&parent.data)))
+    }
+}
+
+/// One snapshot in the chain.
+#[derive(Debug)]
+pub(crate) struct Parent {
+    header: Header,
+    data: DataObjects,
+    /// The raw size of the snapshot in bytes.
+    size: i64,
+    /// The link to the next parent. In the last parent it names a snapshot that is gone.
+    link: Option<ParentLink>,
+    /// Whether the header counted clones of the snapshot at the open.
+    had_clones: bool,
+    /// Whether `objects` is the snapshot's object map.
+    has_map: bool,
+    /// The object map, or else the holes that reads have found.
+    objects: RwLock<ObjectMap>,
+}
+
+/// All parents of an image, the direct one first.
+#[derive(Debug)]
+pub(crate) struct Parents {
+    /// The direct parent, as the image names it.
+    spec: ParentSpec,
+    chain: Vec<Parent>,
+    /// When a check first found a header changed. The chain has to be opened again then.
+    outdated: OnceLock<Instant>,
+    revalidation: Revalidation,
+}
+
+impl Parents {
+    /// Opens the chain that begins with `first`. Blocks on the network.
+    ///
+    /// The chain ends at a snapshot that is gone, and may be empty. A flatten first detaches an image from its parent, which may remove the
+    /// parent's snapshot and take minutes; only then it changes the image's header. No snapshot is removed while it has a clone, so an image that
+    /// names a removed snapshot has all its data.
+    ///
+    /// # Errors
+    /// [`Error::Parent`] for the first parent that can't be used; `ELOOP`.
+    pub(crate) async fn open(
+        rq: &Request,
+        cluster: &Arc<Cluster>,
+        first: &ParentLink,
+        crypto: &ChainCrypto,
+    ) -> Result<Self, Error> {
+        let revalidation = Revalidation::new(Instant::now());
+        let (mut chain, mut gone): (Vec<Parent>, Option<ParentSpec>) = (Vec::new(), None);
+        loop {
+            let next = chain.last().map_or(Some(first), |child| child.link.as_ref());
+            let Some(link) = next.filter(|next| gone.as_ref() != Some(&next.spec)).cloned() else { break };
+            if chain.len() >= MAX_PARENTS {
+                return Err(Errno::from_code(libc::ELOOP).into());
+            }
+            let opened = match crypto.of(&link.spec) {
+                Ok(crypto) => Parent::open(rq, cluster, &link.spec, crypto).await,
+                Err(errno) => Err(errno.into()),
+            };
+            match opened {
+                Ok(parent) => chain.push(parent),
+                Err(Error::NoSnapshot { .. }) => {
+                    gone = Some(link.spec);
+                    // The child is opened again, as its object map may be from before its flatten.
+                    chain.pop();
+                }
+                Err(source) => return Err(parent_error(rq, cluster, &link.spec, &source).await),
+            }
+        }
+        Ok(Self { spec: first.spec.clone(), chain, outdated: OnceLock::new(), revalidation })
+    }
+
+    /// Whether the direct parent is gone.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.chain.is_empty()
+    }
+
+    /// The direct parent, as the image names it.
+    pub(crate) fn spec(&self) -> &ParentSpec {
+        &self.spec
+    }
+
+    /// All parents, as their children name them.
+    pub(crate) fn specs(&self) -> impl Iterator<Item = &ParentSpec> {
+        let children = self.chain.iter().take(self.chain.len().saturating_sub(1));
+        iter::once(&self.spec).chain(children.filter_map(|child| Some(&child.link.as_ref()?.spec)))
+    }
+
+    /// Gives the parents their ciphers.
+    pub(crate) fn set_crypto(&mut self, crypto: &ChainCrypto) {
+        for (parent, (_, crypto)) in self.chain.iter_mut().zip(&crypto.parents) {
+            parent.data.crypto.clone_from(crypto);
+        }
+    }
+
+    /// The parent at a depth; the direct one has depth 1.
+    pub(crate) fn get(&self, depth: usize) -> Option<&Parent> {
+        self.chain.get(depth.checked_sub(1)?)
+    }
+
+    /// The overlap in bytes of an image whose header has `link`.
+    pub(crate) fn overlap(&self, link: &ParentLink, image: &DataObjects) -> i64 {
+        self.chain.first().map_or(0, |parent| link.overlap_with(image, parent))
+    }
+
+    /// For how long the chain has been known to be outdated; `None` if it isn't.
+    pub(crate) fn outdated_for(&self) -> Option<Duration> {
+        self.outdated.get().map(Instant::elapsed)
+    }
+
+    /// # Errors
+    /// [`Error::ParentMoved`] if a check has found a header changed.
+    pub(super) fn check_not_outdated(&self) -> Result<(), Error> {
+        self.outdated.get().map_or(Ok(()), |_| Err(Error::ParentMoved))
+    }
+
+    /// Checks that the headers are as they were at the open. Then each object that a parent has lacked so far is a hole.
+    ///
+    /// # Errors
+    /// [`Error::ParentMoved`] if they aren't; the cluster's.
+    pub(super) async fn revalidate(&self, rq: &Request) -> Result<(), Error> {
+        self.check_not_outdated()?;
+        self.revalidation.check(async || self.compare_headers(rq).await).await?;
+        self.check_not_outdated()
+    }
+
+    /// As [`Parents::revalidate`], but only after the deadline.
+    pub(super) async fn revalidate_if_due(&self, rq: &Request) -> Result<(), Error> {
+        self.check_not_outdated()?;
+        self.revalidation.check_if_due(rq, async || self.compare_headers(rq).await).await?;
+        self.check_not_outdated()
+    }
+
+    /// Reads the headers, and marks the chain as outdated if one has changed or is gone.
+    async fn compare_headers(&self, rq: &Request) -> Result<(), Error> {
+        for parent in &self.chain {
+            match parent.read_header(rq).await {
+                Ok((state, snapshot)) if parent.is_unchanged(&state, &snapshot) => {}
+                Err(error) if error.errno() != Errno::ENOENT => return Err(error),
+                _ => {
+                    self.outdated.get_or_init(Instant::now);
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Parent {
+    async fn open(
+        rq: &Request,
+        cluster: &Arc<Cluster>,
+        spec: &ParentSpec,
+        crypto: Option<Arc<Crypto>>,
+    ) -> Result<Self, Error> {
+        let header = Header::of_parent(cluster, spec)?;
+        let namespace = header.pool.namespace();
+        let identity = header.lookup(rq).identity(&header.kind, &header.object).await?;
+        let data_pool = match identity.data_pool {
+            Some(id) => PoolHandle::open_by_id(cluster, id)?.in_namespace(namespace)?,
+            None => header.pool.in_namespace(namespace)?,
+        };
+        let pool = data_pool.at_snapshot(spec.snapshot)?;
+        let data = DataObjects { identity, pool, snapshot: Some(spec.snapshot), crypto };
+        let objects = RwLock::default();
+        let mut parent =
+            Self { header, data, size: 0, link: None, had_clones: false, has_map: false, objects };
+        let (state, snapshot) = parent.read_header(rq).await?;
+        refusal::check_open(Access::Read, state.features, state.incompatible)?;
+        parent.size = check_size(snapshot.info.size)?;
+        parent.link = link_of(&state, &snapshot);
+        parent.had_clones = snapshot.info.child_count > 0;
+        let count = parent.data.layout().object_count(snapshot.info.size);
+        let map = snapshot_maps::of_snapshot(&parent.header, rq, &snapshot).await?;
+        let map = map.filter(|map| map.len() >= count);
+        parent.has_map = map.is_some();
+        parent.objects = RwLock::new(map.unwrap_or_else(|| {
+            let mut unknown = ObjectMap::default();
+            // The map stays empty if the image has too many objects; the parent remembers no holes then.
+            let _fits = unknown.resize(count, ObjectState::Exists);
+            unknown
+        }));
+        Ok(parent)
+    }
+
+    /// Reads the header, and finds the snapshot, which may be in the trash.
+    async fn read_header(&self, rq: &Request) -> Result<(State, Snapshot), Error> {
+        let (state, snapshots) = self.header.state(rq, &self.data.identity, true).await?;
+        let found = snapshots.into_iter().find(|snapshot| Some(snapshot.info.id) == self.data.snapshot);
+        let found = found.ok_or_else(|| Error::NoSnapshot {
+            image: self.header.text(),
+            snapshot: self.data.snapshot.unwrap_or(0).to_string(),
+        })?;
+        Ok((state, found))
+    }
+
+    /// Whether the header is as it was at the open. The count of clones matters, too: a flatten of the last clone lowers it and removes a
+    /// snapshot in the trash before it changes the clone's header.
+    fn is_unchanged(&self, state: &State, snapshot: &Snapshot) -> bool {
+        link_of(state, snapshot) == self.link && (snapshot.info.child_count > 0 || !self.had_clones)
+    }
+
+    pub(crate) fn data(&self) -> &DataObjects {
+        &self.data
+    }
+
+    /// The raw size of the snapshot in bytes.
+    pub(crate) fn size(&self) -> i64 {
+        self.size
+    }
+
+    /// How many bytes of this parent show the next one.
+    pub(super) fn overlap(&self, next: &Self) -> i64 {
+        self.link.as_ref().map_or(0, |link| link.overlap_with(&self.data, next))
+    }
+
+    /// Whether an object is known not to exist.
+    pub(super) fn is_absent(&self, object: u64) -> bool {
+        let objects = self.objects.read().unwrap_or_else(PoisonError::into_inner);
+        objects.state(object) == Some(ObjectState::Absent)
+    }
+
+    /// Remembers a hole that [`Parents::revalidate`] has confirmed.
+    pub(super) fn set_absent(&self, object: u64) {
+        self.objects.write().unwrap_or_else(PoisonError::into_inner).set(object, ObjectState::Absent);
+    }
+
+    /// Looks at the snapshot's object map; `None` without one.
+    pub(super) fn with_map<T>(&self, look: impl FnOnce(&ObjectMap) -> T) -> Option<T> {
+        self.has_map.then(|| look(&self.objects.read().unwrap_or_else(PoisonError::into_inner)))
+    }
+}
+
+fn link_of(state: &State, snapshot: &Snapshot) -> Option<ParentLink> {
+    ParentLink::new(state.parent.as_ref(), snapshot.parent_overlap)
+}
+
+/// The error for a parent that can't be used, with the name by which its user knows it.
+pub(crate) async fn parent_error<E: ToErrno + Display>(
+    rq: &Request,
+    cluster: &Arc<Cluster>,
+    spec: &ParentSpec,
+    source: &E,
+) -> Error {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let mut name = format!("with the id '{}'", text(&spec.image_id));
+    let namespace = CString::new(spec.namespace.clone()).unwrap_or_default();
+    let pool = PoolHandle::open_by_id(cluster, spec.pool).and_then(|pool| pool.in_namespace(&namespace));
+    if let Ok(pool) = pool {
+        if let Ok(found) = (Lookup { rq, pool: &pool }).name_of(&spec.image_id).await {
+            name = format!("'{}'", text(&found));
+        }
+    }
+    let place = if spec.namespace.is_empty() {
+        String::new()
+    } else {
+        format!(", namespace '{}'", text(&spec.namespace))
+    };
+    Error::Parent {
+        parent: format!("{name} (pool {}{place}, snapshot {})", spec.pool, spec.snapshot),
+        reason: source.to_string(),
+        errno: source.errno(),
+    }
+}

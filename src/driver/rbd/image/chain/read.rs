@@ -1,0 +1,318 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Reading through a chain. Runs in coroutines, on any thread. Source: RBD format document, section 14.
+//!
+//! A [`Reader`] cuts the parts of its walk into ranges of objects, and reads a window of them at a time. Where an object is known to be missing
+//! the walk descends at once, so objects of different images are read side by side. Where an object turns out to be missing, it descends for the
+//! next window.
+
+use std::ops::Range;
+
+use super::walk::{Part, Walk};
+use crate::backend::rados::Operation;
+use crate::driver::rbd::cluster::window::Window;
+use crate::driver::rbd::format::striping::{ObjectRange, Objects};
+use crate::errno::Errno;
+use crate::host::{Buffer, Lent, Pool, Request};
+use crate::iov::ReadMemory;
+use crate::range::{as_len, ByteRange};
+
+/// What is known of an object before it is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Existence {
+    /// It does not exist.
+    Absent,
+    /// It was missing the last time. The reader asks whether it exists and reads the parent at the same time, which saves a round trip.
+    Unlikely,
+    Possible,
+}
+
+/// What the caller knows of the objects of the image itself, at depth 0.
+pub(super) trait OwnObjects {
+    fn existence(&self, object: u64) -> Existence;
+    /// The cluster has said whether an object exists.
+    fn found(&mut self, object: u64, exists: bool);
+}
+
+/// Nothing is known, and nothing is remembered.
+impl OwnObjects for () {
+    fn existence(&self, _: u64) -> Existence {
+        Existence::Possible
+    }
+
+    fn found(&mut self, _: u64, _: bool) {}
+}
+
+/// What a read has met.
+#[derive(Debug, Default)]
+pub(super) struct Outcome {
+    /// An object exists that was [`Existence::Unlikely`]. The memory has wrong bytes, and the read has to be repeated.
+    pub(super) is_mispredicted: bool,
+    /// The greatest depth that has given data.
+    pub(super) deepest: usize,
+    /// Depth and number of the parents' objects that were missing, and not known to be.
+    pub(super) missing: Vec<(usize, u64)>,
+    /// The ranges of the memory that read as zeroes, if the reader collects them.
+    pub(super) holes: Option<Vec<Range<usize>>>,
+}
+
+/// One operation of a read.
+#[derive(Debug, Clone, Copy)]
+struct Task {
+    part: Part,
+    object: ObjectRange,
+    target: Target,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Target {
+    /// The task only asks whether the object exists.
+    Nothing,
+    /// The request's memory, where the bytes are contiguous.
+    Memory,
+    /// The bounce buffer, at this offset: the bytes are scattered in the request's memory, or encrypted.
+    Bounce(usize),
+}
+
+/// One read.
+pub(super) struct Reader<'a, O> {
+    walk: Walk<'a>,
+    /// The part that was popped last, and its remaining objects.
+    current: Option<(Part, Objects)>,
+    memory: ReadMemory<'a>,
+    own: O,
+    outcome: Outcome,
+}
+
+impl<'a, O: OwnObjects> Reader<'a, O> {
+    /// A reader without a range.
+    pub(super) fn new(walk: Walk<'a>, memory: ReadMemory<'a>, own: O) -> Self {
+        Self { walk, current: None, memory, own, outcome: Outcome::default() }
+    }
+
+    /// Has the reader list the holes in [`Outcome::holes`], and leave their memory untouched.
+    pub(super) fn collect_holes(&mut self) {
+        self.outcome.holes = Some(Vec::new());
+    }
+
+    /// Adds a part to be read.
+    pub(super) fn push(&mut self, part: Part) {
+        self.walk.push(part);
+    }
+
+    /// Adds what shows in a part whose image has no object.
+    pub(super) fn push_missing(&mut self, part: Part) {
+        let shown = self.walk.descend(part);
+        self.hole(part.at.saturating_add(shown), part.range.len().saturating_sub(shown));
+    }
+
+    /// Reads all parts. `buffers` gives the bounce buffers.
+    ///
+    /// # Errors
+    /// The cluster's; `ENOMEM`.
+    pub(super) async fn run(&mut self, rq: &Request, buffers: &Pool<Buffer>) -> Result<(), Errno> {
+        let mut window = Window::new();
+        loop {
+            let mut bounced = 0;
+            if !window.fill(|| self.next_task(&mut bounced)) {
+                return Ok(());
+            }
+            let mut buffer = if bounced > 0 { Some(buffers.borrow(rq, bounced).await?) } else { None };
+            let lent = buffer.as_mut().map(|buffer| buffer.lend());
+            let started = window.start(|task| self.start(rq, task, lent.as_ref()));
+            if let Some(lent) = lent {
+                lent.returned(rq).await;
+            }
+            let completed =
+                window.complete(rq, |task, ret| self.complete(task, ret, buffer.as_deref_mut())).await;
+            if self.outcome.is_mispredicted {
+                // Errors of the parent don't count then: after a flatten it may be gone.
+                return Ok(());
+            }
+            completed.and(started)?;
+        }
+    }
+
+    /// Ends the read.
+    pub(super) fn finish(self) -> (Outcome, O) {
+        (self.outcome, self.own)
+    }
+
+    /// The next operation. `bounced` counts the bytes of the bounce buffer that are given out.
+    fn next_task(&mut self, bounced: &mut usize) -> Option<Task> {
+        loop {
+            let Some((part, object)) =
+                self.current.as_mut().and_then(|(part, objects)| Some((*part, objects.next()?)))
+            else {
+                let part = self.walk.pop()?;
+                self.current = Some((part, self.walk.data(part.depth).layout().objects(part.range)));
+                continue;
+            };
+            let existence = match self.walk.parent(part.depth) {
+                None => self.own.existence(object.object),
+                Some(parent) if parent.is_absent(object.object) => Existence::Absent,
+                Some(_) => Existence::Possible,
+            };
+            if existence != Existence::Possible {
+                self.descend(part, &object);
+            }
+            let target = match existence {
+                Existence::Absent => continue,
+                Existence::Unlikely => Target::Nothing,
+                Existence::Possible if self.is_direct(part, &object) => Target::Memory,
+                Existence::Possible => {
+                    let offset = *bounced;
+                    *bounced = offset.saturating_add(as_len(self.stored_range(part, &object).length));
+                    Target::Bounce(offset)
+                }
+            };
+            return Some(Task { part, object, target });
+        }
+    }
+
+    /// Whether the library can read into the request's memory. The guest must never see encrypted bytes there.
+    fn is_direct(&self, part: Part, object: &ObjectRange) -> bool {
+        !self.walk.decrypts(part.depth)
+            && object.is_one_piece()
+            && self.memory.span(part.at.saturating_add(as_len(object.first)), as_len(object.length)).is_some()
+    }
+
+    /// The range that has to be read of an object: whole sectors, if they are encrypted.
+    fn stored_range(&self, part: Part, object: &ObjectRange) -> ObjectRange {
+        if self.walk.decrypts(part.depth) {
+            self.walk.data(part.depth).whole_sectors_of(object)
+        } else {
+            *object
+        }
+    }
+
+    fn start(&self, rq: &Request, task: &Task, lent: Option<&Lent<'_>>) -> Result<Operation, Errno> {
+        let (data, stored) = (self.walk.data(task.part.depth), self.stored_range(task.part, &task.object));
+        let length = as_len(stored.length);
+        let span = match task.target {
+            Target::Nothing => return Ok(data.stat(rq, stored.object)),
+            Target::Memory => self.memory.span(task.part.at.saturating_add(as_len(stored.first)), length),
+            Target::Bounce(offset) => lent.and_then(|lent| lent.span(offset, length)),
+        };
+        Ok(data.read(rq, &stored, span.ok_or(Errno::EINVAL)?))
+    }
+
+    /// Handles what the library has returned for a task.
+    fn complete(&mut self, task: &Task, ret: i64, buffer: Option<&mut Buffer>) -> Result<(), Errno> {
+        let Task { part, object, target } = task;
+        let result = Errno::check(ret);
+        let is_missing = result == Err(Errno::ENOENT);
+        match part.depth {
+            0 => self.own.found(object.object, !is_missing),
+            depth if is_missing => self.outcome.missing.push((depth, object.object)),
+            depth => self.outcome.deepest = self.outcome.deepest.max(depth),
+        }
+        if let Target::Nothing = target {
+            self.outcome.is_mispredicted |= !is_missing;
+            return Ok(());
+        }
+        if is_missing {
+            self.descend(*part, object);
+            return Ok(());
+        }
+        let stored = self.stored_range(*part, object);
+        let bytes = usize::try_from(result?)
+            .ok()
+            .filter(|bytes| *bytes <= as_len(stored.length))
+            .ok_or(Errno::EIO)?;
+        let lead = as_len(object.offset.saturating_sub(stored.offset));
+        let mut source = match (*target, buffer) {
+            (Target::Bounce(offset), Some(buffer)) => {
+                let read = buffer.bytes_mut(offset, as_len(stored.length));
+                self.decrypt(part.depth, &stored, read, bytes)?;
+                read.get(lead..)
+            }
+            _ => None,
+        };
+        let mut left = bytes.saturating_sub(lead);
+        for piece in object.pieces() {
+            let (at, length) = (part.at.saturating_add(as_len(piece.at)), as_len(piece.length));
+            let filled = left.min(length);
+            if let Some(bytes) = source {
+                self.memory.copy_in(at, bytes, filled);
+                source = bytes.get(length..);
+            }
+            // Behind the end of an object are zeroes, not the parent.
+            self.hole(at.saturating_add(filled), length.saturating_sub(filled));
+            left = left.saturating_sub(filled);
+        }
+        Ok(())
+    }
+
+    /// Decrypts the first `bytes` bytes of `read`, if the image at that depth is encrypted.
+    fn decrypt(
+        &self,
+        depth: usize,
+        stored: &ObjectRange,
+        read: &mut [u8],
+        bytes: usize,
+    ) -> Result<(), Errno> {
+        if !self.walk.decrypts(depth) {
+            return Ok(());
+        }
+        // Another client may have cut the object within a sector. Only that sector is lost.
+        let data = self.walk.data(depth);
+        let sectors = read.get_mut(..bytes.next_multiple_of(as_len(data.sector_size()))).ok_or(Errno::EIO)?;
+        sectors.get_mut(bytes..).unwrap_or_default().fill(0);
+        data.decrypt(stored.object, stored.offset, sectors)
+    }
+
+    /// Goes on in the next parent for each piece of a missing object.
+    fn descend(&mut self, part: Part, object: &ObjectRange) {
+        let bytes = |length: u64| i64::try_from(length).unwrap_or(i64::MAX);
+        for piece in object.pieces() {
+            let range = part.range.advance(bytes(piece.at)).truncate(bytes(piece.length));
+            self.push_missing(Part { range, at: part.at.saturating_add(as_len(piece.at)), ..part });
+        }
+    }
+
+    fn hole(&mut self, at: usize, length: usize) {
+        match &mut self.outcome.holes {
+            _ if length == 0 => {}
+            Some(holes) => holes.push(at..at.saturating_add(length)),
+            None => self.memory.copy_in(at, &[], length),
+        }
+    }
+}
+
+/// Reads a range of the image at `depth` as it is stored, for a LUKS header. Takes missing objects for holes without a check.
+///
+/// # Errors
+/// The cluster's; `ENOMEM`.
+pub(crate) async fn read_raw(
+    rq: &Request,
+    walk: Walk<'_>,
+    depth: usize,
+    range: ByteRange,
+) -> Result<Vec<u8>, Errno> {
+    let mut buffer = Buffer::with_length(range.len())?;
+    let lent = buffer.lend();
+    let read = async {
+        let memory = ReadMemory::Buffer(lent.span(0, range.len()).ok_or(Errno::EINVAL)?);
+        let mut reader = Reader::new(walk.raw(), memory, ());
+        reader.push(Part { depth, range, at: 0 });
+        reader.run(rq, &Pool::new()).await
+    };
+    let read = read.await;
+    lent.returned(rq).await;
+    read.map(|()| buffer.bytes(0, range.len()).to_vec())
+}
+
+/// As [`read_raw`], for the first `length` bytes.
+///
+/// # Errors
+/// The cluster's; `ENOMEM`.
+pub(crate) async fn read_start(
+    rq: &Request,
+    walk: Walk<'_>,
+    depth: usize,
+    length: usize,
+) -> Result<Vec<u8>, Errno> {
+    read_raw(rq, walk, depth, ByteRange::new(0, i64::try_from(length).map_err(|_| Errno::EINVAL)?)?).await
+}

@@ -1,0 +1,105 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Which ranges of one image have objects. Runs in coroutines. Source: RBD format document, section 21.
+
+use crate::driver::rbd::cluster::window::{for_each, WINDOW};
+use crate::driver::rbd::data::DataObjects;
+use crate::driver::rbd::format::object_map::{ObjectMap, State};
+use crate::driver::rbd::format::striping::{Layout, ObjectRange};
+use crate::errno::Errno;
+use crate::host::Request;
+use crate::range::ByteRange;
+
+/// What the beginning of a range holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BlockStatus {
+    /// How far the status reaches, in bytes.
+    pub bytes: i64,
+    /// Whether these bytes read as zeroes because no object has them.
+    pub zero: bool,
+}
+
+/// How many windows of operations one call sends at most; the block layer asks again for the rest.
+const MAX_WINDOWS: u32 = 1024;
+
+/// The status of the beginning of a range, by asking for each object. Calls `missing` with the number of each object that does not exist.
+///
+/// # Errors
+/// The cluster's.
+pub(super) async fn by_stat(
+    rq: &Request,
+    data: &DataObjects,
+    range: ByteRange,
+    mut missing: impl FnMut(u64),
+) -> Result<BlockStatus, Errno> {
+    let layout = data.layout();
+    let (mut rest, mut status) = (range, BlockStatus { bytes: 0, zero: false });
+    for _ in 0..MAX_WINDOWS {
+        // For each object set: its number, and its status in the range.
+        let mut sets: Vec<(u64, BlockStatus)> = Vec::new();
+        let completed = |object: &ObjectRange, ret| {
+            let zero = match Errno::check(ret) {
+                Err(errno) if errno != Errno::ENOENT => return Err(errno),
+                found => found.is_err(),
+            };
+            if zero {
+                missing(object.object);
+            }
+            let number = object.object.checked_div(layout.stripe_count()).unwrap_or(0);
+            let bytes = i64::try_from(object.length).unwrap_or(0);
+            match sets.last_mut() {
+                Some((last, set)) if *last == number => {
+                    *set = BlockStatus { bytes: set.bytes.saturating_add(bytes), zero: set.zero && zero };
+                }
+                _ => sets.push((number, BlockStatus { bytes, zero })),
+            }
+            Ok(())
+        };
+        let objects = layout.objects(first_window(layout, rest));
+        for_each(rq, objects, |object| Ok(data.stat(rq, object.object)), completed).await?;
+        for (_, set) in sets {
+            if status.bytes > 0 && status.zero != set.zero {
+                return Ok(status);
+            }
+            status = BlockStatus { bytes: status.bytes.saturating_add(set.bytes), zero: set.zero };
+            rest = rest.advance(set.bytes);
+        }
+        if rest.is_empty() {
+            break;
+        }
+    }
+    Ok(status)
+}
+
+/// The beginning of a range, up to the end of the last object set that one window of operations covers.
+fn first_window(layout: Layout, range: ByteRange) -> ByteRange {
+    let set_size = i64::try_from(layout.set_size()).unwrap_or(i64::MAX);
+    let count = i64::try_from(layout.stripe_count()).unwrap_or(i64::MAX);
+    let sets = i64::try_from(WINDOW).unwrap_or(1).checked_div(count).unwrap_or(1).max(1);
+    let in_set = range.offset().checked_rem(set_size).unwrap_or(0);
+    range.truncate(set_size.saturating_mul(sets).saturating_sub(in_set))
+}
+
+/// The status of the beginning of a range by an object map.
+pub(super) fn by_map(layout: Layout, map: &ObjectMap, range: ByteRange) -> BlockStatus {
+    let set_size = i64::try_from(layout.set_size()).unwrap_or(i64::MAX);
+    let count = layout.stripe_count();
+    // An object set reads as zeroes if none of its objects in the range exists.
+    let is_zero = |part: ByteRange| {
+        let absent = |object| map.state(object) == Some(State::Absent);
+        if count == 1 {
+            return absent(layout.locate(u64::try_from(part.offset()).unwrap_or(0)).0);
+        }
+        layout.objects(part).all(|object| absent(object.object))
+    };
+    let part_of = |rest: ByteRange| {
+        rest.truncate(set_size.saturating_sub(rest.offset().checked_rem(set_size).unwrap_or(0)))
+    };
+    let zero = is_zero(part_of(range));
+    let mut rest = range;
+    while !rest.is_empty() && is_zero(part_of(rest)) == zero {
+        rest = rest.advance(part_of(rest).bytes());
+    }
+    BlockStatus { bytes: rest.offset().saturating_sub(range.offset()), zero }
+}

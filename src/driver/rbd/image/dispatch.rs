@@ -1,0 +1,272 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The way of each request through the layers. Runs in coroutines, on any thread. All offsets and sizes are raw.
+
+use std::cell::Cell;
+use std::sync::atomic::Ordering;
+
+use super::cache::{Admission, WriteBack};
+use super::chain::{read_start, BlockStatus};
+use super::objects::Discard;
+use super::operations::{Layers, Operation};
+use super::state::{Purpose, SharedGuard};
+use super::Image;
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::encryption::{Probe, PROBE_SIZE};
+use crate::driver::rbd::format::records::ParentSpec;
+use crate::errno::Errno;
+use crate::host::Request;
+use crate::iov::{GuestIov, ReadMemory};
+use crate::range::ByteRange;
+
+/// How often a request starts again before it fails with `EIO`.
+const MAX_RESTARTS: u32 = 1000;
+/// The unit in which the block layer counts, in bytes.
+const SECTOR: i64 = 512;
+
+impl Image {
+    /// Runs `attempt` until it ends without asking for a restart. An attempt has dropped its guard when it returns, so the parents can be
+    /// reopened, and the next attempt can refresh or acquire the lock.
+    async fn restart<T>(
+        &self,
+        rq: &Request,
+        attempt: impl AsyncFn() -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        for _ in 0..MAX_RESTARTS {
+            match attempt().await {
+                // Rare branches are on the heap, which keeps the future of a request small.
+                Err(Error::ParentMoved) => Box::pin(self.refresh.reopen_parents(rq)).await?,
+                Err(error) if error.is_restart() => {}
+                result => return result.map_err(|error| self.state.header().check_error(error)),
+            }
+        }
+        Err(Errno::EIO.into())
+    }
+
+    /// See [`Rbd::read`](crate::driver::rbd::Rbd::read).
+    pub(crate) async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
+        range.check_memory(iov.bytes())?;
+        let dirty = self.cache.read(rq, range).await?;
+        if !dirty.covers(range.len()) {
+            let attempt = async || {
+                let sources = self.chain.read(rq, range, ReadMemory::Guest(iov)).await?;
+                self.refresh.validate(rq, sources).await
+            };
+            self.restart(rq, attempt).await?;
+            self.refresh.validate_snapshot(rq).await?;
+        }
+        dirty.copy_to(iov);
+        Ok(())
+    }
+
+    /// See [`Rbd::write`](crate::driver::rbd::Rbd::write).
+    pub(crate) async fn write(
+        &self,
+        rq: &Request,
+        iov: &GuestIov<'_>,
+        range: ByteRange,
+        is_durable: bool,
+    ) -> Result<(), Error> {
+        range.check_memory(iov.bytes())?;
+        let may_cache = Cell::new(!is_durable && self.cache.is_active());
+        let has_written_back = Cell::new(false);
+        let attempt = async || loop {
+            let guard = self.guard_for(rq, range).await?;
+            let admission =
+                if may_cache.get() { self.cache.write(&guard, iov, range) } else { Admission::WriteThrough };
+            may_cache.set(admission != Admission::WriteThrough);
+            match admission {
+                Admission::Accepted => return Ok(()),
+                Admission::NoRoom => {
+                    drop(guard);
+                    self.cache.wait_for_room(rq).await?;
+                }
+                // Older bytes must not reach the cluster after these.
+                Admission::WriteThrough if self.cache.overlaps(range) && !has_written_back.replace(true) => {
+                    drop(guard);
+                    Box::pin(self.write_back_range(rq, range)).await?;
+                }
+                Admission::WriteThrough => return self.writer.write(rq, &guard, iov, range).await,
+            }
+        };
+        self.restart(rq, attempt).await
+    }
+
+    /// See [`Rbd::write_zeroes`](crate::driver::rbd::Rbd::write_zeroes).
+    pub(crate) async fn write_zeroes(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
+        self.write_back_range(rq, range).await?;
+        let attempt = async || {
+            let guard = self.guard_for(rq, range).await?;
+            Discard { rq, objects: &self.objects, context: &guard }
+                .zero(|| self.state.layout().objects(range))
+                .await
+        };
+        self.restart(rq, attempt).await
+    }
+
+    /// See [`Rbd::discard`](crate::driver::rbd::Rbd::discard).
+    pub(crate) async fn discard(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
+        self.write_back_range(rq, range).await?;
+        let attempt = async || {
+            let guard = self.lock.shared(rq, Purpose::Discard).await?;
+            Discard { rq, objects: &self.objects, context: &guard }.blocks(range).await
+        };
+        self.restart(rq, attempt).await
+    }
+
+    /// Takes a shared guard for a write of a range. Grows the image first if the range ends behind its end.
+    async fn guard_for(&self, rq: &Request, range: ByteRange) -> Result<SharedGuard<'_>, Error> {
+        if range.end() > self.state.size() {
+            Box::pin(self.grow(rq, range.end())).await?;
+        }
+        let guard = self.lock.shared(rq, Purpose::Write).await?;
+        // Another client may have had the lock meanwhile, and have shrunk the image.
+        if range.end() > self.state.size() {
+            return Err(Error::Again);
+        }
+        Ok(guard)
+    }
+
+    async fn grow(&self, rq: &Request, size: i64) -> Result<(), Error> {
+        // Another client may have grown the image already.
+        self.refresh.doubt_size();
+        drop(self.lock.shared(rq, Purpose::Write).await?);
+        if size <= self.state.size() {
+            return Ok(());
+        }
+        // DIVERGES: a smaller image stays so. QEMU takes this range for a part of the image, so another client has cut it off.
+        if size <= self.reported_size.load(Ordering::Acquire) {
+            return Err(Errno::EINVAL.into());
+        }
+        match self.execute(rq, Operation::Grow(size)).await {
+            // DIVERGES: QEMU pauses the virtual machine for this one alone.
+            Err(Error::Errno(errno)) if errno == Errno::EDQUOT => Err(Errno::ENOSPC.into()),
+            result => result.map(drop),
+        }
+    }
+
+    /// See [`Rbd::flush`](crate::driver::rbd::Rbd::flush).
+    // DIVERGES: no flush succeeds as long as acknowledged bytes are missing.
+    pub(crate) async fn flush(&self, rq: &Request) -> Result<(), Error> {
+        self.cache.saw_flush();
+        self.make_durable(rq).await
+    }
+
+    /// Makes all acknowledged writes durable.
+    ///
+    /// # Errors
+    /// The first one; what could not be written stays dirty.
+    pub(super) async fn make_durable(&self, rq: &Request) -> Result<(), Error> {
+        let written = self.write_back(rq, None).await;
+        let waited = self.cache.wait_for_write_arounds(rq, None).await;
+        written.and(waited.map_err(Error::from)).and(self.cache.check_not_lost())
+    }
+
+    /// Waits until nothing that the cache has of a range can be overtaken.
+    async fn write_back_range(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
+        self.cache.wait_for_write_arounds(rq, Some(range)).await?;
+        self.write_back(rq, Some(range)).await
+    }
+
+    /// Writes back the dirty objects of a range; without a range, all. After an error it goes on with the other objects.
+    ///
+    /// # Errors
+    /// The first one.
+    pub(super) async fn write_back(&self, rq: &Request, range: Option<ByteRange>) -> Result<(), Error> {
+        let mut result = Ok(());
+        if self.cache.is_dirty() {
+            let write_back = WriteBack::new(&self.cache, range);
+            for window in 0..write_back.windows() {
+                let attempt = async || {
+                    while let Some(guard) =
+                        self.lock.shared_if(rq, Purpose::Write, || self.cache.is_dirty()).await?
+                    {
+                        if write_back.step(rq, guard, window).await? {
+                            break;
+                        }
+                    }
+                    Ok(())
+                };
+                result = result.and(self.restart(rq, attempt).await);
+            }
+        }
+        match result {
+            Err(_) => WriteBack::report_if_blocklisted(&self.cache),
+            Ok(()) if range.is_none() => self.cache.reset_report(),
+            Ok(()) => {}
+        }
+        result
+    }
+
+    /// See [`Rbd::block_status`](crate::driver::rbd::Rbd::block_status).
+    // DIVERGES: found out object by object; the C driver takes an image without fast-diff for data all over. A range beyond the
+    // end reads as zeroes; the C driver aborts.
+    pub(crate) async fn block_status(
+        &self,
+        rq: &Request,
+        want_zero: bool,
+        range: ByteRange,
+    ) -> Result<BlockStatus, Error> {
+        // The block layer counts in sectors, also where the image ends within one.
+        if range.end().saturating_sub(self.state.size()) >= SECTOR {
+            // Another client may have grown the image, and have written there.
+            self.refresh.doubt_size();
+            self.refresh.block_and_refresh(rq).await?;
+        }
+        let inside = range.truncate(self.state.size().saturating_sub(range.offset()));
+        if inside.is_empty() {
+            return Ok(BlockStatus { bytes: range.bytes(), zero: true });
+        }
+        self.state.check_not_removed()?;
+        self.write_back_range(rq, inside).await?;
+        let attempt = async || {
+            let (status, sources) = self.chain.block_status(rq, want_zero, inside).await?;
+            self.refresh.validate(rq, sources).await.map(|()| status)
+        };
+        let status = self.restart(rq, attempt).await?;
+        Ok(if status.bytes == inside.bytes() {
+            BlockStatus { bytes: range.bytes(), ..status }
+        } else {
+            status
+        })
+    }
+
+    /// Runs an operation for QEMU. See [`Operation::execute`].
+    ///
+    /// # Errors
+    /// Why the operation is refused or has failed.
+    pub(crate) async fn execute(
+        &self,
+        rq: &Request,
+        operation: Operation<'_>,
+    ) -> Result<Option<ParentSpec>, Error> {
+        let Self { state, chain, objects, refresh, lock, .. } = self;
+        let attempt =
+            async || match operation.execute(Layers { rq, state, chain, objects, refresh, lock }).await {
+                Err(Error::LockLost) if !operation.is_repeatable() => Ok(Err(Error::LockLost)),
+                result => result.map(Ok),
+            };
+        let result = self.restart(rq, attempt).await.and_then(|result| result);
+        match operation {
+            Operation::Resize(_) if result.is_ok() => {
+                self.reported_size.store(state.size(), Ordering::Release)
+            }
+            // QEMU does not ask for the length after these.
+            Operation::Grow(_) | Operation::Rollback(_) => {
+                self.reported_size.fetch_max(state.size(), Ordering::AcqRel);
+            }
+            _ => {}
+        }
+        result.map_err(|error| operation.explain(error))
+    }
+
+    /// How the image is encrypted, also if this driver doesn't decrypt it.
+    ///
+    /// # Errors
+    /// The cluster's.
+    pub(crate) async fn probe(&self, rq: &Request) -> Result<Option<Probe>, Errno> {
+        let start = read_start(rq, self.chain.ancestry().walk(self.state.data()), 0, PROBE_SIZE).await?;
+        Ok(start.first_chunk().and_then(Probe::new))
+    }
+}

@@ -1,0 +1,373 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Gives out guards under which the image may be changed, and acquires and releases the exclusive lock for that. Source: RBD format document,
+//! section 12.
+//!
+//! After an acquisition the header and the object map are read again. Before a release all dirty bytes are written, and no operation is on its
+//! way to an OSD. The lock order is: the write context, then the cookie of the exclusive lock.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::cache::Cache;
+use super::objects::Objects;
+use super::refresh::Refresh;
+use super::state::{ExclusiveGuard, ImageState, Purpose, SharedGuard, WriteContext};
+use crate::driver::rbd::cluster::readiness::Reason;
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::features::Features;
+use crate::driver::rbd::format::notify::Message;
+use crate::driver::rbd::jobs::Job;
+use crate::driver::rbd::owner::acquire::Next;
+use crate::driver::rbd::owner::lock::{Event, State};
+use crate::driver::rbd::owner::object_map::LockedMap;
+use crate::driver::rbd::owner::Owner;
+use crate::driver::rbd::refusal::{self, Access};
+use crate::errno::Errno;
+use crate::host::{qemu, spawn_waiting, Request};
+
+/// How long the main loop waits for the lock. A request in a coroutine waits as long as the owner lives.
+const MAIN_LOOP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an acquisition waits for a watch before it checks why there is none.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a client that has requested the lock has to acquire it, before this client competes again.
+pub(super) const GRACE: Duration = Duration::from_millis(200);
+
+/// The exclusive lock of an open image.
+#[derive(Debug)]
+pub(super) struct ExclusiveLock {
+    state: Arc<ImageState>,
+    objects: Arc<Objects>,
+    cache: Arc<Cache>,
+    refresh: Arc<Refresh>,
+    /// The last message about why nothing can be written.
+    reported: Mutex<Option<String>>,
+}
+
+impl ExclusiveLock {
+    pub(super) fn new(
+        state: Arc<ImageState>,
+        objects: Arc<Objects>,
+        cache: Arc<Cache>,
+        refresh: Arc<Refresh>,
+    ) -> Self {
+        Self { state, objects, cache, refresh, reported: Mutex::new(None) }
+    }
+
+    fn owner(&self) -> &Arc<Owner> {
+        self.state.owner()
+    }
+
+    /// Takes a shared guard to change objects. The header is current then, and this client owns the lock if the image has one.
+    ///
+    /// # Errors
+    /// Why nothing can be written.
+    pub(super) async fn shared(&self, rq: &Request, purpose: Purpose) -> Result<SharedGuard<'_>, Error> {
+        if let Some(guard) = self.state.try_shared() {
+            return Ok(guard);
+        }
+        // On the heap, which keeps the future of a write small.
+        Box::pin(self.shared_if(rq, purpose, || true)).await?.ok_or_else(|| Errno::EIO.into())
+    }
+
+    /// As [`ExclusiveLock::shared`], for work that another request may do meanwhile. `None` as soon as `is_needed` is false, so that the lock is
+    /// not requested for nothing.
+    ///
+    /// # Errors
+    /// Why nothing can be written.
+    pub(super) async fn shared_if(
+        &self,
+        rq: &Request,
+        purpose: Purpose,
+        is_needed: impl Fn() -> bool,
+    ) -> Result<Option<SharedGuard<'_>>, Error> {
+        let readiness = &self.state.header().readiness;
+        // Without a watch no notification arrives, so every write has to refresh once.
+        let mut has_refreshed = false;
+        while is_needed() {
+            self.state.header().check_not_blocklisted()?;
+            let guard = self.state.context().shared(rq, purpose).await?;
+            if readiness.is_ready()
+                || has_refreshed && readiness.is_ready_but_for(Reason::WatchLost)
+                || purpose == Purpose::Discard && self.refresh.can_be_skipped(rq, &guard).await
+            {
+                return Ok(Some(guard));
+            }
+            drop(guard);
+            let mut guard = self.state.context().block_writes(rq).await?;
+            if !is_needed() {
+                break;
+            }
+            self.make_ready(rq, &mut guard).await?;
+            has_refreshed = true;
+        }
+        Ok(None)
+    }
+
+    /// Takes the exclusive guard to change the header. Then this client owns the lock, the header is current, and all acknowledged writes are
+    /// durable. Outside of coroutines the node has to be drained, as the waiting thread would have to complete the writes in flight.
+    ///
+    /// # Errors
+    /// `EROFS` if the image is open for reading; why nothing can be changed.
+    pub(super) async fn exclusive(&self, rq: &Request) -> Result<ExclusiveGuard<'_>, Error> {
+        if self.state.access() == Access::Read {
+            return Err(Errno::EROFS.into());
+        }
+        let mut guard = self.state.context().block_writes(rq).await?;
+        if self.owner().lock.state() == State::Disabled {
+            // Another client may have changed the header, and its notification may not have arrived yet.
+            self.state.require_refresh();
+        }
+        self.make_ready(rq, &mut guard).await?;
+        refusal::check_maintenance(guard.op_features)?;
+        self.refresh.write_back(rq, &mut guard).await?;
+        self.cache.check_not_lost()?;
+        self.objects.sender().wait_for_timed_out(rq).await?;
+        Ok(guard)
+    }
+
+    /// Writes all dirty bytes back, for a caller with the exclusive guard. Acquires the lock again if it was lost.
+    ///
+    /// # Errors
+    /// The cluster's; what could not be written stays dirty.
+    pub(super) async fn write_back(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
+        while self.cache.is_dirty() {
+            // Unless this client owns the lock, another one may have shrunk the image.
+            if self.owner().lock.state() != State::Locked {
+                self.make_ready(rq, context).await?;
+            }
+            match self.refresh.write_back(rq, context).await {
+                Err(Error::LockLost) => {}
+                result => return result,
+            }
+        }
+        Ok(())
+    }
+
+    /// Refreshes and acquires the lock, as far as that is needed.
+    async fn make_ready(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
+        self.state.header().check_not_blocklisted()?;
+        if self.state.header().readiness.has(Reason::WatchLost) {
+            self.state.require_refresh();
+        }
+        self.refresh.refresh_if_required(rq, context).await.inspect_err(|error| self.report(error))?;
+        if self.owner().lock.state().allows_writes() {
+            return Ok(());
+        }
+        if let Err(error) = self.acquire(rq, context).await {
+            self.give_up_acquiring(rq).await;
+            self.report(&error);
+            return Err(error);
+        }
+        self.owner().lock.set_wanted(true);
+        *self.reported.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        Ok(())
+    }
+
+    /// Tells the user once why nothing can be written, as a request only returns an errno.
+    fn report(&self, error: &Error) {
+        if matches!(error, Error::Errno(_) | Error::Blocklisted(_)) {
+            return;
+        }
+        let text = error.to_string();
+        let mut last = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.as_ref() != Some(&text) {
+            qemu::report_error(&text);
+            *last = Some(text);
+        }
+    }
+
+    /// Tries to acquire the lock until that succeeds or fails.
+    ///
+    /// # Errors
+    /// As [`Owner::try_take`]; `EBUSY` if the main loop has waited for [`MAIN_LOOP_TIMEOUT`].
+    async fn acquire(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
+        let (begun, mut refused_since) = (Instant::now(), None);
+        // A map from an earlier ownership is outdated.
+        context.map = None;
+        loop {
+            self.owner().transition(Event::Acquire);
+            let seen = self.owner().watcher.lock_news();
+            match self.try_acquire(rq, context, &mut refused_since).await? {
+                Next::Taken => return Ok(()),
+                Next::Again => {}
+                Next::Wait(timeout) => {
+                    let owner = Arc::clone(self.owner());
+                    spawn_waiting(rq, move || owner.watcher.wait_for_lock_news(seen, timeout)).await?;
+                }
+            }
+            if !rq.is_coroutine() && begun.elapsed() > MAIN_LOOP_TIMEOUT {
+                return Err(Errno::EBUSY.into());
+            }
+        }
+    }
+
+    async fn try_acquire(
+        &self,
+        rq: &Request,
+        context: &mut WriteContext,
+        refused_since: &mut Option<Instant>,
+    ) -> Result<Next, Error> {
+        let Some(watch) = self.working_watch(rq).await? else { return Ok(Next::Again) };
+        let mut cookie = self.owner().cookie.write(rq).await?;
+        if self.owner().watcher.working_handle() != Some(watch) {
+            // The watcher has renewed the cookie already, and would not do so again for a lock with the old handle.
+            return Ok(Next::Again);
+        }
+        let taken = self.owner().try_take(rq, watch, &mut cookie, refused_since).await;
+        drop(cookie);
+        match taken? {
+            Next::Taken => self.post_acquire(rq, context).await,
+            next => Ok(next),
+        }
+    }
+
+    /// Reads the header and the object map as the last owner has left them, and then allows writes.
+    async fn post_acquire(&self, rq: &Request, context: &mut WriteContext) -> Result<Next, Error> {
+        // This may take long, so the cookie is unlocked meanwhile. The lock has to name a new watch soon, or other clients take this one for dead.
+        let loaded = self.load(rq, context).await;
+        let owner = self.owner();
+        let mut cookie = owner.cookie.write(rq).await?;
+        if owner.lock.state() == State::Disabled {
+            // The feature was disabled meanwhile. If it is enabled again, nobody would release this lock.
+            owner.unlock(rq, &mut cookie).await?;
+            return loaded.map(|()| Next::Taken);
+        }
+        if loaded.is_ok() && cookie.is_some() && *cookie == owner.watcher.working_handle() {
+            // The cookie is still locked, so the next renewal of the watch finds the lock held.
+            owner.transition(Event::Acquired);
+            drop(cookie);
+            owner.jobs.add(Job::NotifyAcquired);
+            return Ok(Next::Taken);
+        }
+        drop(cookie);
+        // The watch was lost meanwhile, so other clients may have taken this one for dead.
+        self.unlock(rq, context).await;
+        loaded.map(|()| Next::Again)
+    }
+
+    async fn load(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
+        self.refresh.refresh(rq, context).await?;
+        if context.features.contains(Features::OBJECT_MAP) {
+            context.map = LockedMap::load(self.owner(), rq, context.flags, self.state.object_count()).await?;
+        }
+        Ok(())
+    }
+
+    /// Acquires the lock again that this client has released for another one, if it is free. For the worker; blocks.
+    ///
+    /// # Errors
+    /// The cluster's.
+    pub(super) async fn reacquire(&self, rq: &Request) -> Result<(), Error> {
+        let owner = self.owner();
+        // Further clients may be waiting for the lock.
+        owner.watcher.wait_for_lock_news(owner.watcher.lock_news(), GRACE);
+        if !owner.lock.should_reacquire() {
+            return Ok(());
+        }
+        let mut guard = self.state.context().block_writes(rq).await?;
+        let mut cookie = owner.cookie.write(rq).await?;
+        let Some(watch) = owner.watcher.working_handle() else { return Ok(()) };
+        if !owner.lock.should_reacquire() || !owner.header.lock_info(rq).await?.lockers.is_empty() {
+            return Ok(());
+        }
+        guard.map = None;
+        owner.transition(Event::Acquire);
+        let taken = owner.take_free(rq, watch, &mut cookie).await;
+        drop(cookie);
+        let taken = match taken {
+            Ok(Next::Taken) => self.post_acquire(rq, &mut guard).await,
+            other => other,
+        };
+        if !matches!(taken, Ok(Next::Taken)) {
+            self.give_up_acquiring(rq).await;
+        }
+        taken.map(drop)
+    }
+
+    /// The handle of a working watch; waits for one that is being registered. `None` after [`WATCH_TIMEOUT`].
+    ///
+    /// # Errors
+    /// Why there will be no watch; `ETIMEDOUT` if the user has set a timeout for operations.
+    async fn working_watch(&self, rq: &Request) -> Result<Option<u64>, Error> {
+        if let Some(watch) = self.owner().watcher.working_handle() {
+            return Ok(Some(watch));
+        }
+        let (owner, header) = (Arc::clone(self.owner()), self.state.header());
+        let watch = spawn_waiting(rq, move || owner.watcher.wait_for_watch(WATCH_TIMEOUT)).await?;
+        header.check_not_blocklisted()?;
+        self.state.check_not_removed()?;
+        let watch =
+            watch.map_err(|errno| Error::Open { image: header.text(), what: "watching it", errno })?;
+        if watch.is_none() && header.pool.cluster().has_op_timeout() {
+            return Err(Errno::from_code(libc::ETIMEDOUT).into());
+        }
+        Ok(watch)
+    }
+
+    /// Ends an acquisition that has failed. The cluster may have granted the lock all the same.
+    async fn give_up_acquiring(&self, rq: &Request) {
+        let is_free = self.owner().cookie.write(rq).await.is_ok_and(|cookie| cookie.is_none());
+        self.owner().transition(if is_free { Event::Free } else { Event::Doubt });
+    }
+
+    /// Releases the lock when the writes in flight have completed, and notifies the other clients. Then writes stay blocked for `grace`, or
+    /// until another client has acquired the lock. Blocks.
+    ///
+    /// # Errors
+    /// If dirty bytes can't be written; then the lock stays.
+    pub(super) async fn release(&self, rq: &Request, grace: Duration) -> Result<(), Error> {
+        self.release_if(rq, grace, |_| true).await
+    }
+
+    /// Releases a lock that the cluster may still have for this client, unless a write has confirmed the ownership meanwhile.
+    ///
+    /// # Errors
+    /// As [`ExclusiveLock::release`].
+    pub(super) async fn release_stale(&self, rq: &Request) -> Result<(), Error> {
+        self.release_if(rq, Duration::ZERO, State::is_stale).await
+    }
+
+    async fn release_if(
+        &self,
+        rq: &Request,
+        grace: Duration,
+        is_due: fn(State) -> bool,
+    ) -> Result<(), Error> {
+        let mut guard = self.state.context().block_writes(rq).await?;
+        self.write_back(rq, &mut guard).await?;
+        let owner = self.owner();
+        let seen = owner.watcher.lock_news();
+        if is_due(owner.lock.state()) && self.unlock(rq, &mut guard).await {
+            owner.notify_lock(rq, Message::ReleasedLock).await;
+            owner.watcher.wait_for_lock_news(seen, grace);
+        }
+        Ok(())
+    }
+
+    /// Releases the locks of the object map and of the image, for a caller with the exclusive guard who has written the cache back. False if
+    /// there was no lock, or if the cluster may still have it; then the worker tries again.
+    pub(super) async fn unlock(&self, rq: &Request, context: &mut WriteContext) -> bool {
+        let owner = self.owner();
+        owner.transition(Event::Release);
+        let timed_out = self.objects.sender().wait_for_timed_out(rq).await;
+        if let Some(map) = context.map.take_if(|_| timed_out.is_ok()) {
+            // As in `post_acquire`, slow steps run while the cookie is unlocked.
+            map.unlock(owner, rq).await;
+        }
+        let Ok(mut cookie) = owner.cookie.write(rq).await else {
+            owner.transition(Event::Doubt);
+            return false;
+        };
+        if timed_out.is_err() {
+            // An OSD could execute a write of this client after those of the next owner, so the lock stays, if it is still there.
+            *cookie = owner.find_own(rq).await.unwrap_or(*cookie);
+            owner.transition(if cookie.is_some() { Event::Doubt } else { Event::Free });
+            return false;
+        }
+        let unlocked = owner.unlock(rq, &mut cookie).await;
+        owner.transition(if unlocked.is_ok() { Event::Free } else { Event::Doubt });
+        unlocked.unwrap_or(false)
+    }
+}

@@ -1,0 +1,98 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! What one operation does to a data object. No I/O.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::extents::Extents;
+use super::new_object::NewObject;
+use crate::backend::rados::WriteOp;
+use crate::driver::rbd::data::DataObjects;
+use crate::driver::rbd::format::striping::ObjectRange;
+use crate::errno::Errno;
+use crate::iov::Span;
+use crate::range::as_len;
+
+/// A change of a range of an object.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Change<'a> {
+    /// Writes bytes as they are to be stored: the caller has encrypted them.
+    Write(Span<'a>),
+    /// Encrypts and writes generations of extents, the oldest first. The extents have offsets of their own.
+    Extents(&'a [Arc<Extents>]),
+    /// Truncates the object if the range reaches its end, and zeroes the range otherwise.
+    Discard,
+    /// Zeroes the range. Unlike a truncation this never makes an object longer.
+    Zero,
+    /// Leaves an empty object, which hides the parent's data.
+    CreateAndTruncate,
+    /// Removes the object.
+    Remove,
+}
+
+impl Change<'_> {
+    /// The bytes of the object that the change overwrites; empty unless they are contiguous.
+    pub(super) fn replaced(self, range: &ObjectRange) -> Range<usize> {
+        match self {
+            Self::Extents([extents]) => extents.range().unwrap_or_default(),
+            Self::Extents(_) => 0..0,
+            _ => as_len(range.offset)..as_len(range.offset.saturating_add(range.length)),
+        }
+    }
+}
+
+/// What has to be true of an object, or else the operation fails and changes nothing.
+#[derive(Debug)]
+pub(super) enum Condition {
+    None,
+    /// The object exists: `ENOENT`.
+    Exists,
+    /// The object has this version: `ERANGE` or `EOVERFLOW`.
+    Version(u64),
+    /// The object is missing: `EEXIST`. The operation creates it with this content.
+    Create(NewObject),
+}
+
+/// One operation on a data object.
+#[derive(Debug)]
+pub(super) struct Mutation<'a> {
+    pub(super) range: ObjectRange,
+    pub(super) condition: Condition,
+    /// `None` if the operation only creates the object.
+    pub(super) change: Option<Change<'a>>,
+}
+
+impl Mutation<'_> {
+    /// The operation of the library, which has a copy of all bytes.
+    ///
+    /// # Errors
+    /// `ENOMEM`; `EINVAL` for a part of an encrypted sector.
+    pub(super) fn into_op(self, data: &DataObjects) -> Result<WriteOp, Errno> {
+        let ObjectRange { object, offset, length, .. } = self.range;
+        let op = match self.condition {
+            Condition::None => WriteOp::new()?,
+            Condition::Exists => WriteOp::new()?.assert_exists(),
+            Condition::Version(version) => WriteOp::new()?.assert_version(version),
+            Condition::Create(content) => content.finish(),
+        };
+        let Some(change) = self.change else { return Ok(op) };
+        Ok(match change {
+            Change::Write(span) => op.write_span(span, offset),
+            Change::Extents(generations) => {
+                let mut extents = generations.iter().flat_map(|extents| extents.iter());
+                extents.try_fold(op, |op, (offset, bytes)| {
+                    let encrypted = data.encrypted(object, offset, bytes)?;
+                    Ok::<_, Errno>(op.write(encrypted.as_deref().unwrap_or(bytes), offset))
+                })?
+            }
+            Change::Discard if offset.saturating_add(length) == data.layout().object_size() => {
+                op.truncate(offset)
+            }
+            Change::Discard | Change::Zero => op.zero(offset, length),
+            Change::CreateAndTruncate => op.create().truncate(0),
+            Change::Remove => op.remove(),
+        })
+    }
+}

@@ -1,0 +1,34 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Changes of data objects, in step with the object map. Runs in coroutines, on any thread. Source: RBD format document, sections 13.4, 15
+//! and 16.
+//!
+//! The caller holds a guard of the write context, and with it the exclusive lock if the image has one. From the top:
+//!
+//! - [`Writer`] brings a guest's write into shape: it merges, encrypts, and reads the rest of a sector.
+//! - [`Discard`] chooses between removing, truncating and zeroing.
+//! - [`Objects`] runs the steps of every change: object map, operation, copyup.
+//! - [`Copyup`](copyup::Copyup) gives an object its parent's data.
+//! - [`Sender`](sender::Sender) submits an operation. No other code changes a data object.
+
+mod batches;
+mod buffer_pool;
+mod change;
+mod copyup;
+mod discard;
+mod extents;
+mod generations;
+mod new_object;
+mod request;
+mod rmw;
+mod scheduler;
+mod sender;
+mod write;
+
+pub(super) use buffer_pool::BufferPool;
+pub(super) use change::Change;
+pub(super) use discard::Discard;
+pub(super) use extents::Extents;
+pub(super) use request::Objects;
+pub(super) use write::Writer;

@@ -1,0 +1,125 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The operation that creates an object of a clone with its parent's data. No I/O.
+//!
+//! The OSDs' method `copyup` needs all data in one piece, which would cost another copy. So the operation has a write for each extent. An OSD
+//! computes a checksum of the first write if that begins at offset 0, which takes time; so the beginning is written last.
+
+use std::ops::Range;
+
+use crate::backend::rados::WriteOp;
+use crate::errno::Errno;
+use crate::range::as_u64;
+
+/// Blocks of this size, in bytes, are left out if they are zeroes.
+const BLOCK: usize = 4096;
+static ZEROES: [u8; BLOCK] = [0; BLOCK];
+
+/// An operation that creates an object; it fails with `EEXIST` if the object exists.
+#[derive(Debug)]
+pub(super) struct NewObject {
+    op: WriteOp,
+    /// The bytes of the object that the same operation overwrites later. The parent's data is left out there.
+    replaced: Range<usize>,
+    /// Where the parent's data ends.
+    end: usize,
+    /// Where the last block ends that is not zeroes; 0 if there is none.
+    written_end: usize,
+}
+
+impl NewObject {
+    /// An object without data.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    pub(super) fn new(replaced: Range<usize>) -> Result<Self, Errno> {
+        Ok(Self { op: WriteOp::new()?.create_exclusive(), replaced, end: 0, written_end: 0 })
+    }
+
+    /// Adds data that begins at `start` in the object, without its blocks of zeroes.
+    pub(super) fn add(mut self, bytes: &[u8], start: usize) -> Self {
+        for part in self.kept(start, bytes.len()) {
+            self.end = self.end.max(start.saturating_add(part.end));
+            for run in runs(bytes, part).into_iter().rev() {
+                self.written_end = self.written_end.max(start.saturating_add(run.end));
+                self.op = write(self.op, bytes, run, start);
+            }
+        }
+        self
+    }
+
+    /// Adds encrypted data from the beginning of the object on, with its zeroes. `plain` is the data before the encryption.
+    pub(super) fn add_encrypted(mut self, plain: &[u8], encrypted: &[u8]) -> Self {
+        let is_zero = runs(plain, 0..plain.len()).is_empty();
+        (self.end, self.written_end) = (encrypted.len(), if is_zero { 0 } else { encrypted.len() });
+        self.op = self.kept(0, encrypted.len()).fold(self.op, |op, part| write(op, encrypted, part, 0));
+        self
+    }
+
+    /// Whether all data was zeroes.
+    pub(super) fn is_zero(&self) -> bool {
+        self.written_end == 0
+    }
+
+    /// The operation. The object becomes as long as the parent's data, unless that is all zeroes; librbd does the same.
+    pub(super) fn finish(self) -> WriteOp {
+        if self.is_zero() || self.written_end == self.end {
+            return self.op;
+        }
+        self.op.write(&[0], as_u64(self.end.saturating_sub(1)))
+    }
+
+    /// The parts of `length` bytes from `start` on that are not replaced, relative to `start`, the last one first.
+    fn kept(&self, start: usize, length: usize) -> impl Iterator<Item = Range<usize>> {
+        let (from, to) = (self.replaced.start.saturating_sub(start), self.replaced.end.saturating_sub(start));
+        [to..length, 0..from.min(length)].into_iter().filter(|part| !part.is_empty())
+    }
+}
+
+/// Writes a range of `bytes`, which begin at `start` in the object, in aligned pieces, the last one first.
+fn write(op: WriteOp, bytes: &[u8], range: Range<usize>, start: usize) -> WriteOp {
+    const PIECE: usize = 1 << 20;
+    let (first, end) = (start.saturating_add(range.start), start.saturating_add(range.end));
+    (first / PIECE..end.div_ceil(PIECE)).rev().fold(op, |op, piece| {
+        let piece = piece.saturating_mul(PIECE);
+        let (from, to) = (piece.max(first), piece.saturating_add(PIECE).min(end));
+        op.write(
+            bytes.get(from.saturating_sub(start)..to.saturating_sub(start)).unwrap_or_default(),
+            as_u64(from),
+        )
+    })
+}
+
+/// The runs of blocks that are not zeroes, within a range.
+fn runs(bytes: &[u8], range: Range<usize>) -> Vec<Range<usize>> {
+    let mut runs: Vec<Range<usize>> = Vec::new();
+    for block in range.start / BLOCK..range.end.div_ceil(BLOCK) {
+        let block = block.saturating_mul(BLOCK);
+        let (start, end) = (block.max(range.start), block.saturating_add(BLOCK).min(range.end));
+        match runs.last_mut() {
+            _ if ZEROES.get(..end.saturating_sub(start)) == bytes.get(start..end) => {}
+            Some(last) if last.end == start => last.end = end,
+            _ => runs.push(start..end),
+        }
+    }
+    runs
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn runs_leave_out_blocks_of_zeroes() {
+        let mut content = vec![0; 5 * BLOCK + 7];
+        let all = 0..content.len();
+        assert!(runs(&content, all.clone()).is_empty() && runs(&content, 0..0).is_empty());
+        content[BLOCK] = 1;
+        content[3 * BLOCK - 1] = 1;
+        content[5 * BLOCK + 6] = 1;
+        assert_eq!(runs(&content, all), [BLOCK..3 * BLOCK, 5 * BLOCK..5 * BLOCK + 7]);
+        assert!(runs(&content, BLOCK + 1..3 * BLOCK - 1).is_empty());
+        assert_eq!(runs(&content, 7..2 * BLOCK - 7).first(), Some(&(BLOCK..2 * BLOCK - 7)));
+    }
+}

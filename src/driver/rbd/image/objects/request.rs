@@ -1,0 +1,327 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The steps of every change of data objects: update the object map, send the operations, and copy up the objects that a clone lacks.
+
+use std::cell::RefCell;
+use std::iter;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::change::{Change, Condition, Mutation};
+use super::copyup::{Copyup, Miss};
+use super::extents::Extents;
+use super::sender::Sender;
+use crate::driver::rbd::cluster::window::{for_each, join_each, WINDOW};
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::striping::ObjectRange;
+use crate::driver::rbd::image::chain::Chain;
+use crate::driver::rbd::image::state::{ImageState, Purpose, WhenFull, WriteContext};
+use crate::errno::Errno;
+use crate::host::Request;
+use crate::range::{as_len, as_u64};
+
+/// What a change does with an object that doesn't exist.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum WhenMissing {
+    /// It creates the object.
+    Create,
+    /// It creates the object only if that has to hide data of a parent.
+    HideParent,
+    /// It leaves the object out.
+    Skip,
+}
+
+/// How objects are changed.
+#[derive(Clone, Copy)]
+pub(super) struct Options<'a> {
+    pub(super) purpose: Purpose,
+    pub(super) when_full: WhenFull,
+    pub(super) when_missing: WhenMissing,
+    /// Gets the number of each object that was tried, and whether it was changed. With this a failed object doesn't stop the others.
+    pub(super) outcome: Option<&'a dyn Fn(u64, bool)>,
+}
+
+impl Options<'_> {
+    pub(super) const WRITE: Self = Self {
+        purpose: Purpose::Write,
+        when_full: WhenFull::Wait,
+        when_missing: WhenMissing::Create,
+        outcome: None,
+    };
+
+    /// Passes the result of an object to `outcome`, and returns it.
+    fn report<T>(&self, object: u64, result: Result<T, Error>) -> Result<T, Error> {
+        if let Some(outcome) = self.outcome.filter(|_| !matches!(result, Err(Error::Again))) {
+            outcome(object, result.is_ok());
+        }
+        result
+    }
+}
+
+/// The first step for one object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Skip,
+    /// Send the change. A guarded change fails if the object is missing, and a copyup follows.
+    Send {
+        is_guarded: bool,
+    },
+    /// Begin with the copyup. A guess has not been confirmed by the object map or by the cluster.
+    Copyup {
+        is_guess: bool,
+    },
+}
+
+/// A range of an object, and how many bytes the ranges before it have in the request.
+type Item = (ObjectRange, usize);
+
+/// The data objects of an image, as something to change.
+#[derive(Debug)]
+pub(crate) struct Objects {
+    state: Arc<ImageState>,
+    chain: Arc<Chain>,
+    sender: Arc<Sender>,
+    copyup: Copyup,
+}
+
+impl Objects {
+    pub(crate) fn new(state: Arc<ImageState>, chain: Arc<Chain>) -> Self {
+        let sender = Arc::new(Sender::new(Arc::clone(&state)));
+        let copyup = Copyup::new(Arc::clone(&state), Arc::clone(&chain), Arc::clone(&sender));
+        Self { state, chain, sender, copyup }
+    }
+
+    pub(super) fn state(&self) -> &ImageState {
+        &self.state
+    }
+
+    pub(super) fn chain(&self) -> &Chain {
+        &self.chain
+    }
+
+    pub(crate) fn sender(&self) -> &Sender {
+        &self.sender
+    }
+
+    pub(crate) fn copyup(&self) -> &Copyup {
+        &self.copyup
+    }
+
+    /// Changes ranges of objects. `ranges` has to give the same ranges at each call, in ascending order. `change` gets a range, and the number
+    /// of bytes in the ranges before it.
+    ///
+    /// # Errors
+    /// The first one of the cluster or of `change`; a restart.
+    pub(super) async fn change<'a, R: Iterator<Item = ObjectRange>>(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        options: Options<'_>,
+        ranges: impl Fn() -> R,
+        change: impl Fn(&ObjectRange, usize) -> Result<Change<'a>, Errno>,
+    ) -> Result<(), Error> {
+        let step = |range: &ObjectRange| self.first_step(context, options.when_missing, range);
+        let needs_update = |range: &ObjectRange| {
+            context.needs_pre_update(range.object) && matches!(step(range), Step::Send { .. })
+        };
+        // Rare branches are on the heap, which keeps the future of a write small.
+        if ranges().any(|range| needs_update(&range)) {
+            Box::pin(self.pre_update(rq, context, ranges().filter(needs_update).map(|range| range.object)))
+                .await?;
+        }
+        // The writes count as in flight before the sender looks at the map.
+        let _in_flight = context.map.as_ref().map(|map| map.begin(|| ranges().map(|range| range.object)));
+        let generation = self.copyup.generation();
+        let missing = RefCell::new(Vec::new());
+        let to_send = with_offsets(ranges()).filter_map(|item| match step(&item.0) {
+            Step::Skip => None,
+            Step::Send { is_guarded } => Some((item, is_guarded)),
+            Step::Copyup { is_guess } => {
+                missing.borrow_mut().push((item, is_guess));
+                None
+            }
+        });
+        let start = |((range, at), is_guarded): &(Item, bool)| {
+            let condition = if *is_guarded { Condition::Exists } else { Condition::None };
+            let mutation = Mutation { range: *range, condition, change: Some(change(range, *at)?) };
+            let started = self.sender.start(rq, context, context.pool(options.when_full), mutation);
+            started.or_else(|error| options.report(range.object, Err(error)))
+        };
+        let completed = |(item, is_guarded): &(Item, bool), ret| {
+            let object = item.0.object;
+            let result = match self.sender.finish(object, ret) {
+                Err(errno) if errno == Errno::ENOENT && *is_guarded => {
+                    self.chain.set_exists(object, false);
+                    missing.borrow_mut().push((*item, false));
+                    return Ok(());
+                }
+                Err(errno) if errno == Errno::ENOENT && options.when_missing != WhenMissing::Create => Ok(()),
+                result => result.inspect(|()| self.chain.set_exists(object, true)),
+            };
+            options.report(object, result.map_err(Error::from))
+        };
+        let sent = for_each(rq, to_send, start, completed).await;
+        let missing = missing.take();
+        if missing.is_empty() {
+            return sent;
+        }
+        let copy = async |rq: &Request, ((range, at), is_guess): (Item, bool)| {
+            let miss = Miss { generation, is_guess, purpose: options.purpose, when_full: options.when_full };
+            let copied = self.copyup.change(rq, context, &range, Some(change(&range, at)?), miss).await;
+            options.report(range.object, copied)
+        };
+        Box::pin(self.copy_up_all(rq, sent, options.outcome.is_some(), &missing, copy)).await
+    }
+
+    /// Runs the copyups of a change, some at a time. `result` is that of the change so far. With `goes_on` an error of the cluster does not
+    /// stop the remaining copyups, unless it is a timeout: they could all take that long.
+    async fn copy_up_all<T: Copy>(
+        &self,
+        rq: &Request,
+        mut result: Result<(), Error>,
+        goes_on: bool,
+        items: &[T],
+        copy: impl AsyncFn(&Request, T) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let mut has_timed_out = false;
+        for items in items.chunks(self.copyup.concurrency()) {
+            if result.as_ref().is_err_and(|error| !goes_on || has_timed_out || error.is_restart()) {
+                break;
+            }
+            for copied in rq.join_all(items.iter().copied(), &copy).await {
+                match copied {
+                    Err(Error::Errno(errno)) => {
+                        has_timed_out |= errno.code() == libc::ETIMEDOUT;
+                        result = result.and(Err(errno.into()));
+                    }
+                    // Any other error concerns all objects.
+                    copied => copied?,
+                }
+            }
+        }
+        result
+    }
+
+    fn first_step(&self, context: &WriteContext, when_missing: WhenMissing, range: &ObjectRange) -> Step {
+        let object = range.object;
+        if when_missing != WhenMissing::Skip && self.is_guarded(context, range) {
+            // With a map there is no need to guess.
+            let may_guess = when_missing == WhenMissing::Create && context.map.is_none();
+            let is_guess = may_guess && self.chain.is_probably_missing(object);
+            return if is_guess || context.is_absent(object) {
+                Step::Copyup { is_guess }
+            } else {
+                Step::Send { is_guarded: true }
+            };
+        }
+        let creates = match when_missing {
+            WhenMissing::Create => true,
+            WhenMissing::HideParent => self.chain.has_parent_data(object),
+            WhenMissing::Skip => false,
+        };
+        if creates || !context.is_absent(object) {
+            Step::Send { is_guarded: false }
+        } else {
+            Step::Skip
+        }
+    }
+
+    /// Whether a change needs a copyup if its object is missing. A change of the whole object replaces all of the parent's data, but snapshots
+    /// have to keep that data.
+    pub(crate) fn is_guarded(&self, context: &WriteContext, range: &ObjectRange) -> bool {
+        self.chain.has_parent_data(range.object)
+            && (range.length != self.state.layout().object_size() || context.has_snapshots())
+    }
+
+    /// Whether an object has parent data, and is not known to exist. Only a hint: a change needs its guard in any case.
+    pub(crate) fn may_need_copyup(&self, context: &WriteContext, object: u64) -> bool {
+        self.chain.has_parent_data(object)
+            && context
+                .valid_map()
+                .map_or_else(|| !self.chain.has_existed(object), |map| map.is_absent(object))
+    }
+
+    /// Marks objects as existing in the object map, before they are changed. `objects` are in ascending order.
+    ///
+    /// # Errors
+    /// The cluster's; [`Error::LockLost`].
+    pub(crate) async fn pre_update(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        objects: impl Iterator<Item = u64>,
+    ) -> Result<(), Error> {
+        let Some(map) = &context.map else { return Ok(()) };
+        let update = async |rq: &Request, run| map.pre_update(self.state.owner(), rq, run).await;
+        join_each(rq, WINDOW, runs(objects.filter(|object| context.needs_pre_update(*object))), update).await
+    }
+
+    /// Writes generations of extents to objects, which are in ascending order. See [`Options::outcome`].
+    ///
+    /// # Errors
+    /// As [`Objects::change`].
+    pub(crate) async fn write_extents(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        objects: &[(u64, &[Arc<Extents>])],
+        outcome: &dyn Fn(u64, bool),
+    ) -> Result<(), Error> {
+        let range = |(object, generations): &(u64, &[Arc<Extents>])| {
+            // Only the length matters: it tells whether a generation fills the object.
+            let length = generations.iter().map(|extents| extents.bytes()).max().unwrap_or(0);
+            ObjectRange::of(*object, 0, as_u64(length))
+        };
+        let change = |range: &ObjectRange, _| {
+            let index = objects.binary_search_by_key(&range.object, |(object, _)| *object);
+            let found = index.ok().and_then(|index| objects.get(index));
+            found.map(|(_, generations)| Change::Extents(generations)).ok_or(Errno::EINVAL)
+        };
+        let options = Options { outcome: Some(outcome), ..Options::WRITE };
+        self.change(rq, context, options, || objects.iter().map(range), change).await
+    }
+
+    /// Starts a change that no request waits for; see [`Sender::start_detached`]. It neither updates the object map nor copies up: a guarded
+    /// change of a missing object ends with `ENOENT`.
+    ///
+    /// # Errors
+    /// [`Error::Again`] if the object is not in the map; the library's.
+    pub(crate) fn change_detached(
+        &self,
+        context: &WriteContext,
+        range: ObjectRange,
+        change: Change<'_>,
+        ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
+    ) -> Result<(), Error> {
+        let is_guarded = self.is_guarded(context, &range);
+        let condition = if is_guarded { Condition::Exists } else { Condition::None };
+        self.sender.start_detached(context, Mutation { range, condition, change: Some(change) }, ended)?;
+        if !is_guarded {
+            self.chain.set_exists(range.object, true);
+        }
+        Ok(())
+    }
+}
+
+/// The runs of consecutive numbers.
+pub(super) fn runs(objects: impl Iterator<Item = u64>) -> impl Iterator<Item = Range<u64>> {
+    let mut objects = objects.peekable();
+    iter::from_fn(move || {
+        let first = objects.next()?;
+        let mut run = first..first.saturating_add(1);
+        while objects.next_if_eq(&run.end).is_some() {
+            run.end = run.end.saturating_add(1);
+        }
+        Some(run)
+    })
+}
+
+/// Adds to each range how many bytes the ranges before it have.
+pub(super) fn with_offsets(ranges: impl Iterator<Item = ObjectRange>) -> impl Iterator<Item = Item> {
+    ranges.scan(0_usize, |next, range| {
+        let at = *next;
+        *next = at.saturating_add(as_len(range.length));
+        Some((range, at))
+    })
+}

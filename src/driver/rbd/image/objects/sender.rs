@@ -1,0 +1,218 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Submits the operations that change data objects, and remembers those that have timed out.
+//!
+//! With `rados_osd_op_timeout` librados gives an operation up, but an OSD may still execute it later. So before another client gets the lock,
+//! or a snapshot is made, this client sends a read to each such object that is ordered with writes. An OSD executes the operations of one client
+//! on one object in order, so after its answer no older change is on its way.
+
+use std::collections::BTreeSet;
+use std::ffi::CStr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::change::{Change, Condition, Mutation};
+use crate::backend::rados::{Operation, PoolHandle};
+use crate::driver::rbd::cluster::window::for_each;
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::object_map::State;
+use crate::driver::rbd::image::state::{ImageState, WhenFull, WriteContext};
+use crate::errno::Errno;
+use crate::host::Request;
+
+/// How many objects with a timeout are remembered. With more the lock is never released: the next owner has to blocklist this client.
+const MAX_TIMED_OUT: usize = 65_536;
+
+/// The only code that changes data objects.
+#[derive(Debug)]
+pub(crate) struct Sender {
+    state: Arc<ImageState>,
+    timed_out: Arc<TimedOut>,
+}
+
+impl Sender {
+    pub(super) fn new(state: Arc<ImageState>) -> Self {
+        Self { state, timed_out: Arc::default() }
+    }
+
+    /// Calls `call` with the name of an object, if the object map allows the change.
+    ///
+    /// # Errors
+    /// [`Error::Again`] if a removal has begun since the caller's update of the map.
+    fn submit<T>(
+        &self,
+        context: &WriteContext,
+        object: u64,
+        is_removal: bool,
+        call: impl FnOnce(&CStr) -> T,
+    ) -> Result<T, Error> {
+        // The read lock is held during the call, so a write that finds its object in the map is sent before any removal.
+        let states = context.map.as_ref().filter(|_| !is_removal).map(|map| map.states());
+        if states.as_ref().is_some_and(|states| states.state(object) != Some(State::Exists)) {
+            return Err(Error::Again);
+        }
+        Ok(call(self.state.data().identity.names.name(object).as_c_str()))
+    }
+
+    /// Starts an operation of a request, which passes the result to [`Sender::finish`].
+    ///
+    /// # Errors
+    /// [`Error::Again`]; those of [`Mutation::into_op`].
+    pub(super) fn start(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        pool: &PoolHandle,
+        mutation: Mutation<'_>,
+    ) -> Result<Operation, Error> {
+        let (range, is_removal) = (mutation.range, matches!(mutation.change, Some(Change::Remove)));
+        let is_whole = range.length == self.state.layout().object_size();
+        // The library's plain calls are cheaper than a compound operation.
+        match (&mutation.condition, mutation.change) {
+            (Condition::None, Some(Change::Write(span))) => {
+                self.submit(context, range.object, false, |name| {
+                    if is_whole {
+                        pool.write_full(rq, name, span)
+                    } else {
+                        pool.write(rq, name, span, range.offset)
+                    }
+                })
+            }
+            (Condition::None, Some(Change::Remove)) => {
+                self.submit(context, range.object, true, |name| pool.remove(rq, name))
+            }
+            _ => {
+                let op = mutation.into_op(self.state.data())?;
+                self.submit(context, range.object, is_removal, |name| pool.change(rq, name, op))
+            }
+        }
+    }
+
+    /// Turns what the library has returned for an object into a result, and remembers a timeout.
+    pub(super) fn finish(&self, object: u64, ret: i64) -> Result<(), Errno> {
+        self.timed_out.record(object, Errno::check(ret).map(drop))
+    }
+
+    /// Starts one operation, and waits for its result, which is the inner one.
+    ///
+    /// # Errors
+    /// As [`Sender::start`].
+    pub(super) async fn send(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        pool: &PoolHandle,
+        mutation: Mutation<'_>,
+    ) -> Result<Result<(), Errno>, Error> {
+        let object = mutation.range.object;
+        let ret = self.start(rq, context, pool, mutation)?.await?;
+        Ok(self.finish(object, ret))
+    }
+
+    /// Starts an operation that no request waits for. A thread of the library calls `ended`, which must not block. After an error `ended` is
+    /// dropped without a call.
+    ///
+    /// # Errors
+    /// As [`Sender::start`]; the library's.
+    pub(super) fn start_detached(
+        &self,
+        context: &WriteContext,
+        mutation: Mutation<'_>,
+        ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
+    ) -> Result<(), Error> {
+        let (object, timed_out) = (mutation.range.object, Arc::clone(&self.timed_out));
+        let op = mutation.into_op(self.state.data())?;
+        let in_flight = context.map.as_ref().map(|map| map.begin_one(object));
+        let ended = move |result| {
+            let result = timed_out.record(object, result);
+            // A request that `ended` wakes must not find the write in flight any more.
+            drop(in_flight);
+            ended(result);
+        };
+        let pool = context.pool(WhenFull::Wait);
+        Ok(self.submit(context, object, false, |name| pool.change_detached(name, op, ended))??)
+    }
+
+    /// Rolls an object back to a snapshot. Blocks the thread, as the library has no asynchronous call for this. The caller has the exclusive
+    /// guard, and has updated the object map.
+    ///
+    /// # Errors
+    /// The cluster's.
+    pub(crate) fn roll_back(&self, pool: &PoolHandle, object: u64, snapshot: u64) -> Result<(), Errno> {
+        let name = self.state.data().identity.names.name(object);
+        self.timed_out.record(object, pool.roll_back(name.as_c_str(), snapshot))
+    }
+
+    /// Whether an OSD may still execute an operation that has timed out.
+    pub(crate) fn has_timed_out(&self) -> bool {
+        !self.timed_out.objects().is_empty()
+    }
+
+    /// Whether an OSD may still execute an operation on this object that has timed out.
+    pub(super) fn has_timed_out_on(&self, object: u64) -> bool {
+        self.has_lost_track() || self.timed_out.objects().contains(&object)
+    }
+
+    /// Whether too many operations have timed out to remember them. This is final.
+    pub(crate) fn has_lost_track(&self) -> bool {
+        self.timed_out.objects().len() >= MAX_TIMED_OUT
+    }
+
+    /// Waits until no operation that has timed out is on its way. The caller has the exclusive guard.
+    ///
+    /// # Errors
+    /// `ETIMEDOUT` if the OSDs don't answer, or after [`Sender::has_lost_track`]; the cluster's.
+    pub(crate) async fn wait_for_timed_out(&self, rq: &Request) -> Result<(), Errno> {
+        if self.has_lost_track() {
+            return Err(Errno::from_code(libc::ETIMEDOUT));
+        }
+        let (data, objects) = (self.state.data(), self.timed_out.objects().clone());
+        let start =
+            |object: &u64| data.pool.exists_in_order(rq, data.identity.names.name(*object).as_c_str());
+        let completed = |object: &u64, ret| match Errno::check(ret) {
+            Err(errno) if errno != Errno::ENOENT => Err(self.state.header().check(errno)),
+            _ => {
+                self.timed_out.objects().remove(object);
+                Ok(())
+            }
+        };
+        for_each(rq, objects.into_iter(), start, completed).await
+    }
+}
+
+/// The objects with an operation that has timed out.
+#[derive(Debug, Default)]
+struct TimedOut(Mutex<BTreeSet<u64>>);
+
+impl TimedOut {
+    fn objects(&self) -> MutexGuard<'_, BTreeSet<u64>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Remembers the object if `result` is a timeout, and returns `result`.
+    fn record(&self, object: u64, result: Result<(), Errno>) -> Result<(), Errno> {
+        if result.is_err_and(|errno| errno.code() == libc::ETIMEDOUT) {
+            let mut objects = self.objects();
+            if objects.len() < MAX_TIMED_OUT {
+                objects.insert(object);
+            }
+        }
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_timeouts_are_remembered_and_only_up_to_the_limit() {
+        let (timed_out, timeout) = (TimedOut::default(), Err(Errno::from_code(libc::ETIMEDOUT)));
+        assert_eq!(timed_out.record(0, Err(Errno::EIO)), Err(Errno::EIO));
+        assert!(timed_out.objects().is_empty());
+        for object in 0..=u64::try_from(MAX_TIMED_OUT).unwrap() {
+            assert_eq!(timed_out.record(object, timeout), timeout);
+        }
+        assert_eq!(timed_out.objects().len(), MAX_TIMED_OUT);
+    }
+}

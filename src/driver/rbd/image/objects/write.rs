@@ -1,0 +1,151 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! A guest's write that goes to the cluster before it is acknowledged.
+//!
+//! Nearly every write is sent straight from the guest's memory. A bounce buffer is needed if the bytes of an object are scattered there, or
+//! have to be encrypted.
+
+use std::mem;
+use std::sync::Arc;
+
+use super::change::Change;
+use super::request::{with_offsets, Objects, Options};
+use super::rmw;
+use super::scheduler::{Leader, Role, Scheduler};
+use crate::driver::rbd::cluster::readiness::Reason;
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::striping::ObjectRange;
+use crate::driver::rbd::image::state::WriteContext;
+use crate::errno::Errno;
+use crate::host::{Buffer, Pool, Request};
+use crate::iov::GuestIov;
+use crate::range::{as_len, ByteRange};
+
+/// A write of this many bytes is not merged with others: the copy would cost more than it saves.
+const MAX_MERGED: usize = 128 << 10;
+
+/// Writes through to the cluster.
+#[derive(Debug)]
+pub(crate) struct Writer {
+    objects: Arc<Objects>,
+    scheduler: Scheduler,
+    /// Bounce buffers. A request takes them before those of a copyup or of a read. With one pool for all, requests that hold their first buffer
+    /// could use all memory, and wait for their second one for ever.
+    buffers: Pool<Buffer>,
+}
+
+impl Writer {
+    pub(crate) fn new(objects: Arc<Objects>) -> Self {
+        Self { objects, scheduler: Scheduler::default(), buffers: Pool::new() }
+    }
+
+    /// Writes a range within the image. If it is not aligned to encrypted sectors, the caller keeps other writes out of those sectors.
+    ///
+    /// # Errors
+    /// The cluster's; a restart.
+    pub(crate) async fn write(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        iov: &GuestIov<'_>,
+        range: ByteRange,
+    ) -> Result<(), Error> {
+        let data = self.objects.state().data();
+        // Rare branches are on the heap, which keeps the future of a write small.
+        if !data.is_aligned(range) {
+            return Box::pin(self.write_unaligned(rq, context, iov, range)).await;
+        }
+        let ranges = || data.layout().objects(range);
+        let is_small = |first: &ObjectRange| range.len() < MAX_MERGED && first.is_all_of(range);
+        let _slot = match ranges().next().filter(is_small) {
+            None => None,
+            Some(first) => match self.scheduler.schedule(rq, &first, iov).await? {
+                Role::Single(slot) => slot,
+                Role::Member => return Ok(()),
+                Role::Leader(leader) => return Box::pin(self.write_batch(rq, context, leader)).await,
+            },
+        };
+        let span = |range: &ObjectRange| iov.span(as_len(range.first), as_len(range.length));
+        if data.crypto.is_some() || !ranges().all(|range| range.is_one_piece() && span(&range).is_some()) {
+            return self.write_bounced(rq, context, iov, range, 0).await;
+        }
+        let change = |range: &ObjectRange, _| span(range).map(Change::Write).ok_or(Errno::EINVAL);
+        self.objects.change(rq, context, Options::WRITE, ranges, change).await
+    }
+
+    /// Writes the merged bytes of several requests, and completes the other requests.
+    async fn write_batch(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        mut leader: Leader<'_>,
+    ) -> Result<(), Error> {
+        let extents = [Arc::new(mem::take(leader.extents()))];
+        // The header may have changed, or the lock may have gone, while the batch has waited.
+        let result = if self.objects.state().header().readiness.is_ready_but_for(Reason::WatchLost) {
+            self.objects.write_extents(rq, context, &[(leader.object(), &extents)], &|_, _| ()).await
+        } else {
+            Err(Error::Again)
+        };
+        leader.complete(&result);
+        result
+    }
+
+    /// Writes whole sectors through a bounce buffer. The bytes begin at `at` in the guest's memory.
+    async fn write_bounced(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        iov: &GuestIov<'_>,
+        range: ByteRange,
+        at: usize,
+    ) -> Result<(), Error> {
+        let data = self.objects.state().data();
+        let ranges = || data.layout().objects(range);
+        let mut buffer = self.buffers.borrow(rq, range.len()).await?;
+        for (range, start) in with_offsets(ranges()) {
+            let mut to = start;
+            for piece in range.pieces() {
+                buffer.copy_from(iov, at.saturating_add(as_len(piece.at)), to, as_len(piece.length));
+                to = to.saturating_add(as_len(piece.length));
+            }
+            data.encrypt(range.object, range.offset, buffer.bytes_mut(start, as_len(range.length)))?;
+        }
+        let lent = buffer.lend();
+        let change = |range: &ObjectRange, start| {
+            lent.span(start, as_len(range.length)).map(Change::Write).ok_or(Errno::EINVAL)
+        };
+        let result = self.objects.change(rq, context, Options::WRITE, ranges, change).await;
+        lent.returned(rq).await;
+        result
+    }
+
+    /// Writes a range that begins or ends within an encrypted sector.
+    async fn write_unaligned(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        iov: &GuestIov<'_>,
+        range: ByteRange,
+    ) -> Result<(), Error> {
+        let data = self.objects.state().data();
+        let mut rest = range;
+        while !rest.is_empty() {
+            let (at, whole) = (range.len().saturating_sub(rest.len()), data.inner_sectors(rest));
+            if whole.offset() == rest.offset() && !whole.is_empty() {
+                self.write_bounced(rq, context, iov, whole, at).await?;
+                rest = rest.advance(whole.bytes());
+            } else {
+                let sector = data.whole_sectors(rest.truncate(1));
+                let part = rest.truncate(sector.end().saturating_sub(rest.offset()));
+                let mut buffer = self.buffers.borrow(rq, sector.len()).await?;
+                let before = usize::try_from(part.offset().saturating_sub(sector.offset())).unwrap_or(0);
+                let modify = |buffer: &mut Buffer| buffer.copy_from(iov, at, before, part.len());
+                rmw::write_sector(rq, &self.objects, context, sector, &mut buffer, modify).await?;
+                rest = rest.advance(part.bytes());
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,45 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Taking a clone off the list of its parent's children. Source: RBD format document, section 19.
+
+use crate::driver::rbd::cluster::header::Header;
+use crate::driver::rbd::cluster::lookup::Kind;
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::features::OpFeatures;
+use crate::driver::rbd::format::records::{ChildSpec, ParentSpec};
+use crate::driver::rbd::format::{calls, clones, names, replies};
+use crate::driver::rbd::image::state::WriteContext;
+use crate::errno::Errno;
+use crate::host::Request;
+
+/// Takes the image off the list of its parent's children. Returns the parent's snapshot if that is an orphan now: in the trash, and without a
+/// clone.
+pub(super) async fn detach_child(
+    rq: &Request,
+    header: &Header,
+    context: &WriteContext,
+) -> Result<Option<ParentSpec>, Error> {
+    let (Some(spec), Kind::Format2(id)) = (&context.parent, &header.kind) else { return Ok(None) };
+    let (pool, id) = (&header.pool, id.as_str().as_bytes());
+    if context.op_features.0 & OpFeatures::CLONE_CHILD == 0 {
+        unless_gone(header.call_object(rq, names::CHILDREN, &clones::remove_child(spec, id)).await)?;
+        return Ok(None);
+    }
+    let child =
+        ChildSpec { pool: pool.id(), image_id: id.to_vec(), namespace: pool.namespace().to_bytes().to_vec() };
+    let parent = Header::of_parent(pool.cluster(), spec)?;
+    unless_gone(parent.call(rq, &clones::child_detach(spec.snapshot, &child)).await)?;
+    let Some(replies) = unless_gone(parent.ask(rq, &[calls::snapshot_get(spec.snapshot)]).await)? else {
+        return Ok(None);
+    };
+    Ok(replies::snapshot(replies.bytes(0))?.is_orphan().then(|| spec.clone()))
+}
+
+/// `None` in place of `ENOENT`: an earlier attempt has done the step, or the parent is gone.
+fn unless_gone<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
+    match result {
+        Err(errno) if errno == Errno::ENOENT => Ok(None),
+        result => result.map(Some),
+    }
+}

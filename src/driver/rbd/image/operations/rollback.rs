@@ -1,0 +1,124 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Rolling the image back to a snapshot. Runs outside of coroutines, and blocks. Source: RBD format document, section 18.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::layers::Layers;
+use super::{resize, snapshot};
+use crate::driver::rbd::cluster::window::WINDOW;
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::encryption::{header_id, ID_SIZE};
+use crate::driver::rbd::format::header::Snapshot;
+use crate::driver::rbd::format::object_map::{ObjectMap, State};
+use crate::driver::rbd::image::chain::{read_start, Ancestry, ParentLink, Parents};
+use crate::driver::rbd::image::state::{WhenFull, WriteContext};
+use crate::driver::rbd::owner::snapshot_maps;
+use crate::errno::Errno;
+use crate::host::run_together;
+
+/// Gives the image the size and the objects of the snapshot with that name.
+// DIVERGES: going to a snapshot asks for the lock; the C driver fails while another client has it.
+pub(super) async fn run(layers: Layers<'_>, context: &mut WriteContext, name: &[u8]) -> Result<(), Error> {
+    let Layers { rq, state, .. } = layers;
+    let snapshot = snapshot::find(state, name).ok_or(Errno::ENOENT)?;
+    let (id, overlap) = (snapshot.info.id, snapshot.parent_overlap.unwrap_or(0));
+    let ancestry = open_parents(layers, context, &snapshot).await?;
+    check_encryption(layers, &snapshot, &ancestry).await?;
+    resize::run(layers, context, snapshot.info.size).await?;
+    complete_copyups(layers, context, id).await?;
+    // The map is loaded only now: both steps may have given the snapshot an object.
+    let target = load_map(layers, id).await?;
+    if let Some(map) = &context.map {
+        // Without the snapshot's map every object may exist afterwards.
+        map.before_roll_back(state.owner(), rq, target.as_ref().unwrap_or(&ObjectMap::default())).await?;
+    }
+    roll_objects_back(layers, context, id)?;
+    if let (Some(map), Some(target)) = (&context.map, &target) {
+        map.after_roll_back(state.owner(), rq, target).await?;
+    }
+    if ancestry.parents.is_some() && overlap > layers.chain.overlap() {
+        layers.objects.copyup().restore_overlap(rq, context, &ancestry, overlap).await?;
+    }
+    Ok(())
+}
+
+/// The ancestry of a snapshot, if the rollback will read its parents. A snapshot whose parent is gone has all its data; see [`Parents::open`].
+async fn open_parents(
+    layers: Layers<'_>,
+    context: &WriteContext,
+    snapshot: &Snapshot,
+) -> Result<Ancestry, Error> {
+    let Layers { rq, state, chain, .. } = layers;
+    let is_read =
+        |link: &ParentLink| state.data().crypto.is_some() || link.overlap.unsigned_abs() > chain.overlap();
+    let link = ParentLink::new(context.parent.as_ref(), snapshot.parent_overlap);
+    let Some(link) = link.filter(is_read) else { return Ok(Ancestry::default()) };
+    let parents = Parents::open(rq, state.header().pool.cluster(), &link, chain.crypto()).await?;
+    if !parents.is_empty() {
+        return Ok(Ancestry::new(state.data(), &link, Arc::new(parents)));
+    }
+    match layers.refresh.read_header(rq).await?.0.parent {
+        // The parent was migrated just now.
+        Some(other) if other != link.spec => Err(Errno::ENOENT.into()),
+        _ => Ok(Ancestry::default()),
+    }
+}
+
+/// Refuses a snapshot that this node could not decrypt: one from before the image was formatted with its present key.
+async fn check_encryption(layers: Layers<'_>, snapshot: &Snapshot, ancestry: &Ancestry) -> Result<(), Error> {
+    let (rq, data) = (layers.rq, layers.state.data());
+    if data.crypto.is_none() {
+        return Ok(());
+    }
+    let now = read_start(rq, layers.chain.ancestry().walk(data), 0, ID_SIZE).await?;
+    let then = read_start(rq, ancestry.walk(&data.at_snapshot(snapshot.info.id)?), 0, ID_SIZE).await?;
+    if header_id(&then).is_none() || header_id(&then) != header_id(&now) {
+        return Err(Error::SnapshotEncryption(String::from_utf8_lossy(&snapshot.info.name).into_owned()));
+    }
+    Ok(())
+}
+
+/// Completes the copyups that have reached newer object maps, but not that of the snapshot `id`. The rollback would take such an object out of
+/// the image's map, and a fast diff from a newer snapshot would report zeroes for the parent's data.
+async fn complete_copyups(layers: Layers<'_>, context: &WriteContext, id: u64) -> Result<(), Error> {
+    let chain = layers.chain;
+    let Some(map) = context.map.as_ref().filter(|_| chain.overlap() > 0) else { return Ok(()) };
+    let Some(target) = load_map(layers, id).await? else { return Ok(()) };
+    let may_have_begun = |object: &u64| {
+        target.state(*object) == Some(State::Absent)
+            && !map.is_absent(*object)
+            && chain.has_parent_data(*object)
+    };
+    let objects = (0..layers.state.layout().object_count(chain.overlap())).filter(may_have_begun);
+    layers.objects.copyup().for_snapshots(layers.rq, context, objects).await
+}
+
+/// The object map of a snapshot as it is now; `None` without a valid one.
+async fn load_map(layers: Layers<'_>, id: u64) -> Result<Option<ObjectMap>, Error> {
+    let (_, snapshots) = layers.refresh.read_header(layers.rq).await?;
+    let snapshot = snapshots.iter().find(|snapshot| snapshot.info.id == id).ok_or(Errno::ENOENT)?;
+    snapshot_maps::of_snapshot(layers.state.header(), layers.rq, snapshot).await
+}
+
+/// Rolls back the objects that exist, or existed at the snapshot, on several threads.
+fn roll_objects_back(layers: Layers<'_>, context: &WriteContext, snapshot: u64) -> Result<(), Errno> {
+    let (sender, pool) = (layers.objects.sender(), context.pool(WhenFull::Wait));
+    let objects = || (0..layers.state.object_count()).filter(|object| !context.is_absent(*object));
+    let progress = Mutex::new((objects(), Ok(())));
+    let progress = || progress.lock().unwrap_or_else(PoisonError::into_inner);
+    let next = || {
+        let (objects, result) = &mut *progress();
+        result.is_ok().then(|| objects.next()).flatten()
+    };
+    run_together("qbr-rbd-goto", objects().take(WINDOW).count(), || {
+        while let Some(object) = next() {
+            if let Err(errno) = sender.roll_back(pool, object, snapshot) {
+                progress().1 = Err(errno);
+            }
+        }
+    });
+    let (_, result) = *progress();
+    result
+}

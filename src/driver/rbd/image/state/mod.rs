@@ -1,0 +1,171 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The lowest layer: what all others need to know of the open image. No I/O.
+
+mod context;
+
+pub(crate) use context::{ContextLock, ExclusiveGuard, Purpose, SharedGuard, WhenFull, WriteContext};
+
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use crate::driver::rbd::cluster::header::Header;
+use crate::driver::rbd::cluster::readiness::Reason;
+use crate::driver::rbd::data::DataObjects;
+use crate::driver::rbd::defaults::discard_granularity;
+use crate::driver::rbd::format::header::Snapshot;
+use crate::driver::rbd::format::striping::Layout;
+use crate::driver::rbd::owner::Owner;
+use crate::driver::rbd::refusal::Access;
+use crate::errno::Errno;
+use crate::host::qemu;
+
+/// The handles of an open image, and its header as it was last read; librbd's `ImageCtx`.
+#[derive(Debug)]
+pub(crate) struct ImageState {
+    owner: Arc<Owner>,
+    data: DataObjects,
+    context: ContextLock,
+    /// The raw size in bytes.
+    size: AtomicI64,
+    /// All snapshots of all kinds, the oldest first.
+    snapshots: Mutex<Arc<Vec<Snapshot>>>,
+    /// The size of the blocks that a discard frees, in bytes; 0 if discards are exact.
+    discard_granularity: u64,
+    is_writable: AtomicBool,
+    /// Another client has removed the image, or the snapshot that is read.
+    is_removed: AtomicBool,
+}
+
+impl ImageState {
+    /// The state of an image whose header has just been read. `size` is raw, in bytes.
+    pub(crate) fn new(
+        header: Header,
+        data: DataObjects,
+        context: WriteContext,
+        size: i64,
+        snapshots: Vec<Snapshot>,
+        access: Access,
+    ) -> Self {
+        Self {
+            discard_granularity: discard_granularity(header.pool.cluster()),
+            owner: Arc::new(Owner::new(header)),
+            data,
+            context: ContextLock::new(context),
+            size: AtomicI64::new(size),
+            snapshots: Mutex::new(Arc::new(snapshots)),
+            is_writable: AtomicBool::new(access == Access::Write),
+            is_removed: AtomicBool::new(false),
+        }
+    }
+
+    /// The watch, the state of the exclusive lock, and the worker's queue.
+    pub(crate) fn owner(&self) -> &Arc<Owner> {
+        &self.owner
+    }
+
+    pub(crate) fn header(&self) -> &Header {
+        &self.owner.header
+    }
+
+    pub(crate) fn data(&self) -> &DataObjects {
+        &self.data
+    }
+
+    pub(crate) fn layout(&self) -> Layout {
+        self.data.layout()
+    }
+
+    pub(crate) fn context(&self) -> &ContextLock {
+        &self.context
+    }
+
+    /// Takes a shared guard for a write, if a write may go out at once: the header is current, and this client owns the exclusive lock.
+    pub(crate) fn try_shared(&self) -> Option<SharedGuard<'_>> {
+        self.context.try_shared().filter(|_| self.header().readiness.is_ready())
+    }
+
+    /// The raw size in bytes. It is constant while the caller has a guard.
+    pub(crate) fn size(&self) -> i64 {
+        self.size.load(Ordering::Acquire)
+    }
+
+    /// How many objects the image can have at its size.
+    pub(crate) fn object_count(&self) -> u64 {
+        self.layout().object_count(u64::try_from(self.size()).unwrap_or(0))
+    }
+
+    /// Sets the size, and returns the old one. The caller has the exclusive guard.
+    pub(crate) fn set_size(&self, size: i64) -> i64 {
+        self.size.swap(size, Ordering::AcqRel)
+    }
+
+    /// All snapshots of all kinds, the oldest first. They are constant while the caller has a guard.
+    pub(crate) fn snapshots(&self) -> Arc<Vec<Snapshot>> {
+        Arc::clone(&self.snapshots.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Replaces the snapshots. The caller has the exclusive guard.
+    pub(crate) fn set_snapshots(&self, snapshots: Vec<Snapshot>) {
+        *self.snapshots.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(snapshots);
+    }
+
+    pub(crate) fn discard_granularity(&self) -> u64 {
+        self.discard_granularity
+    }
+
+    pub(crate) fn access(&self) -> Access {
+        if self.is_writable.load(Ordering::Acquire) {
+            Access::Write
+        } else {
+            Access::Read
+        }
+    }
+
+    pub(crate) fn set_access(&self, access: Access) {
+        self.is_writable.store(access == Access::Write, Ordering::Release);
+    }
+
+    /// Has the header read again before the next write.
+    pub(crate) fn require_refresh(&self) {
+        self.header().readiness.set(Reason::NeedsRefresh, true);
+    }
+
+    /// Whether no other client can own the exclusive lock: this client owns it and has a watch, or the image has no such lock.
+    pub(crate) fn is_lock_owner(&self) -> bool {
+        let readiness = &self.header().readiness;
+        !readiness.has(Reason::NotLocked) && !readiness.has(Reason::WatchLost)
+    }
+
+    /// Whether the watch works, so that other clients' notifications arrive.
+    pub(crate) fn is_watched(&self) -> bool {
+        self.owner.watcher.working_handle().is_some()
+    }
+
+    /// Whether this client learns without asking that the image was removed or flattened. A writer always does, at its next write.
+    pub(crate) fn learns_of_changes(&self) -> bool {
+        self.access() == Access::Write || self.is_watched()
+    }
+
+    /// Records that another client has removed the image or the snapshot, and tells the user once.
+    pub(crate) fn set_removed(&self) {
+        if !self.is_removed.swap(true, Ordering::AcqRel) {
+            let what =
+                if self.data.snapshot.is_some() { "the snapshot that is read here" } else { "the image" };
+            qemu::report_error(&format!(
+                "rbd image '{}': {what} was removed by another client, and can't be read any more",
+                self.header().text()
+            ));
+        }
+    }
+
+    /// # Errors
+    /// `ENOENT` after [`ImageState::set_removed`].
+    pub(crate) fn check_not_removed(&self) -> Result<(), Errno> {
+        if self.is_removed.load(Ordering::Acquire) {
+            return Err(Errno::ENOENT);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,162 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The worker thread of an image. Source: RBD format document, sections 11.7 and 12.6.
+
+use std::sync::mpsc::{Receiver, Sender};
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use crate::backend::rados::Ack;
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::notify::{encode_response, Message};
+use crate::driver::rbd::image::cache::WriteBack;
+use crate::driver::rbd::image::exclusive_lock::GRACE;
+use crate::driver::rbd::image::Image;
+use crate::driver::rbd::jobs::{Closing, Job, Round, RETRY};
+use crate::errno::ToErrno;
+use crate::host::{block_on, Request};
+
+/// Runs the jobs of an image, one after the other.
+pub(super) struct Worker {
+    image: Arc<Image>,
+}
+
+impl Worker {
+    pub(super) fn new(image: Arc<Image>) -> Self {
+        Self { image }
+    }
+
+    /// The life of the thread. `watch_thread` disconnects when the image's other thread has ended.
+    pub(super) fn run(self, watch_thread: &Receiver<()>) {
+        let mut closing = None;
+        loop {
+            let mut round = self.image.state.owner().jobs.take();
+            closing = closing.or_else(|| round.close.take());
+            // A panic has been printed, and any other failure shows at the next write.
+            drop(block_on(async |rq| self.run_round(rq, round, closing.is_some()).await));
+            if let Some(closing) = closing.take_if(|closing| self.may_end(closing)) {
+                self.image.state.owner().watcher.close();
+                watch_thread.recv().unwrap_or_default();
+                drop(self);
+                drop(closing);
+                return;
+            }
+        }
+    }
+
+    /// A job that fails must not keep the others from running.
+    async fn run_round(&self, rq: &Request, mut round: Round, is_closing: bool) {
+        if round.has(Job::NotifyAcquired) {
+            self.image.state.owner().notify_lock(rq, Message::AcquiredLock).await;
+        }
+        if let Some(done) = round.inactivate.take() {
+            self.inactivate(rq, done).await;
+        }
+        if is_closing {
+            self.write_back_for_close(rq).await;
+            drop(self.image.lock.release(rq, Duration::ZERO).await);
+            return;
+        }
+        if !round.quiesce.is_empty() {
+            self.quiesce(rq, std::mem::take(&mut round.quiesce)).await;
+        }
+        let (image, queue) = (&self.image, &self.image.state.owner().jobs);
+        for job in round.jobs() {
+            let result = match job {
+                Job::NotifyAcquired => continue,
+                Job::ReleaseStale if round.has(Job::Release) => continue,
+                Job::Release => image.lock.release(rq, GRACE).await,
+                Job::ReleaseStale => image.lock.release_stale(rq).await,
+                Job::MakeRoom if WriteBack::make_room(&image.cache, rq).await => continue,
+                Job::MakeRoom | Job::WriteBack => self.write_back(rq).await,
+                Job::Refresh => image.refresh.block_and_refresh(rq).await.map(|()| queue.refresh_succeeded()),
+                Job::Measure => image.usage.measure(rq).await,
+                Job::Reacquire => image.lock.reacquire(rq).await,
+            };
+            if result.is_err() && matches!(job, Job::Release | Job::ReleaseStale) {
+                queue.add_after(job, RETRY);
+            }
+        }
+    }
+
+    async fn write_back(&self, rq: &Request) -> Result<(), Error> {
+        if !self.image.cache.begin_round() {
+            return Ok(());
+        }
+        let result = self.image.write_back(rq, None).await;
+        self.image.cache.end_round(result.as_ref().copied().map_err(ToErrno::errno));
+        result
+    }
+
+    /// Makes acknowledged writes durable before the image is closed. What can't be written is lost.
+    async fn write_back_for_close(&self, rq: &Request) {
+        let cache = &self.image.cache;
+        // A failed attempt leaves out the newer bytes of objects that had a detached operation, so that case gets a second one.
+        for _ in 0..=usize::from(WriteBack::has_detached(cache)) {
+            let result = self.image.make_durable(rq).await;
+            // Only a lack of memory fails the wait, and the connection must outlive the operations.
+            while WriteBack::wait_for_detached(cache, rq).await.is_err() {
+                thread::yield_now();
+            }
+            if result.is_ok() {
+                return;
+            }
+        }
+        cache.abandon(rq).await;
+    }
+
+    /// Acknowledges Quiesce when no write is cached or in flight, and blocks writes until the snapshot is made.
+    // DIVERGES: Quiesce blocks writes; librbd acknowledges it at once.
+    async fn quiesce(&self, rq: &Request, mut acks: Vec<Ack>) {
+        let Image { state, lock, objects, .. } = &*self.image;
+        let block = async {
+            let mut guard = state.context().block_writes(rq).await?;
+            lock.write_back(rq, &mut guard).await?;
+            objects.sender().wait_for_timed_out(rq).await?;
+            Ok::<_, Error>(guard)
+        };
+        let guard = block.await;
+        let result = guard.as_ref().map_or_else(|error| error.errno().to_ret(), |_| 0);
+        while !acks.is_empty() {
+            acks.into_iter().for_each(|ack| ack.send(encode_response(result)));
+            acks = if guard.is_ok() { state.owner().jobs.wait_for_unquiesce() } else { Vec::new() };
+        }
+        // librbd notifies HeaderUpdate only after Unquiesce.
+        state.require_refresh();
+    }
+
+    /// Releases the lock for a migration. The main loop waits until `done` is dropped, so that happens before anything that may take long.
+    async fn inactivate(&self, rq: &Request, done: Sender<()>) {
+        let Image { state, lock, cache, .. } = &*self.image;
+        let is_settled = cache.wait_for_write_arounds(rq, None).await.is_ok()
+            && cache.check_not_lost().is_ok()
+            && WriteBack::wait_for_detached(cache, rq).await.is_ok();
+        if !is_settled {
+            return;
+        }
+        let Some(mut guard) = state.context().try_block_writes() else {
+            // A request is in flight, and may need the main loop to complete.
+            drop(done);
+            drop(lock.release(rq, Duration::ZERO).await);
+            return;
+        };
+        let was_held = lock.write_back(rq, &mut guard).await.is_ok() && lock.unlock(rq, &mut guard).await;
+        drop((guard, done));
+        if was_held {
+            state.owner().notify_lock(rq, Message::ReleasedLock).await;
+        }
+    }
+
+    /// Whether an image that is being closed can go. Nobody would answer requests for a stale lock then. That does no harm if the connection
+    /// ends, too: the next owner blocklists a client that is gone. But with a shared connection the worker goes on until the lock is released.
+    fn may_end(&self, closing: &mut Closing) -> bool {
+        let is_stale = self.image.state.owner().lock.state().is_stale() && self.image.is_usable();
+        if is_stale && closing.connection.is_shared() {
+            closing.done = None;
+            return false;
+        }
+        true
+    }
+}

@@ -1,0 +1,176 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The life of an open image: its threads, and what QEMU's main loop does with it.
+//!
+//! An image has two threads as long as it is open. `qbr-rbd-watch` registers a lost watch again. `qbr-rbd-image` is the worker: it runs the
+//! jobs that wait for requests in flight, or for the cluster. They are two because the watch has to be registered again also while the worker
+//! waits for a write that no OSD answers.
+
+mod jobs;
+mod watcher;
+
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{channel, RecvTimeoutError};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Image;
+use crate::driver::rbd::cluster::run;
+use crate::driver::rbd::cluster::share::Connection;
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::jobs::Closing;
+use crate::driver::rbd::owner::lock::State as Lock;
+use crate::driver::rbd::refusal::Access;
+use crate::errno::Errno;
+use crate::host::{qemu, spawn_thread};
+use jobs::Worker;
+use watcher::Notifications;
+
+/// How long the main loop waits for the worker. After that the worker goes on in the background.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Image {
+    /// Starts the threads of an image. From here on it has to be closed with [`Image::close`].
+    ///
+    /// # Errors
+    /// The system's if it has no threads.
+    pub(crate) fn start(self) -> Result<Arc<Self>, Errno> {
+        let image = Arc::new(self);
+        let (ended, watch_thread) = channel::<()>();
+        let watching = Arc::clone(&image);
+        spawn_thread("qbr-rbd-watch", move || {
+            Notifications::keep_registered(&watching);
+            // The worker has to drop the last reference.
+            drop(watching);
+            drop(ended);
+        })?;
+        let worker = Worker::new(Arc::clone(&image));
+        let started = spawn_thread("qbr-rbd-image", move || worker.run(&watch_thread));
+        started.inspect_err(|_| image.state.owner().watcher.close())?;
+        Ok(image)
+    }
+
+    /// Registers the first watch. Blocks on the network.
+    ///
+    /// # Errors
+    /// The cluster's.
+    pub(crate) fn watch(self: &Arc<Self>) -> Result<(), Errno> {
+        self.state.owner().watcher.register(self.state.header(), &Notifications::of(self))
+    }
+
+    /// Reads the header again, whether or not a change was notified. Blocks on the network.
+    ///
+    /// # Errors
+    /// The cluster's; a feature or a parent that can't be used.
+    pub(crate) fn refresh(&self) -> Result<(), Error> {
+        run(async |rq| self.refresh.refresh(rq, &mut *self.state.context().block_writes(rq).await?).await)
+    }
+
+    /// Measures the disk usage for QEMU's first query, which is the only one of `qemu-img info`. After an error it is unknown until a later query.
+    /// Blocks on the network.
+    pub(crate) fn measure(&self) {
+        drop(run(async |rq| self.usage.measure(rq).await));
+    }
+
+    /// Changes the access: makes acknowledged writes durable, releases the lock for a reader, and refreshes. After an error the access is
+    /// unchanged. Blocks on the network.
+    ///
+    /// # Errors
+    /// The cluster's; `ETIMEDOUT` if the lock can't be released.
+    // DIVERGES: a reopen for reading gives the lock back before, or fails. Nobody would do so afterwards.
+    pub(crate) fn change_access(self: &Arc<Self>, access: Access) -> Result<(), Error> {
+        let (before, lock) = (self.state.access(), &self.state.owner().lock);
+        let failed = |what| {
+            move |error: Error| match error {
+                Error::Errno(errno) => Error::Open { image: self.state.header().text(), what, errno },
+                other => other,
+            }
+        };
+        run(async |rq| self.make_durable(rq).await).map_err(failed("writing what was acknowledged"))?;
+        if access == Access::Read {
+            lock.set_wanted(false);
+            let released = run(async |rq| self.lock.release(rq, Duration::ZERO).await);
+            let is_free =
+                if lock.state().is_stale() { Err(Errno::from_code(libc::ETIMEDOUT).into()) } else { Ok(()) };
+            released.and(is_free).map_err(failed("giving its lock back"))?;
+        } else {
+            self.watch().map_err(|errno| failed("watching it")(errno.into()))?;
+        }
+        self.state.set_access(access);
+        self.refresh().map_err(failed("reading its header")).inspect_err(|_| self.state.set_access(before))
+    }
+
+    /// Releases the lock before a migration ends: the next process must find it free, even if this one is killed the moment after. Blocks for
+    /// [`TIMEOUT`] at most. Exports of inactive nodes may have requests in flight, which QEMU drains only afterwards; then the worker releases
+    /// the lock when they have completed.
+    ///
+    /// # Errors
+    /// `EIO` if acknowledged bytes can't be written. `ETIMEDOUT` if an OSD may still execute a write that has timed out, and the image has no
+    /// lock for which the next process would have to wait.
+    // DIVERGES: a write that has timed out must not be done after the next owner's. The C driver knows of none.
+    pub(crate) fn inactivate(&self) -> Result<(), Error> {
+        let owner = self.state.owner();
+        self.was_active.store(true, Ordering::Release);
+        owner.lock.set_wanted(false);
+        let (done, released) = channel();
+        owner.jobs.inactivate(done);
+        released.recv_timeout(TIMEOUT).unwrap_or_default();
+        if !self.cache.is_clean() {
+            self.cache.report("can't be written now, so the node stays active");
+            return Err(Errno::EIO.into());
+        }
+        if owner.lock.state() != Lock::Disabled || !self.objects.sender().has_timed_out() {
+            return Ok(());
+        }
+        qemu::report_error(&format!(
+            "rbd image '{}' stays active: writes that have timed out may still be done",
+            owner.header.text()
+        ));
+        Err(Errno::from_code(libc::ETIMEDOUT).into())
+    }
+
+    /// Refreshes before the node becomes active. QEMU asks for the length right afterwards, and takes everything behind it for zeroes, so the
+    /// length must be current. Blocks, because a request that reaches a node which is not active yet aborts QEMU.
+    ///
+    /// A node that was active before becomes active again without a refresh, unless another client has changed the image since. After a failed
+    /// migration QEMU starts the virtual machine whatever this returns. Then writes wait for the refresh, and QEMU keeps its old length.
+    ///
+    /// # Errors
+    /// `ETIMEDOUT` if the header can't be read within [`TIMEOUT`]. The node stays inactive until another attempt succeeds.
+    pub(crate) fn invalidate_cache(&self) -> Result<(), Error> {
+        let image = self.state.header().text();
+        self.refresh.invalidate();
+        if self.state.owner().jobs.refresh(TIMEOUT) {
+            return Ok(());
+        }
+        if !self.was_active.load(Ordering::Acquire) {
+            return Err(Error::Open {
+                image,
+                what: "reading its header again",
+                errno: Errno::from_code(libc::ETIMEDOUT),
+            });
+        }
+        qemu::report_warning(&format!(
+            "rbd image '{image}' is active again, but its header can't be read now; nothing is written before it is"
+        ));
+        Ok(())
+    }
+
+    /// Releases the lock, and ends the watch, and the connection unless it is shared. Once all acknowledged writes are durable this blocks for
+    /// [`TIMEOUT`] at most: the main loop must go on while the cluster is away.
+    pub(crate) fn close(self: Arc<Self>, connection: Connection) {
+        // This has no timeout, as in the C driver: the process may end the moment after. The worker retries and reports a failure.
+        drop(run(async |rq| self.make_durable(rq).await));
+        let (name, (done, closed)) = (self.state.header().text(), channel());
+        self.state.owner().lock.set_wanted(false);
+        self.state.owner().jobs.close(Closing { connection, done: Some(done) });
+        // The worker has to drop the last reference: ending a connection blocks as long as the cluster is away.
+        drop(self);
+        if closed.recv_timeout(TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+            qemu::report_warning(&format!(
+                "rbd image '{name}' is being closed in the background, as its cluster does not answer"
+            ));
+        }
+    }
+}

@@ -1,0 +1,120 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! What the notifications of other clients mean for an image. Runs on threads of the library: it records, queues a job, and returns. Source:
+//! RBD format document, section 11.3.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+
+use crate::backend::rados::{Ack, Watcher};
+use crate::driver::rbd::format::notify::{encode_response, Message};
+use crate::driver::rbd::image::state::ImageState;
+use crate::driver::rbd::image::Image;
+use crate::driver::rbd::jobs::Job;
+use crate::driver::rbd::owner::lock::{Event, State as Lock};
+use crate::driver::rbd::refusal::Access;
+use crate::errno::Errno;
+use crate::host::{block_on, qemu};
+
+/// Receives the notifications of an image, as long as that is open.
+pub(super) struct Notifications(Weak<Image>);
+
+impl Notifications {
+    pub(super) fn of(image: &Arc<Image>) -> Arc<dyn Watcher> {
+        Arc::new(Self(Arc::downgrade(image)))
+    }
+
+    /// The life of the thread that registers lost watches again.
+    pub(super) fn keep_registered(image: &Arc<Image>) {
+        let owner = image.state.owner();
+        let renewed = |watch| {
+            // Notifications may have been missed. The worker refreshes, as a query of the size does not.
+            image.refresh.schedule();
+            owner.watcher.rely(&owner.header);
+            if block_on(async |rq| owner.renew_cookie(rq, watch).await).is_err() {
+                owner.transition(Event::Doubt);
+            }
+        };
+        let failed = |errno: Errno| {
+            if owner.header.check(errno) == Errno::ENOENT {
+                image.state.set_removed();
+            }
+        };
+        owner.watcher.keep_registered(&owner.header, &Self::of(image), renewed, failed);
+    }
+}
+
+impl Watcher for Notifications {
+    fn notified(&self, client: u64, message: &[u8], ack: Ack) {
+        let Some(image) = self.0.upgrade() else { return };
+        let Image { state, refresh, was_active, .. } = &*image;
+        let owner = state.owner();
+        // A message that can't be decoded may have been about a change.
+        match Message::decode(message).unwrap_or(Message::HeaderUpdate) {
+            Message::HeaderUpdate if refresh.is_own_update(client) => {}
+            Message::HeaderUpdate => {
+                was_active.store(false, Ordering::Release);
+                refresh.schedule();
+            }
+            Message::RequestLock(from) => {
+                if owner.client() != Some(from) && owner.lock.state().answers_requests() {
+                    owner.jobs.add(Job::Release);
+                    ack.send(encode_response(0));
+                }
+            }
+            // This includes a message of an earlier watch: no other node has this image open on this connection.
+            Message::AcquiredLock(from) if owner.header.is_own(from.instance) => {}
+            Message::AcquiredLock(_) => {
+                refresh.lock_changed();
+                was_active.store(false, Ordering::Release);
+                // If this client owns the lock, one of the two is wrong, or the message is old.
+                owner.transition(Event::Claim);
+            }
+            Message::ReleasedLock(from) if owner.client() == Some(from) => {}
+            Message::ReleasedLock(_) => {
+                refresh.lock_changed();
+                if owner.lock.should_reacquire() {
+                    owner.jobs.add(Job::Reacquire);
+                }
+            }
+            Message::Flatten(_) => ack.send(decline(state, Some("flatten"))),
+            Message::Resize { .. } => ack.send(decline(state, Some("resize"))),
+            Message::Maintenance(_) | Message::Other(_) => ack.send(decline(state, None)),
+            Message::Quiesce(request) => {
+                // With an exclusive lock only its owner makes a snapshot, and the release of the lock writes the cache back.
+                let may_write = state.access() == Access::Write && owner.lock.state() == Lock::Disabled;
+                if may_write && !owner.header.is_own(client) {
+                    owner.jobs.quiesce(request, ack);
+                }
+            }
+            Message::Unquiesce(request) => owner.jobs.unquiesce(request),
+            Message::AsyncProgress { .. } | Message::AsyncComplete { .. } => {}
+        }
+    }
+
+    fn broken(&self, errno: Errno) {
+        let Some(image) = self.0.upgrade() else { return };
+        let owner = image.state.owner();
+        owner.watcher.lose(&owner.header);
+        image.refresh.invalidate();
+        owner.header.check(errno);
+    }
+}
+
+/// The answer to a request for maintenance, which only the owner of the lock gives. After `ENOTSUP` the requester takes the lock and does the
+/// work itself. `needs_key` names an operation that destroys data if a requester without the key does it to an encrypted image.
+// DIVERGES: an encrypted image is neither flattened nor resized for another client.
+fn decline(state: &ImageState, needs_key: Option<&str>) -> Vec<u8> {
+    if state.owner().lock.state() != Lock::Locked {
+        return Vec::new();
+    }
+    let Some(operation) = needs_key.filter(|_| state.data().crypto.is_some()) else {
+        return encode_response(Errno::ENOTSUP.to_ret());
+    };
+    qemu::report_warning(&format!(
+        "rbd image '{}' is encrypted and in use, so 'rbd {operation}' was refused; run it with the passphrase when the image is closed",
+        state.header().text()
+    ));
+    encode_response(Errno::from_code(libc::EPERM).to_ret())
+}

@@ -1,0 +1,287 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The queue of an open image's worker thread. Library callbacks and requests add jobs; `image::worker` runs them.
+//!
+//! The worker exists as long as the image is open, so no job depends on whether the system can start a thread at that moment.
+
+use std::mem;
+use std::sync::mpsc::Sender;
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::cluster::share::Connection;
+use super::format::notify::RequestId;
+use crate::backend::rados::Ack;
+
+/// The pause before a job is repeated that has failed.
+pub(crate) const RETRY: Duration = Duration::from_secs(1);
+/// How long the snapshot of another client blocks writes at most. Source: RBD format document, section 11.7.
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a notifier repeats one Quiesce at most. A repetition does not block writes for longer.
+const QUIESCE_REPEATED: Duration = Duration::from_secs(60);
+
+/// Work without arguments. Several requests for the same job count as one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Job {
+    /// Notify the other clients that this client has acquired the exclusive lock.
+    NotifyAcquired,
+    /// Release the exclusive lock for a client that has requested it.
+    Release,
+    /// Release an exclusive lock that the cluster may still have for this client, after an answer was lost.
+    ReleaseStale,
+    /// Start to write dirty objects back, so that the cache has room.
+    MakeRoom,
+    /// Write all dirty objects back, as they have reached their maximum age.
+    WriteBack,
+    /// Read the header again.
+    Refresh,
+    /// Measure the disk usage.
+    Measure,
+    /// Acquire the exclusive lock again after another client has released it.
+    Reacquire,
+}
+
+impl Job {
+    /// All jobs, in the order in which the worker runs them.
+    const ALL: [Self; 8] = [
+        Self::NotifyAcquired,
+        Self::Release,
+        Self::ReleaseStale,
+        Self::MakeRoom,
+        Self::WriteBack,
+        Self::Refresh,
+        Self::Measure,
+        Self::Reacquire,
+    ];
+
+    fn bit(self) -> u8 {
+        1 << self as u8
+    }
+}
+
+/// What the worker has to do in one round.
+#[derive(Debug, Default)]
+pub(crate) struct Round {
+    /// One bit for each [`Job`].
+    jobs: u8,
+    /// Block writes for the snapshot of another client, and then send these acknowledgements of Quiesce.
+    pub(crate) quiesce: Vec<Ack>,
+    /// Release the exclusive lock for a migration. The sender is dropped when that is done, or has to wait.
+    pub(crate) inactivate: Option<Sender<()>>,
+    /// Close the image, and end the thread.
+    pub(crate) close: Option<Closing>,
+}
+
+impl Round {
+    /// Whether the round has a job.
+    pub(crate) fn has(&self, job: Job) -> bool {
+        self.jobs & job.bit() != 0
+    }
+
+    /// The jobs of the round, in their order.
+    pub(crate) fn jobs(&self) -> impl Iterator<Item = Job> + '_ {
+        Job::ALL.into_iter().filter(|job| self.has(*job))
+    }
+
+    /// Whether a client or QEMU's main loop waits for the round.
+    fn is_awaited(&self) -> bool {
+        !self.quiesce.is_empty() || self.inactivate.is_some() || self.close.is_some()
+    }
+}
+
+/// An image that is being closed.
+#[derive(Debug)]
+pub(crate) struct Closing {
+    /// The worker drops the connection last.
+    pub(crate) connection: Connection,
+    /// Dropped when the image is closed, or when the close goes on in the background.
+    pub(crate) done: Option<Sender<()>>,
+}
+
+/// The jobs of an image.
+#[derive(Debug, Default)]
+pub(crate) struct JobQueue {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    next: Round,
+    /// For each of [`Job::ALL`], the time at which it is added.
+    timers: [Option<Instant>; Job::ALL.len()],
+    /// The Quiesce requests without an Unquiesce, and when each came first.
+    quiesced: Vec<(RequestId, Instant)>,
+    /// The number of the last refresh that the worker has begun.
+    begun_refresh: u64,
+    /// The number of the last refresh that has ended.
+    ended_refresh: u64,
+    /// The number of the last refresh that has succeeded.
+    good_refresh: u64,
+}
+
+impl State {
+    /// Adds the jobs whose timer has expired. Returns the time until the next timer.
+    fn run_timers(&mut self) -> Option<Duration> {
+        let now = Instant::now();
+        for (job, timer) in Job::ALL.into_iter().zip(&mut self.timers) {
+            if timer.take_if(|at| *at <= now).is_some() {
+                self.next.jobs |= job.bit();
+            }
+        }
+        self.timers.iter().flatten().min().map(|at| at.saturating_duration_since(now))
+    }
+}
+
+impl JobQueue {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the state, and wakes the threads that wait for it.
+    fn update(&self, change: impl FnOnce(&mut State)) {
+        change(&mut self.lock());
+        self.changed.notify_all();
+    }
+
+    /// Adds a job. Any thread; does not block.
+    pub(crate) fn add(&self, job: Job) {
+        self.update(|state| state.next.jobs |= job.bit());
+    }
+
+    /// Sets the timer of a job, in place of an earlier setting. Any thread; does not block.
+    pub(crate) fn add_after(&self, job: Job, delay: Duration) {
+        self.update(|state| {
+            if let Some(timer) = state.timers.get_mut(job as usize) {
+                *timer = Instant::now().checked_add(delay);
+            }
+        });
+    }
+
+    /// Adds [`Round::inactivate`].
+    pub(crate) fn inactivate(&self, done: Sender<()>) {
+        self.update(|state| state.next.inactivate = Some(done));
+    }
+
+    /// Adds [`Round::close`].
+    pub(crate) fn close(&self, closing: Closing) {
+        self.update(|state| state.next.close = Some(closing));
+    }
+
+    /// Adds [`Round::quiesce`]. Any thread; does not block.
+    pub(crate) fn quiesce(&self, request: RequestId, ack: Ack) {
+        self.update(|state| {
+            state.quiesced.retain(|(_, since)| since.elapsed() < QUIESCE_REPEATED);
+            if state.quiesced.iter().all(|(known, _)| *known != request) {
+                state.quiesced.push((request, Instant::now()));
+            }
+            state.next.quiesce.push(ack);
+        });
+    }
+
+    /// Ends a Quiesce request. Any thread; does not block.
+    pub(crate) fn unquiesce(&self, request: RequestId) {
+        self.update(|state| state.quiesced.retain(|(known, _)| *known != request));
+    }
+
+    /// Blocks until all Quiesce requests have ended or timed out, or the node is closed or inactivated. Returns earlier, with their
+    /// acknowledgements, if further requests come. Only for the worker.
+    pub(crate) fn wait_for_unquiesce(&self) -> Vec<Ack> {
+        let mut state = self.lock();
+        while !state.next.is_awaited() {
+            let left =
+                state.quiesced.iter().filter_map(|(_, since)| QUIESCE_TIMEOUT.checked_sub(since.elapsed()));
+            let Some(left) = left.max() else { break };
+            state = self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+        }
+        mem::take(&mut state.next.quiesce)
+    }
+
+    /// Blocks until there is work, and takes it. Only for the worker, which has finished the round before.
+    pub(crate) fn take(&self) -> Round {
+        let mut state = self.lock();
+        if state.ended_refresh != state.begun_refresh {
+            state.ended_refresh = state.begun_refresh;
+            self.changed.notify_all();
+        }
+        loop {
+            let next_timer = state.run_timers();
+            if state.next.jobs != 0 || state.next.is_awaited() {
+                break;
+            }
+            state = match next_timer {
+                None => self.changed.wait(state).unwrap_or_else(PoisonError::into_inner),
+                Some(left) => {
+                    self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0
+                }
+            };
+        }
+        let round = mem::take(&mut state.next);
+        state.begun_refresh = state.begun_refresh.saturating_add(u64::from(round.has(Job::Refresh)));
+        round
+    }
+
+    /// Records that the refresh of this round has succeeded. Only for the worker.
+    pub(crate) fn refresh_succeeded(&self) {
+        let mut state = self.lock();
+        state.good_refresh = state.begun_refresh;
+    }
+
+    /// Adds [`Job::Refresh`], and blocks until a refresh has ended that began after this call. False after an error or `timeout`.
+    pub(crate) fn refresh(&self, timeout: Duration) -> bool {
+        let mut state = self.lock();
+        state.next.jobs |= Job::Refresh.bit();
+        self.changed.notify_all();
+        let next = state.begun_refresh.saturating_add(1);
+        let waited = self.changed.wait_timeout_while(state, timeout, |state| state.ended_refresh < next);
+        waited.unwrap_or_else(PoisonError::into_inner).0.good_refresh >= next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn jobs_that_are_added_twice_are_taken_once() {
+        let queue = JobQueue::default();
+        queue.add(Job::Refresh);
+        queue.add(Job::Refresh);
+        assert!(queue.take().has(Job::Refresh));
+        queue.add(Job::Release);
+        assert!(!queue.take().has(Job::Refresh));
+    }
+
+    #[test]
+    fn job_with_a_timer_comes_later() {
+        let queue = JobQueue::default();
+        let begin = Instant::now();
+        queue.add_after(Job::ReleaseStale, RETRY);
+        assert!(queue.take().has(Job::ReleaseStale));
+        assert!(begin.elapsed() >= RETRY);
+    }
+
+    #[test]
+    fn refresh_is_waited_for_until_the_thread_comes_back() {
+        let queue = JobQueue::default();
+        assert!(!queue.refresh(Duration::ZERO));
+        assert!(queue.take().has(Job::Refresh));
+        std::thread::scope(|scope| {
+            for is_read in [true, false, true] {
+                let waiting = scope.spawn(|| queue.refresh(Duration::from_secs(60)));
+                while !queue.lock().next.has(Job::Refresh) {
+                    std::thread::yield_now();
+                }
+                assert!(queue.take().has(Job::Refresh));
+                if is_read {
+                    queue.refresh_succeeded();
+                }
+                // A later refresh does not change the result.
+                queue.add(Job::Refresh);
+                assert!(queue.take().has(Job::Refresh));
+                assert_eq!(waiting.join().ok(), Some(is_read));
+            }
+        });
+    }
+}

@@ -1,0 +1,148 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Loading the encryption of an image and of its parents. Source: RBD format document, section 22.6.
+//!
+//! An image has a LUKS header of its own, or shows that of its parent; then both have the same key.
+
+use std::sync::Arc;
+
+use crate::backend::crypto::{CryptoError, Luks, LuksVersion, Secret};
+use crate::driver::rbd::data::{ChainCrypto, Crypto, DataObjects};
+use crate::driver::rbd::encryption::EncryptionError;
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::encryption::{
+    header_id, header_size, restore_magic, Probe, PROBE_SIZE, START_SIZE,
+};
+use crate::driver::rbd::format::records::ParentSpec;
+use crate::driver::rbd::image::{parent_error, read_raw, read_start, Parents, Walk};
+use crate::driver::rbd::options::Format;
+use crate::errno::Errno;
+use crate::host::Request;
+use crate::range::{as_len, ByteRange};
+
+/// The format that one image has to have, and the passphrase that opens it.
+pub(crate) type Passphrase = (Format, Secret);
+
+/// A LUKS header as it was read, and the cipher that it gives.
+type Loaded = (Vec<u8>, Arc<Crypto>);
+
+/// A chain before anything is decrypted. The image has depth 0, and its parent depth 1.
+#[derive(Clone, Copy)]
+pub(super) struct RawChain<'a> {
+    pub(super) rq: &'a Request,
+    pub(super) image: &'a DataObjects,
+    /// The raw size of the image in bytes.
+    pub(super) size: i64,
+    /// The overlap of the image in bytes.
+    pub(super) overlap: i64,
+    pub(super) parents: Option<&'a Parents>,
+}
+
+impl<'a> RawChain<'a> {
+    /// Loads the ciphers as librbd does: the first passphrase is the image's, the next one its parent's. The last one is tried for all further
+    /// parents, up to one that is not encrypted. Blocks for some seconds for each key. `name` is the image's, for messages.
+    ///
+    /// # Errors
+    /// What is wrong, and with which image.
+    pub(super) async fn load(self, name: &str, passphrases: &[Passphrase]) -> Result<ChainCrypto, Error> {
+        let Some(last) = passphrases.last() else { return Ok(ChainCrypto::default()) };
+        let specs: Vec<ParentSpec> =
+            self.parents.iter().flat_map(|parents| parents.specs().cloned()).collect();
+        let (given, images) = (passphrases.len(), specs.len().saturating_add(1));
+        let failed = |source| Error::Encryption { image: name.to_owned(), source };
+        if given > images {
+            return Err(failed(EncryptionError::Layers { given, images }));
+        }
+        let (mut ciphers, mut child) = (Vec::new(), None);
+        for depth in 0..images {
+            let loaded =
+                match self.load_one(depth, passphrases.get(depth).unwrap_or(last), child.as_ref()).await {
+                    // librbd takes this image and all its parents for plain, too.
+                    Ok(None) if depth >= given => break,
+                    Ok(None) => Err(EncryptionError::Plain),
+                    loaded => loaded,
+                };
+            child = match (loaded, depth.checked_sub(1).and_then(|index| specs.get(index))) {
+                (Ok(loaded), _) => loaded,
+                (Err(source), None) => return Err(failed(source)),
+                (Err(source), Some(spec)) => {
+                    return Err(parent_error(self.rq, self.image.pool.cluster(), spec, &source).await);
+                }
+            };
+            ciphers.push(child.as_ref().map(|(_, crypto)| Arc::clone(crypto)));
+        }
+        ciphers.resize(images, None);
+        let mut ciphers = ciphers.into_iter();
+        Ok(ChainCrypto { own: ciphers.next().flatten(), parents: specs.into_iter().zip(ciphers).collect() })
+    }
+
+    pub(super) fn walk(self) -> Walk<'a> {
+        Walk::new(self.image, self.overlap, self.parents)
+    }
+
+    /// The objects and the raw size of the image at a depth.
+    fn get(self, depth: usize) -> Option<(&'a DataObjects, i64)> {
+        match depth {
+            0 => Some((self.image, self.size)),
+            _ => self.parents?.get(depth).map(|parent| (parent.data(), parent.size())),
+        }
+    }
+
+    /// Loads the cipher of one image, or takes that of its child if the child shows the same header. `None` for a plain image.
+    async fn load_one(
+        self,
+        depth: usize,
+        (wanted, passphrase): &Passphrase,
+        child: Option<&Loaded>,
+    ) -> Result<Option<Loaded>, EncryptionError> {
+        let Some((probe, header)) = self.read_header(depth).await? else { return Ok(None) };
+        let version = if probe.version == 1 { LuksVersion::One } else { LuksVersion::Two };
+        if !wanted.includes(version) {
+            return Err(EncryptionError::Format { found: version, wanted: *wanted });
+        }
+        let crypto = match child {
+            Some((same, crypto)) if *same == header => Arc::clone(crypto),
+            _ => Arc::new(self.unlock(depth, &header, version, passphrase).await?),
+        };
+        let (data, size) = self.get(depth).ok_or(Errno::EINVAL)?;
+        let (layout, offset) = (data.layout(), crypto.data_offset);
+        let in_set = u64::try_from(offset).ok().and_then(|offset| offset.checked_rem(layout.set_size()));
+        if in_set != Some(0) || as_len(layout.stripe_unit()) < crypto.sector_size() || offset > size {
+            return Err(EncryptionError::Layout);
+        }
+        Ok(Some((header, crypto)))
+    }
+
+    /// The LUKS header of one image, without its key slots; `None` for a plain image.
+    async fn read_header(self, depth: usize) -> Result<Option<(Probe, Vec<u8>)>, EncryptionError> {
+        let start = read_start(self.rq, self.walk(), depth, START_SIZE).await?;
+        let Some(probe) = start.first_chunk::<PROBE_SIZE>().and_then(Probe::new) else { return Ok(None) };
+        let size = header_size(probe, &start).ok_or(CryptoError::Damaged)?;
+        let mut header = read_start(self.rq, self.walk(), depth, size).await?;
+        if probe.is_layer {
+            if self.get(depth.saturating_add(1)).is_none() {
+                return Err(EncryptionError::Flattened);
+            }
+            restore_magic(&mut header);
+        }
+        Ok(Some((probe, header)))
+    }
+
+    /// Reads the key slots that are in use, and opens one of them.
+    async fn unlock(
+        self,
+        depth: usize,
+        header: &[u8],
+        version: LuksVersion,
+        passphrase: &Secret,
+    ) -> Result<Crypto, EncryptionError> {
+        let mut luks = Luks::load(version, header)?;
+        let data_offset = i64::try_from(luks.data_offset()).map_err(|_| CryptoError::Damaged)?;
+        let end = i64::try_from(luks.key_slots_end()).map_or(data_offset, |end| end.min(data_offset));
+        let slots = ByteRange::new(0, end)?.advance(i64::try_from(header.len()).unwrap_or(i64::MAX));
+        luks.add(slots.offset().unsigned_abs(), &read_raw(self.rq, self.walk(), depth, slots).await?)?;
+        let (_, uuid) = header_id(header).ok_or(CryptoError::Damaged)?;
+        Ok(Crypto { data_offset, cipher: luks.unlock(passphrase)?, uuid: uuid.to_vec() })
+    }
+}

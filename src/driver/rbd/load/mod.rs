@@ -1,0 +1,126 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Reading all that is needed to use an image, once its header is known. Runs in the main loop, outside of coroutines, and blocks on the network.
+
+mod encryption;
+
+pub(super) use encryption::Passphrase;
+
+use std::ffi::CStr;
+use std::sync::Arc;
+
+use super::cluster::connect::text;
+use super::cluster::header::Header;
+use super::data::DataObjects;
+use super::encryption::EncryptionError;
+use super::error::Error;
+use super::format::encryption::{header_id, ID_SIZE};
+use super::format::features::Features;
+use super::format::striping::check_size;
+use super::image::{
+    parent_error, read_start, Ancestry, Image, ImageState, ParentLink, Parents, WriteContext,
+};
+use super::refusal::{self, Access};
+use crate::backend::rados::PoolHandle;
+use crate::errno::Errno;
+use crate::host::Request;
+use encryption::RawChain;
+
+/// How an encrypted image is opened.
+pub(super) enum Keys {
+    /// With these passphrases; with none the image is taken as it is stored.
+    Passphrases(Vec<Passphrase>),
+    /// With the ciphers of this open image, which has to be the same one.
+    Known(Arc<Image>),
+}
+
+/// Reads the header, and opens the parents and the encryption of an image, or of its snapshot of that name.
+///
+/// # Errors
+/// No such snapshot, a feature that stands against `access`, a parent or a key that can't be used; the cluster's.
+pub(super) async fn load(
+    rq: &Request,
+    header: Header,
+    snapshot: Option<&CStr>,
+    encryption: &Keys,
+    access: Access,
+) -> Result<Image, Error> {
+    let (name, namespace) = (header.text(), header.pool.namespace());
+    let open_error = |what, errno| Error::Open { image: name.clone(), what, errno };
+    let failed = |what| {
+        move |error| match error {
+            Error::Errno(errno) => open_error(what, errno),
+            other => other,
+        }
+    };
+    let identity = header.lookup(rq).identity(&header.kind, &header.object).await;
+    let identity = identity.map_err(failed("reading its header"))?;
+    let state = header.state(rq, &identity, access == Access::Read).await;
+    let (state, snapshots) = state.map_err(failed("reading its header"))?;
+    refusal::check_open(access, state.features, state.incompatible)?;
+    let op_features = header.op_features(rq, state.features).await.map_err(failed("reading its header"))?;
+    let pool = match identity.data_pool {
+        Some(id) => {
+            let cluster = header.pool.cluster();
+            let opened = PoolHandle::open_by_id(cluster, id).and_then(|pool| pool.in_namespace(namespace));
+            opened.map_err(|errno| Error::Pool { pool: format!("number {id}, with the data"), errno })?
+        }
+        None => header.pool.in_namespace(namespace)?,
+    };
+    let known = match encryption {
+        Keys::Known(old) => Arc::clone(old.crypto()),
+        Keys::Passphrases(_) => Arc::default(),
+    };
+    let mut data = DataObjects { identity, pool, snapshot: None, crypto: known.own.clone() };
+    let (mut size, mut overlap) = (state.size, state.parent_overlap);
+    if let Some(wanted) = snapshot {
+        let found = snapshots.iter().find(|snap| snap.is_users() && snap.info.name == wanted.to_bytes());
+        let found = found.ok_or_else(|| Error::NoSnapshot { image: name.clone(), snapshot: text(wanted) })?;
+        overlap = found.parent_overlap;
+        size = check_size(found.info.size)?;
+        data.pool = data.pool.at_snapshot(found.info.id)?;
+        data.snapshot = Some(found.info.id);
+    }
+    let replaced = |what| Error::Replaced { image: name.clone(), what };
+    let is_same = |old: &DataObjects| old.identity == data.identity && old.snapshot == data.snapshot;
+    if matches!(encryption, Keys::Known(old) if !is_same(old.state().data())) {
+        return Err(replaced("another image or snapshot has its name now"));
+    }
+    let link = ParentLink::new(state.parent.as_ref(), overlap);
+    let mut parents = None;
+    if let Some(link) = &link {
+        let cluster = header.pool.cluster();
+        if parents.insert(Parents::open(rq, cluster, link, &known).await?).is_empty() {
+            return Err(parent_error(rq, cluster, &link.spec, &Errno::ENOENT).await);
+        }
+    }
+    let overlap =
+        link.as_ref().zip(parents.as_ref()).map_or(0, |(link, parents)| parents.overlap(link, &data));
+    let chain = RawChain { rq, image: &data, size, overlap, parents: parents.as_ref() };
+    let crypto = match (encryption, &known.own) {
+        (Keys::Passphrases(passphrases), _) if !passphrases.is_empty() => {
+            if state.features.contains(Features::JOURNALING) {
+                return Err(Error::Encryption { image: name.clone(), source: EncryptionError::Journal });
+            }
+            Arc::new(chain.load(&name, passphrases).await?)
+        }
+        (_, Some(own)) => {
+            let start = read_start(rq, chain.walk(), 0, ID_SIZE).await;
+            let start = start.map_err(|errno| open_error("reading its first bytes", errno))?;
+            // Only the UUID counts: the rest of the id changes when a clone is flattened.
+            if header_id(&start).is_none_or(|(_, uuid)| uuid != own.uuid) {
+                return Err(replaced("it was encrypted anew"));
+            }
+            known
+        }
+        (_, None) => known,
+    };
+    data.crypto.clone_from(&crypto.own);
+    let ancestry = link.zip(parents).map_or_else(Ancestry::default, |(link, mut parents)| {
+        parents.set_crypto(&crypto);
+        Ancestry::new(&data, &link, Arc::new(parents))
+    });
+    let context = WriteContext::new(&data, &state, op_features)?;
+    Ok(Image::new(ImageState::new(header, data, context, size, snapshots, access), ancestry, crypto))
+}
