@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! From options to a pool of a cluster. Blocks on the network.
+//! Connecting to a cluster and opening a pool, as the options say. Blocks on the network.
 
 use std::ffi::{CStr, CString};
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use crate::driver::rbd::options::Options;
 use crate::errno::Errno;
 use crate::host::qemu;
 
-/// How long a header may be read, in bytes; far above what any has.
+/// The read length for a header, in bytes; far above the size of any real header.
 pub(crate) const HEADER_SIZE: usize = 1 << 20;
 
-/// A secret key, which nobody gets to see.
+/// A secret key, which `Debug` does not print.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Key(pub(crate) CString);
 
@@ -27,9 +27,9 @@ impl std::fmt::Debug for Key {
 
 /// The setting for how long connecting may take, in seconds.
 const TIMEOUT: &CStr = c"client_mount_timeout";
-/// How many monitors are asked at the same time.
+/// The setting for how many monitors are asked at the same time.
 const MONITORS: &CStr = c"mon_client_hunt_parallel";
-/// How long several of them are: a cluster that is well answers sooner.
+/// The timeout in seconds of the first attempt, which asks several monitors at once. A healthy cluster answers sooner.
 const FIRST_TIMEOUT: f64 = 3.0;
 
 /// The setting by which librados after Ceph 18 sends all reads of a client to replicas.
@@ -38,12 +38,12 @@ const READ_POLICY: &CStr = c"rados_replica_read_policy";
 /// Connects as the options say. `key` is the secret key, in base64.
 ///
 /// # Errors
-/// A setting that the library refuses; why no monitor lets this client in.
+/// The library refuses a setting, or no monitor accepts this client.
 pub(crate) fn connect(options: &Options, key: Option<&CString>) -> Result<Cluster, Error> {
     let cluster = reach_monitors(options, key)?;
     // Reads of headers, and the wait for writes that have timed out, rely on the order that only the primary OSD keeps.
     let Some(policy) = cluster.get(READ_POLICY) else { return Ok(cluster) };
-    // Also if it is the default now: the monitors may change it later.
+    // Set the policy even if it is the default now: the monitors may change it later.
     cluster.set(READ_POLICY, c"default").map_err(|errno| Error::Setting { key: text(READ_POLICY), errno })?;
     if policy.as_c_str() != c"default" {
         qemu::report_warning(&format!(
@@ -57,14 +57,14 @@ pub(crate) fn connect(options: &Options, key: Option<&CString>) -> Result<Cluste
 
 /// Makes a client, and connects it.
 ///
-/// The library asks several monitors at the same time, and is refused only if all of them refuse. If one of them is away a wrong key
-/// would end in an error only after [`TIMEOUT`], 5 minutes; and one address can stand for two, one for each version of the protocol, of
-/// which only one answers. So after [`FIRST_TIMEOUT`] the monitors are asked one after the other, and the first one that answers decides.
+/// librados asks several monitors at the same time, and fails only if all of them refuse. If one monitor is down, a wrong key would cause
+/// an error only after [`TIMEOUT`], 5 minutes. The same happens if an address stands for two endpoints, one for each protocol version, and
+/// only one endpoint answers. So after [`FIRST_TIMEOUT`] the monitors are asked one after the other, and the first answer decides.
 // DIVERGES: a wrong key is told within seconds; the C driver waits for the monitors that are away.
 fn reach_monitors(options: &Options, key: Option<&CString>) -> Result<Cluster, Error> {
     let failed = |errno| Error::Connect { user: user_name(options.user.as_deref()), errno };
     let cluster = configure(options, key)?;
-    // 0 is for ever.
+    // 0 means no timeout.
     let timeout = seconds(&cluster).filter(|timeout| *timeout == 0.0 || *timeout > FIRST_TIMEOUT);
     let Some(timeout) = timeout else { return cluster.connect().map(|()| cluster).map_err(failed) };
     match connect_with(&cluster, &[(TIMEOUT, whole_seconds(FIRST_TIMEOUT))]) {
@@ -78,13 +78,14 @@ fn reach_monitors(options: &Options, key: Option<&CString>) -> Result<Cluster, E
     connect_with(&cluster, &settings).map(|()| cluster).map_err(failed)
 }
 
-/// Connects with settings that hold for that call only. Only a library that doesn't know a setting refuses it.
+/// Connects with temporary settings, and then restores the old values. Errors of settings are ignored: librados only refuses a setting that
+/// it doesn't know.
 fn connect_with(cluster: &Cluster, settings: &[(&CStr, CString)]) -> Result<(), Errno> {
     let mut changed = Vec::new();
     for (name, value) in settings {
         let Some(before) = cluster.get(name).filter(|before| before != value) else { continue };
-        // librados can't take `set` back, and that would hide the monitors' value for good. So it is only for a setting that is configured
-        // on this host, which hides that value anyway.
+        // librados can't undo `set`, which would override the monitors' value for good. So `set` is only used for a setting that is
+        // configured on this host, where the monitors' value is overridden anyway.
         ignore(cluster.set_default(name, value));
         let is_configured = cluster.get(name).as_ref() == Some(&before);
         let set = if is_configured { Cluster::set } else { Cluster::set_default };
@@ -98,12 +99,12 @@ fn connect_with(cluster: &Cluster, settings: &[(&CStr, CString)]) -> Result<(), 
     Ok(())
 }
 
-/// How long connecting may take.
+/// The connect timeout in seconds.
 fn seconds(cluster: &Cluster) -> Option<f64> {
     cluster.get(TIMEOUT)?.to_str().ok()?.parse().ok()
 }
 
-/// A time as a setting.
+/// Formats a duration as the value of a setting, rounded up to whole seconds.
 fn whole_seconds(seconds: f64) -> CString {
     CString::new(format!("{:.0}", seconds.ceil())).unwrap_or_default()
 }
@@ -113,11 +114,11 @@ fn configure(options: &Options, key: Option<&CString>) -> Result<Cluster, Error>
     let user = options.user.as_deref();
     let cluster = Cluster::new(user).map_err(|errno| Error::Connect { user: user_name(user), errno })?;
     let read = cluster.read_conf(options.conf.as_deref());
-    // Without a name it is no error that there is no file: everything may stand in the options.
+    // A missing default file is no error: the options may have all settings.
     if let (Some(file), Err(errno)) = (&options.conf, read) {
         return Err(Error::Conf { file: text(file), errno });
     }
-    // Only a library that doesn't know a setting refuses it.
+    // Ignore errors: librados only refuses a setting that it doesn't know.
     TUNED.iter().for_each(|(name, value)| ignore(cluster.set_default(name, value)));
     for (name, value) in options.settings(key) {
         cluster.set(name, value).map_err(|errno| {
@@ -131,11 +132,11 @@ fn configure(options: &Options, key: Option<&CString>) -> Result<Cluster, Error>
 
 /// Defaults that suit a block driver better than those of the library. Whatever an operator sets wins over them.
 const TUNED: [(&CStr, &CStr); 3] = [
-    // A guest's own queue limits what is in flight. With a limit of the library every operation has to go through another thread.
+    // The guest's own queue limits what is in flight. With a throttle in librados every operation would have to go through another thread.
     (c"objecter_inflight_ops", c"0"),
     (c"objecter_inflight_op_bytes", c"0"),
-    // How many bytes a connection receives at once, of small messages: a reply with 4 KiB of data then takes one call of the kernel
-    // instead of two or three, and often brings the next one along. The library has a buffer of twice that size per connection.
+    // How many bytes of small messages a connection receives at once: a reply with 4 KiB of data then takes one system call instead of two
+    // or three, which often fetches the next reply, too. librados keeps a buffer of twice this size per connection.
     (c"ms_tcp_prefetch_max_size", c"16384"),
 ];
 
@@ -149,12 +150,12 @@ pub(crate) fn pool_named(cluster: &Arc<Cluster>, name: &CStr) -> Result<PoolHand
     PoolHandle::open(cluster, name).map_err(|errno| Error::Pool { pool: text(name), errno })
 }
 
-/// As whom one connects.
+/// The full name of the Ceph user, for messages.
 fn user_name(user: Option<&CStr>) -> String {
     user.map_or_else(|| "client.admin".to_owned(), |user| format!("client.{}", user.to_string_lossy()))
 }
 
-/// For messages.
+/// A name as text, for messages.
 pub(crate) fn text(name: &CStr) -> String {
     name.to_string_lossy().into_owned()
 }

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The header object of one image: this client asks it, changes it, and tells the image's other clients through it.
+//! The header object of one image: this client reads it, changes it, and notifies the image's other clients through it.
 //!
 //! The handle also notices that the cluster has blocklisted this client.
 
@@ -38,10 +38,10 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    /// The header of an image that was found in that pool.
+    /// The header of an image that was found in `pool`.
     ///
     /// # Errors
-    /// If no object can have the name.
+    /// If the image's name makes no valid object name.
     pub(crate) fn new(name: CString, kind: Kind, pool: PoolHandle) -> Result<Self, Error> {
         let object = kind.header()?;
         Ok(Self { name, kind, object, pool: Arc::new(pool), readiness: Readiness::default() })
@@ -50,7 +50,7 @@ impl Header {
     /// The header of the image that a clone names as its parent. Blocks on a monitor if the pool isn't known.
     ///
     /// # Errors
-    /// `ENOENT` without the pool; an id or a namespace that can't be one.
+    /// `ENOENT` without the pool; an invalid id or namespace.
     pub(crate) fn of_parent(cluster: &Arc<Cluster>, spec: &ParentSpec) -> Result<Self, Error> {
         let namespace = CString::new(spec.namespace.clone()).map_err(|_| Errno::EINVAL)?;
         let pool = PoolHandle::open_by_id(cluster, spec.pool)?.in_namespace(&namespace)?.also_when_full();
@@ -63,17 +63,17 @@ impl Header {
         self.name.to_string_lossy().into_owned()
     }
 
-    /// Asks objects of this pool.
+    /// A [`Lookup`] in the header's pool.
     pub(crate) fn lookup<'a>(&'a self, rq: &'a Request) -> Lookup<'a> {
         Lookup { rq, pool: &self.pool }
     }
 
-    /// Asks the header several things in one operation.
+    /// Calls several read-only class methods on the header in one operation.
     pub(crate) async fn ask(&self, rq: &Request, calls: &[Call]) -> Result<Replies, Errno> {
         self.ask_object(rq, &self.object, calls).await
     }
 
-    /// Asks another object with metadata of the image.
+    /// As [`Self::ask`], on another metadata object of the image.
     pub(crate) async fn ask_object(
         &self,
         rq: &Request,
@@ -83,12 +83,12 @@ impl Header {
         self.lookup(rq).ask(object, calls).await.map_err(|errno| self.check(errno))
     }
 
-    /// Has the header do something.
+    /// Calls a class method that changes the header.
     pub(crate) async fn call(&self, rq: &Request, call: &Call) -> Result<(), Errno> {
         self.call_object(rq, &self.object, call).await
     }
 
-    /// Has another object with metadata of the image do something.
+    /// As [`Self::call`], on another metadata object of the image.
     pub(crate) async fn call_object(&self, rq: &Request, object: &CStr, call: &Call) -> Result<(), Errno> {
         let op = WriteOp::new()?.exec(call.class, call.method, &call.input);
         self.change_object(rq, object, op).await
@@ -111,7 +111,7 @@ impl Header {
         removed.map(drop).map_err(|errno| self.check(errno))
     }
 
-    /// Reads what may change: size, features, snapshots.
+    /// Reads the mutable metadata: size, features, snapshots.
     pub(crate) async fn state(
         &self,
         rq: &Request,
@@ -135,24 +135,24 @@ impl Header {
         Ok(Info::decode(self.ask(rq, &[lock::get_info()]).await?.bytes(0))?)
     }
 
-    /// Tells all clients that watch the image, and waits until each has acknowledged it, or for `timeout` milliseconds. What they
-    /// have answered, also if the time was over.
+    /// Notifies all watchers of the image, and waits until each has acknowledged, at most for `timeout` milliseconds. Returns their
+    /// answers, also after a timeout.
     pub(crate) async fn notify(&self, rq: &Request, message: &Message, timeout: u64) -> Answers {
         self.pool.notify(rq, &self.object, message.encode(), timeout).await
     }
 
-    /// This client, as the image's other clients know it; `watch` is the handle of its watch.
+    /// The id by which the image's other clients know this client; `watch` is the handle of its watch.
     pub(crate) fn client(&self, watch: u64) -> ClientId {
         ClientId { instance: self.pool.cluster().instance_id(), handle: watch }
     }
 
-    /// Whether that is the number of this connection.
+    /// Whether `instance` is the instance id of this client's connection.
     pub(crate) fn is_own(&self, instance: u64) -> bool {
         instance == self.pool.cluster().instance_id()
     }
 
-    /// Looks at an error that the cluster has answered, and passes it on: one of them says that this client was blocklisted. From then
-    /// on nothing that it sends arrives.
+    /// Passes an error of the cluster on. `ESHUTDOWN` is also recorded and reported: this client was blocklisted, and the cluster rejects
+    /// all its further operations.
     pub(crate) fn check(&self, errno: Errno) -> Errno {
         if errno.code() == libc::ESHUTDOWN {
             self.pool.cluster().note_blocklisted();
@@ -163,14 +163,14 @@ impl Header {
         errno
     }
 
-    /// The same for an error with words.
+    /// As [`Self::check`], for an [`Error`].
     pub(crate) fn check_error(&self, error: Error) -> Error {
         use crate::errno::ToErrno;
         self.check(error.errno());
         error
     }
 
-    /// Refuses to go on with a connection that was blocklisted.
+    /// Fails if this client is known to be blocklisted.
     pub(crate) fn check_not_blocklisted(&self) -> Result<(), Error> {
         if self.readiness.has(Reason::Blocklisted) {
             return Err(Error::Blocklisted(self.text()));

@@ -20,10 +20,10 @@ use crate::driver::rbd::format::replies::{self, Protection};
 use crate::errno::{Errno, ToErrno};
 use crate::host::Request;
 
-/// How many snapshots are asked for in one operation.
+/// How many snapshots one operation queries.
 const SNAPSHOTS_AT_A_TIME: usize = 64;
 
-/// How often the header is read again because a snapshot has gone meanwhile.
+/// How often the header is read again because a snapshot was removed meanwhile.
 const MAX_TRIES: u32 = 10;
 
 /// Which of the two formats an image has, and what its objects are named after.
@@ -48,7 +48,7 @@ impl Kind {
     }
 }
 
-/// Looks for images in a pool, and asks their headers.
+/// Finds images in a pool, and reads their headers.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Lookup<'a> {
     /// The request that waits.
@@ -58,8 +58,8 @@ pub(crate) struct Lookup<'a> {
 }
 
 impl Lookup<'_> {
-    /// Asks one object several things at once, in order with changes of our own: one that was given up may still be done, and what was
-    /// read before would not be what the header says.
+    /// Calls several read-only class methods on one object in one operation. The read is ordered after this client's writes: a write that
+    /// has timed out may still be applied, and a read that overtook it would return stale metadata.
     pub(crate) async fn ask(&self, object: &CStr, calls: &[Call]) -> Result<Replies, Errno> {
         let mut op = ReadOp::new()?.in_order();
         for call in calls {
@@ -68,7 +68,7 @@ impl Lookup<'_> {
         self.pool.ask(self.rq, object, op).await
     }
 
-    /// Has one object do something.
+    /// Calls a class method that changes an object.
     pub(crate) async fn call(&self, object: &CStr, call: &Call) -> Result<(), Errno> {
         let op = WriteOp::new()?.exec(call.class, call.method, &call.input);
         Errno::check(self.pool.change(self.rq, object, op).await?).map(drop)
@@ -118,13 +118,13 @@ impl Lookup<'_> {
     /// Whether the format 2 image with that id was removed. One that was moved to the trash keeps its data.
     ///
     /// # Errors
-    /// The cluster's; `EBUSY` if it is being removed. That may still be refused.
+    /// The cluster's; `EBUSY` if the image is being removed, as the removal may still be refused.
     pub(crate) async fn is_removed(&self, id: &[u8]) -> Result<bool, Error> {
         if self.is_listed(id).await? {
             return Ok(false);
         }
         let replies = match self.ask(names::TRASH, &[directory::trash_get(id)]).await {
-            // It may have been restored in between.
+            // The image may have been restored from the trash between the two reads.
             Err(errno) if errno == Errno::ENOENT => return Ok(!self.is_listed(id).await?),
             replies => replies?,
         };
@@ -142,7 +142,7 @@ impl Lookup<'_> {
         }
     }
 
-    /// What never changes.
+    /// Reads the immutable metadata.
     pub(crate) async fn identity(&self, kind: &Kind, header: &CStr) -> Result<Identity, Error> {
         let Kind::Format2(_) = kind else {
             return Ok(Identity::format1(&self.header1(header).await?)?);
@@ -167,7 +167,7 @@ impl Lookup<'_> {
         })?)
     }
 
-    /// What may change: size, features, snapshots.
+    /// Reads the mutable metadata: size, features, snapshots.
     pub(crate) async fn state(
         &self,
         kind: &Kind,
@@ -192,7 +192,7 @@ impl Lookup<'_> {
             };
             let state = State::format2(identity, replies)?;
             match self.snapshots(header, &state.snap_context).await {
-                // One has gone since; then the header has changed, and is read again.
+                // A snapshot was removed meanwhile. So the header has changed, and is read again.
                 Err(Error::Errno(errno)) if errno == Errno::ENOENT && tries < MAX_TRIES => {
                     tries = tries.saturating_add(1);
                 }
@@ -201,7 +201,7 @@ impl Lookup<'_> {
         }
     }
 
-    /// Asks what may change of a format 2 image; also its parent, and how much it sees of it.
+    /// Queries the mutable metadata of a format 2 image, with its parent and the parent overlap.
     async fn ask_state(
         &self,
         header: &CStr,
@@ -214,7 +214,7 @@ impl Lookup<'_> {
                 Ok((replies, parent))
             }
             Err(errno) if errno == Errno::ENOTSUP => {
-                // From before Nautilus; a parent in a namespace can't be told then.
+                // An OSD from before Nautilus, whose method can't report a parent's namespace.
                 let replies =
                     self.ask(header, &State::calls(read_only, [calls::get_parent(Version::Head)])).await?;
                 let parent = replies::legacy_parent(replies.bytes(4))?.unzip();
@@ -240,7 +240,7 @@ impl Lookup<'_> {
         Ok(snapshots)
     }
 
-    /// What else was done with a format 2 image.
+    /// Reads the op features of a format 2 image.
     pub(crate) async fn operations(&self, header: &CStr) -> Result<OpFeatures, Error> {
         let replies = self.ask(header, &[calls::op_features_get()]).await?;
         Ok(replies::op_features(replies.bytes(0))?)
@@ -254,7 +254,7 @@ impl Lookup<'_> {
     }
 }
 
-/// A snapshot of a format 1 image in the words of format 2.
+/// Converts a snapshot of a format 1 image to the record of format 2.
 fn snapshot_of_format1(snapshot: &format1::Snapshot) -> Snapshot {
     Snapshot {
         info: SnapshotInfo {

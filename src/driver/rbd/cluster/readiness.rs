@@ -5,13 +5,13 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// A reason why no write may go out. Each is set and cleared by one owner.
+/// A reason why no write may go out. Only one component sets and clears each reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub(crate) enum Reason {
     /// The cluster has blocklisted this client, which is final. Owner: the header handle.
     Blocklisted = 1,
-    /// No watch works, so nobody tells this client of changes. Owner: the image watcher.
+    /// There is no working watch, so this client misses notifications. Owner: the image watcher.
     WatchLost = 2,
     /// The header has changed since it was read. Owner: `image::refresh`.
     NeedsRefresh = 4,
@@ -29,7 +29,7 @@ impl Readiness {
         self.0.load(Ordering::Acquire) == 0
     }
 
-    /// Whether no reason holds but those given.
+    /// Whether no reason holds except `reason`.
     pub(crate) fn is_ready_but_for(&self, reason: Reason) -> bool {
         self.0.load(Ordering::Acquire) & !(reason as u32) == 0
     }
@@ -39,7 +39,7 @@ impl Readiness {
         self.0.load(Ordering::Acquire) & reason as u32 != 0
     }
 
-    /// Sets or clears a reason. Whether it held before.
+    /// Sets or clears a reason. Returns whether it held before.
     pub(crate) fn set(&self, reason: Reason, holds: bool) -> bool {
         let bit = reason as u32;
         let before = if holds {

@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Connections that several nodes of a process use together, where their user wants that.
+//! Connections that several nodes of a process share, if the user enables sharing.
 //!
-//! A connection has threads and sockets of its own, which add up with many disks. Nodes share one if they connect in exactly the same way
-//! and are about different images: the cluster knows a client by its connection, and two nodes of one image have to be two clients. A
-//! connection that the cluster has blocklisted gets no new nodes.
+//! A connection has threads and sockets of its own, which add up with many disks. Nodes share a connection if they have the same connection
+//! parameters and open different images: the cluster identifies a client by its connection, and two nodes of one image have to be two
+//! clients. A blocklisted connection gets no new nodes.
 
 use std::env;
 use std::ffi::CString;
@@ -17,10 +17,10 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::options::Options;
 use crate::errno::Errno;
 
-/// The environment variable that has nodes share connections, if it is "1".
+/// The environment variable that enables sharing, if it is "1".
 const VARIABLE: &str = "QBR_RBD_SHARE_CONNECTIONS";
 
-/// What two nodes must have in common to share a connection: all that says where and as whom to connect.
+/// The parameters that two nodes must have in common to share a connection: where and as which user to connect.
 #[derive(Debug, PartialEq, Eq)]
 struct Way {
     conf: Option<CString>,
@@ -31,7 +31,7 @@ struct Way {
     key: Option<Key>,
 }
 
-/// An image, and a snapshot of it is no other one.
+/// Pool, namespace and name of an image. A snapshot counts as its image.
 type Name = (CString, CString, CString);
 
 /// A connection, and the images that nodes use through it.
@@ -48,12 +48,12 @@ static SHARED: Mutex<Vec<Entry>> = Mutex::new(Vec::new());
 #[derive(Debug, Clone)]
 pub(crate) struct Connection {
     cluster: Arc<Cluster>,
-    /// While this is there no other node gets the connection for the same image.
+    /// While this token is alive, no other node of the same image gets the connection.
     image: Arc<()>,
 }
 
 impl Connection {
-    /// Connects, or takes a share in a connection that is there. Blocks on the network.
+    /// Connects, or shares an existing connection. Blocks on the network.
     ///
     /// # Errors
     /// As [`connect`].
@@ -70,7 +70,7 @@ impl Connection {
             auth: options.auth.clone(),
             key: key.cloned(),
         };
-        // Nodes are opened one after the other, in the main loop, so nobody waits for this lock.
+        // Nodes are opened one after the other, in the main loop, so this mutex is not contended.
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
         shared.retain(|entry| entry.cluster.strong_count() > 0);
         for entry in shared.iter_mut().filter(|entry| entry.way == way) {
@@ -108,8 +108,8 @@ impl Connection {
         shared.iter().find(is_this).is_some_and(|entry| entry.images.iter().any(is_other))
     }
 
-    /// Looks at why an image could not be opened: nobody else may have noticed yet that this client is blocklisted. The next attempt gets
-    /// another connection.
+    /// Marks the connection as blocklisted if the error of a failed open says so; no other node may have noticed yet. The next open then
+    /// gets another connection.
     pub(crate) fn note(&self, errno: Errno) {
         if errno.code() == libc::ESHUTDOWN {
             self.cluster.note_blocklisted();

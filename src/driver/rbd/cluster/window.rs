@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Several operations under way together, each on an object of its own.
+//! Several operations in flight together, each on a different object.
 
 use crate::backend::rados::Operation;
 use crate::host::Request;
 
-/// How many objects one request has under way at a time.
+/// How many object operations one request has in flight at a time.
 pub(crate) const WINDOW: usize = 32;
 
 /// Operations that are in flight together, each with its item: what the operation is about.
@@ -19,7 +19,7 @@ impl<T> Window<T> {
         Self { slots: [const { None }; WINDOW] }
     }
 
-    /// Takes as many items from `next` as there is room for. False if there was none.
+    /// Takes as many items from `next` as there is room for. Returns false if `next` had no item.
     pub(crate) fn fill(&mut self, mut next: impl FnMut() -> Option<T>) -> bool {
         for slot in &mut self.slots {
             let Some(item) = next() else { break };
@@ -53,7 +53,7 @@ impl<T> Window<T> {
     }
 }
 
-/// Does `work` for each of `items`, `most` at a time side by side. After an error no more are begun; the first one is returned.
+/// Runs `work` for each of `items`, `most` at a time. Starts no further batch after an error, and returns the first error.
 pub(crate) async fn join_each<T, E>(
     rq: &Request,
     most: usize,

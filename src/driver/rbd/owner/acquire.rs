@@ -1,11 +1,10 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Taking the exclusive lock from the cluster, and giving it back. Source: RBD format document, section 12.
+//! Acquiring and releasing the exclusive lock. Source: RBD format document, section 12.
 //!
-//! Nothing but the lock stands between two clients and a damaged image. So there are three ways to it only: nobody has it, its owner has
-//! given it back, or its owner is provably gone and was blocklisted before its lock was broken. A lock that a user has set is never
-//! touched.
+//! Only the lock keeps two clients from damaging an image. So this client acquires it in three cases only: the lock is free, its owner has
+//! released it, or its owner is provably dead and was blocklisted before the lock was broken. A lock that a user has set is never touched.
 
 use std::ffi::CString;
 use std::sync::Arc;
@@ -20,36 +19,36 @@ use crate::driver::rbd::jobs::{self, Job};
 use crate::errno::{Errno, ToErrno};
 use crate::host::{qemu, spawn_blocking, Request};
 
-/// How long the others have to answer a request for the lock, in milliseconds.
+/// How long the other clients have to answer `RequestLock`, in milliseconds.
 const REQUEST_TIMEOUT: u64 = 5000;
-/// How long the others have to acknowledge what they are told about the lock, in milliseconds.
+/// How long the other clients have to acknowledge `AcquiredLock` or `ReleasedLock`, in milliseconds.
 const NOTIFY_TIMEOUT: u64 = 1000;
-/// How long to wait for an owner that has promised to give the lock back, before it is asked again.
+/// How long to wait for an owner that has promised to release the lock, before the request is repeated.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait before an owner that hasn't answered is asked again.
 const RETRY: Duration = Duration::from_secs(1);
-/// How long an owner that refuses to give the lock back (`EROFS`) is asked again. One that has it for a maintenance operation may refuse, too,
-/// and is done soon: a guest's write must not fail because of that.
+/// How long the request is repeated while the owner refuses to release the lock (`EROFS`). An owner may also refuse during a short
+/// maintenance operation, and a guest's write must not fail because of that.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What to do about the lock next.
+/// The next step after an attempt to acquire the lock.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// The cluster has given it to this client.
+    /// This client has acquired the lock.
     Taken,
-    /// Look again at once.
+    /// Try again at once.
     Again,
-    /// Look again after a notification about the lock, or after that time.
+    /// Try again after a notification about the lock, or after this timeout.
     Wait(Duration),
 }
 
 impl Owner {
-    /// Notes what has happened to the lock.
+    /// Applies an event to the lock's state, and schedules the release of a lock that becomes stale. Returns the previous state.
     pub(crate) fn transition(&self, event: Event) -> State {
         let (before, after) = self.lock.transition(event, &self.header.readiness);
         if after.is_stale() && !before.is_stale() {
             if before == State::Releasing {
-                // That was an attempt to settle it.
+                // A release has just failed, so pause before the next attempt.
                 self.jobs.add_after(Job::ReleaseStale, jobs::RETRY);
             } else {
                 self.jobs.add(Job::ReleaseStale);
@@ -58,7 +57,7 @@ impl Owner {
         before
     }
 
-    /// Another client has the lock, or says so: this one writes nothing before it has taken it again.
+    /// Records that another client owns the lock, or claims to. This client writes nothing until it has acquired the lock again.
     pub(crate) fn lose_lock(&self) {
         if self.transition(Event::Claim) == State::Locked {
             qemu::report_warning(&format!(
@@ -68,11 +67,12 @@ impl Owner {
         }
     }
 
-    /// Looks who has the lock, and takes it, asks for it, or breaks it. `refused_since` is when its owner first refused to give it back.
+    /// One attempt to acquire the lock: locks it if it is free, requests it from a live owner, or breaks the lock of a dead owner.
+    /// `refused_since` is when the owner first refused to release it.
     ///
     /// # Errors
-    /// `EBUSY` for a lock that a user has set, `EROFS` if its owner refuses for longer than [`REFUSAL_TIMEOUT`], `EACCES` without the
-    /// right to blocklist an owner that is gone; the cluster's.
+    /// `EBUSY` for a lock that a user has set, `EROFS` if the owner refuses for longer than [`REFUSAL_TIMEOUT`], `EACCES` without the
+    /// permission to blocklist a dead owner; the cluster's.
     pub(crate) async fn try_take(
         &self,
         rq: &Request,
@@ -103,7 +103,7 @@ impl Owner {
         let answers = self.header.notify(rq, &Message::RequestLock(client), REQUEST_TIMEOUT).await;
         let reply = Reply::decode(answers.bytes())?;
         if !reply.was_watching(client) {
-            // Every client that watches is in the reply, and that includes this one. So nobody was asked.
+            // The reply lists every watcher, and must list this client, too. So the notification has reached nobody.
             return Ok(Next::Wait(RETRY));
         }
         if let Some(answer) = reply.owner_answer() {
@@ -112,7 +112,7 @@ impl Owner {
                 return Ok(Next::Wait(RELEASE_TIMEOUT));
             }
             if code.saturating_neg() != libc::EROFS {
-                // It gives the lock back later. `rbd group snap create` first makes the snapshots of all images of the group.
+                // The owner releases the lock later. `rbd group snap create` first makes the snapshots of all images of the group.
                 return Ok(Next::Wait(RETRY));
             }
             if refused_since.get_or_insert_with(Instant::now).elapsed() < REFUSAL_TIMEOUT {
@@ -122,13 +122,13 @@ impl Owner {
             return Err(Error::LockRefused { image: self.header.text(), holder: describe(owner), errno });
         }
         if reply.was_watching(owner_id) {
-            // The owner lives, or has died so lately that the cluster does not know yet.
+            // The owner is alive, or has died so recently that its watch has not expired yet.
             return Ok(Next::Wait(RETRY));
         }
         self.break_lock(rq, owner, &info).await
     }
 
-    /// Takes the lock, if nobody has it.
+    /// Acquires the lock if it is free.
     pub(crate) async fn take_free(
         &self,
         rq: &Request,
@@ -139,7 +139,7 @@ impl Owner {
             Err(errno) if errno == Errno::EBUSY => Ok(Next::Again),
             // An existing lock is held by exactly this client and watch.
             Err(errno) if errno != Errno::EEXIST => {
-                // The answer that was lost may have been a yes.
+                // The OSD may have granted the lock although its reply was lost.
                 *cookie = Some(watch);
                 Err(errno.into())
             }
@@ -150,13 +150,13 @@ impl Owner {
         }
     }
 
-    /// Breaks the lock of an owner that is gone. `seen` is what the cluster said of the lock before the owner was asked.
+    /// Breaks the lock of a dead owner. `seen` is the lock info from before `RequestLock` was sent.
     async fn break_lock(&self, rq: &Request, owner: &Locker, seen: &Info) -> Result<Next, Error> {
-        // Another client may have done it meanwhile.
+        // Another client may have broken or acquired the lock meanwhile.
         if self.header.lock_info(rq).await? != *seen {
             return Ok(Next::Again);
         }
-        // Writes of the owner that are still on their way must never arrive. An earlier watch of this client is no such danger.
+        // The blocklist fences the owner's writes that are still in flight. An earlier watch of this client needs no fencing.
         if !self.header.is_own(u64::try_from(owner.entity.number).unwrap_or(0)) {
             let address = CString::new(owner.address.to_string()).map_err(|_| Errno::EIO)?;
             let cluster = Arc::clone(self.header.pool.cluster());
@@ -173,14 +173,14 @@ impl Owner {
         }
     }
 
-    /// Gives back the lock that the cluster has of this client. False if it had none.
+    /// Releases this client's lock in the cluster. Returns false if `cookie` says that there is none.
     ///
     /// # Errors
-    /// If it may still have one.
+    /// If the cluster may still list this client as the owner.
     pub(crate) async fn unlock(&self, rq: &Request, cookie: &mut Cookie) -> Result<bool, Errno> {
         let Some(watch) = *cookie else { return Ok(false) };
         let unlocked = match self.header.call(rq, &lock::unlock(&lock::auto_cookie(watch))).await {
-            // A renewal of the watch that was not answered may or may not have changed the cookie.
+            // A cookie update whose reply was lost may or may not have changed the cookie.
             Err(errno) if errno == Errno::ENOENT => self.unlock_whatever_is_there(rq).await,
             done => done,
         };
@@ -194,7 +194,7 @@ impl Owner {
         }
     }
 
-    /// Gives back a lock that this client has under any other watch.
+    /// Releases a lock that this client holds under the cookie of any other watch.
     async fn unlock_whatever_is_there(&self, rq: &Request) -> Result<(), Errno> {
         let Some(cookie) = self.find_own(rq).await? else { return Ok(()) };
         match self.header.call(rq, &lock::unlock(&lock::auto_cookie(cookie))).await {
@@ -203,7 +203,7 @@ impl Owner {
         }
     }
 
-    /// Asks the cluster whether it has a lock of this client; by the handle of which watch.
+    /// Asks the cluster whether this client owns the lock. If so, returns the watch handle in the lock's cookie.
     ///
     /// # Errors
     /// The cluster's.
@@ -213,7 +213,7 @@ impl Owner {
         Ok(info.auto_owner().filter(|(owner, _)| is_own(owner)).map(|(_, watch)| watch))
     }
 
-    /// Puts the handle of a new watch into the cookie of the lock, or finds that the lock was lost while there was none.
+    /// Puts the handle of a new watch into the lock's cookie, or detects that the lock was lost while this client had no watch.
     pub(crate) async fn renew_cookie(&self, rq: &Request, watch: u64) {
         let Ok(mut cookie) = self.cookie.write(rq).await else {
             self.transition(Event::Doubt);
@@ -223,7 +223,7 @@ impl Owner {
         let (old, new) = (lock::auto_cookie(old), lock::auto_cookie(watch));
         match self.header.call(rq, &lock::set_cookie(&old, lock::AUTO_TAG, &new)).await {
             Ok(()) => *cookie = Some(watch),
-            // The cookie is another one: the lock is another client's, or still this one's, if an earlier renewal was not answered.
+            // The cookie differs: another client owns the lock, or this client still does and the reply to an earlier update was lost.
             Err(errno) if errno == Errno::EBUSY || errno == Errno::ENOENT => self.lose_lock(),
             Err(_) => {
                 self.transition(Event::Doubt);
@@ -231,20 +231,20 @@ impl Owner {
         }
     }
 
-    /// Tells the other clients about the lock. Those that don't hear it find out by asking.
+    /// Notifies the other clients of a change of the lock. A client that misses the notification finds out when it queries the lock.
     pub(crate) async fn notify_lock(&self, rq: &Request, message: impl FnOnce(ClientId) -> Message) {
         if let Some(client) = self.client() {
             drop(self.header.notify(rq, &message(client), NOTIFY_TIMEOUT).await);
         }
     }
 
-    /// This client, as the image's other clients know it; `None` if it watches nothing.
+    /// The id by which the image's other clients know this client; `None` without a watch.
     pub(crate) fn client(&self) -> Option<ClientId> {
         self.watcher.handle().map(|watch| self.header.client(watch))
     }
 }
 
-/// Who has a lock, for messages.
+/// The name and address of a locker, for messages.
 fn describe(locker: &Locker) -> String {
     format!("client.{} at {}", locker.entity.number, locker.address)
 }

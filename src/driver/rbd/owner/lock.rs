@@ -1,31 +1,31 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The states of the exclusive lock, and what leads from one to another. No I/O.
+//! The state machine of the exclusive lock. No I/O.
 //!
-//! Only the owner of the lock writes to an image that has one. The cluster knows the owner by its watch, whose handle is in the lock's
+//! If an image has an exclusive lock, only the lock's owner writes. The cluster knows the owner by its watch, whose handle is in the lock's
 //! cookie. This table has all transitions; any other event leaves the state as it is.
 //!
 //! | state | event | next state |
 //! | --- | --- | --- |
 //! | any but `Disabled` | the header has no exclusive lock any more | `Disabled` |
 //! | `Disabled` | the header has an exclusive lock | `Unlocked` |
-//! | `Unlocked`, `Releasing`, `Unknown`, `Claimed` | this client begins to take the lock | `Acquiring` |
-//! | `Acquiring` | the cluster has given the lock to this client, which has read what the last owner has left | `Locked` |
-//! | `Acquiring` | the cluster says that another client has it, or the request for it is given up | `Unlocked` |
-//! | `Locked`, `Acquiring`, `Unknown`, `Claimed` | this client begins to give the lock back | `Releasing` |
-//! | any but `Disabled` | the cluster has no lock of this client | `Unlocked` |
-//! | any but `Disabled`, `Unlocked` | nobody knows whether the cluster has a lock of this client | `Unknown` |
+//! | `Unlocked`, `Releasing`, `Unknown`, `Claimed` | this client begins to acquire the lock | `Acquiring` |
+//! | `Acquiring` | this client owns the lock, and has read the header and object map | `Locked` |
+//! | `Acquiring` | another client owns the lock, or this client gives up its request | `Unlocked` |
+//! | `Locked`, `Acquiring`, `Unknown`, `Claimed` | this client begins to release the lock | `Releasing` |
+//! | any but `Disabled` | the cluster does not list this client as the owner | `Unlocked` |
+//! | any but `Disabled`, `Unlocked` | it is unknown whether the cluster lists this client as the owner | `Unknown` |
 //! | `Locked` | another client says that it has the lock | `Claimed` |
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::driver::rbd::cluster::readiness::{Readiness, Reason};
 
-/// The handle of the watch in the cookie by which the cluster may know a lock of this client. None if the cluster has no such lock.
+/// The watch handle in the cookie under which this client may hold the lock. `None` if this client certainly does not hold it.
 pub(crate) type Cookie = Option<u64>;
 
-/// Where the lock is.
+/// The state of the lock, as this client sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum State {
     /// The image has no exclusive lock: every client may write.
@@ -33,34 +33,35 @@ pub(crate) enum State {
     Disabled,
     /// This client does not have the lock.
     Unlocked,
-    /// This client asks for the lock, or has just got it and reads what the last owner has left. Nothing is written yet.
+    /// This client requests the lock, or has just acquired it and reads the header and object map that the last owner has left. Nothing is
+    /// written yet.
     Acquiring,
     /// This client has the lock, and writes.
     Locked,
-    /// This client gives the lock back as soon as its writes have completed.
+    /// This client releases the lock as soon as its writes have completed.
     Releasing,
-    /// The cluster may have a lock of this client, as it has not answered. Nothing is written before that is found out.
+    /// A reply was lost, so the cluster may or may not list this client as the owner. Writes wait until that is resolved.
     Unknown,
-    /// This client had the lock, and another one says that it has it now. Nothing is written before that is found out.
+    /// This client owned the lock, and another client claims to own it now. Writes wait until that is resolved.
     Claimed,
 }
 
 /// What happens to the lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Event {
-    /// The header was read, and has an exclusive lock.
+    /// A refresh has found the feature `exclusive-lock` enabled.
     Enabled,
-    /// The header was read, and has none.
+    /// A refresh has found the feature disabled.
     Disabled,
-    /// This client begins to take the lock.
+    /// This client begins to acquire the lock.
     Acquire,
-    /// The lock is this client's, which knows the image as the last owner has left it.
+    /// This client owns the lock, and has read the header and object map that the last owner has left.
     Acquired,
-    /// The cluster has no lock of this client.
+    /// The cluster does not list this client as the owner.
     Free,
-    /// This client begins to give the lock back.
+    /// This client begins to release the lock.
     Release,
-    /// The cluster has not said whether a change of the lock was made, or what this client knew by having the lock is in doubt.
+    /// The outcome of a lock operation is unknown, or the state that this client caches as the owner may be wrong.
     Doubt,
     /// Another client says that it has the lock.
     Claim,
@@ -90,12 +91,12 @@ impl State {
         }
     }
 
-    /// Whether writes may go out as far as the lock is concerned.
+    /// Whether the lock permits this client to write.
     pub(crate) fn allows_writes(self) -> bool {
         matches!(self, Self::Disabled | Self::Locked)
     }
 
-    /// Whether the cluster has, or may have, a lock of this client that it does not use.
+    /// Whether the cluster lists, or may list, this client as the owner although this client does not use the lock.
     pub(crate) fn is_stale(self) -> bool {
         matches!(self, Self::Unknown | Self::Claimed)
     }
@@ -114,8 +115,8 @@ pub(crate) struct ManagedLock(Mutex<Inner>);
 #[derive(Debug, Default)]
 struct Inner {
     state: State,
-    /// This client has taken the lock to change the image, and has given it to another one that had requested it. It takes the lock
-    /// again when that one has given it back: as long as nobody has the lock the image looks as if it were not in use.
+    /// This client has acquired the lock to change the image, and has released it at another client's request. This client reacquires the
+    /// lock after the other client's release: an image whose lock is free looks unused.
     is_wanted: bool,
 }
 
@@ -124,22 +125,22 @@ impl ManagedLock {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where the lock is now.
+    /// The current state.
     pub(crate) fn state(&self) -> State {
         self.inner().state
     }
 
-    /// Changes the state, and with it whether writes may go out. The states before and after.
+    /// Applies an event to the state, and updates `readiness` to match. Returns the states before and after.
     pub(crate) fn transition(&self, event: Event, readiness: &Readiness) -> (State, State) {
         let mut inner = self.inner();
         let before = inner.state;
         inner.state = before.after(event);
-        // Under the mutex, so that the last state counts.
+        // Under the mutex, so that `readiness` matches the latest state.
         readiness.set(Reason::NotLocked, !inner.state.allows_writes());
         (before, inner.state)
     }
 
-    /// Sets whether this client wants to have the lock again after it has given it to another one.
+    /// Sets whether this client reacquires the lock after releasing it to another client.
     pub(crate) fn set_wanted(&self, is_wanted: bool) {
         self.inner().is_wanted = is_wanted;
     }

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What an open image has to do with its other clients: the watch by which it hears of them, the exclusive lock, and what belongs to
-//! the lock's owner, the object map.
+//! Coordination with the other clients of an open image: the watch, the exclusive lock, and the object map, which only the lock's owner
+//! updates.
 
 pub(super) mod acquire;
 pub(super) mod lock;
@@ -23,7 +23,7 @@ use crate::host::RwLock;
 pub(super) struct Owner {
     pub(super) header: Header,
     pub(super) lock: ManagedLock,
-    /// Held by whoever changes the lock in the cluster. Taken after the write context, if both are.
+    /// Held during every lock operation in the cluster. Lock order: first the write context, then the cookie.
     pub(super) cookie: RwLock<Cookie>,
     pub(super) watcher: ImageWatcher,
     pub(super) jobs: JobQueue,

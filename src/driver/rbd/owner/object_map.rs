@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The object map of the image as it is now, kept by the owner of the lock. Source: RBD format document, section 13.
+//! The object map of the image's head, maintained by the owner of the exclusive lock. Source: RBD format document, section 13.
 //!
-//! The map may say that an object exists that does not, never the other way round. So an object is noted in the map before its first
-//! write, and marked as absent after its removal. If the map can't be changed it is marked as invalid instead.
+//! The map may list an object that does not exist, but never omits an existing object. So an object is marked as existing before its first
+//! write (pre-update), and as absent after its removal (post-update). If an update fails, the map is flagged as invalid instead.
 //!
-//! A write looks up its object and is submitted under one read lock of the states. A removal changes the state first, under the write
-//! lock. So a write that has found its object in the map was sent before the removal.
+//! A write looks up its object and is submitted under one read guard of the states. A removal changes the state first, under the write
+//! guard. So a write that has found its object in the map was sent before the removal.
 
 use std::ffi::{CStr, CString};
 use std::ops::Range;
@@ -27,27 +27,27 @@ use crate::driver::rbd::format::object_map::{self, ObjectMap, State};
 use crate::errno::Errno;
 use crate::host::{Claims, Request};
 
-/// How many places there are to count writes in flight: enough for most requests to have one of their own.
+/// The number of counters for writes in flight: enough that few requests share a counter.
 const PLACES: usize = 1024;
 /// How many objects one operation changes at most.
 const CHUNK: u64 = 262_144;
-/// Both flags that say that a map is wrong.
+/// Both flags that mark a map as invalid.
 pub(crate) const INVALID: Flags = Flags(Flags::OBJECT_MAP_INVALID | Flags::FAST_DIFF_INVALID);
 
-/// The object map, with its own lock held.
+/// The object map, while this client holds the lock on the map's object.
 #[derive(Debug)]
 pub(crate) struct LockedMap {
     object: CString,
     states: RwLock<ObjectMap>,
     /// Whether an object that is absent in the map does not exist.
     is_valid: AtomicBool,
-    /// Ranges of objects that are being changed.
+    /// Ranges of objects whose states are being updated.
     changing: Claims,
     /// How many writes are in flight, by the numbers of their objects modulo [`PLACES`].
     in_flight: Arc<[AtomicU32; PLACES]>,
 }
 
-/// Writes of objects count as in flight until this is dropped.
+/// A guard that counts writes of several objects as in flight until it is dropped.
 #[derive(Debug)]
 pub(crate) struct InFlight<'a, O: Iterator<Item = u64>, F: Fn() -> O> {
     map: &'a LockedMap,
@@ -62,7 +62,7 @@ impl<O: Iterator<Item = u64>, F: Fn() -> O> Drop for InFlight<'_, O, F> {
     }
 }
 
-/// A write of an object counts as in flight until this is dropped. It may outlive the map.
+/// A guard that counts a write of one object as in flight until it is dropped. The guard may outlive the map.
 #[derive(Debug)]
 pub(crate) struct OneInFlight {
     in_flight: Arc<[AtomicU32; PLACES]>,
@@ -75,7 +75,7 @@ impl Drop for OneInFlight {
     }
 }
 
-/// Where writes of an object are counted, together with those of some other objects.
+/// The counter of an object's writes in flight. Several objects share each counter.
 fn place(in_flight: &[AtomicU32; PLACES], object: u64) -> &AtomicU32 {
     let place = usize::try_from(object).unwrap_or(usize::MAX) % PLACES;
     #[expect(clippy::indexing_slicing, reason = "a remainder is less than its divisor")]
@@ -83,8 +83,8 @@ fn place(in_flight: &[AtomicU32; PLACES], object: u64) -> &AtomicU32 {
 }
 
 impl LockedMap {
-    /// Locks and loads the map, as the new owner of the image's lock. `flags` are what the header says of it, and `needed` is how many
-    /// objects the image can have. `None` if there is no map to be had; it is marked as invalid then.
+    /// Locks and loads the map, after this client has acquired the exclusive lock. `flags` are the header's flags, and `needed` is how many
+    /// objects the image can have. Returns `None` if the map can be neither loaded nor recreated; it is flagged as invalid then.
     pub(crate) async fn load(
         owner: &Owner,
         rq: &Request,
@@ -97,11 +97,11 @@ impl LockedMap {
         let mut is_valid = flags.object_map_is_valid();
         let states = match load_locked(header, rq, &object).await {
             Ok(Some(states)) if states.len() >= needed => Ok(states),
-            // Who has the map's lock has the image's, too; or this client was blocklisted.
+            // Another client holds the map's lock, and so the exclusive lock, too; or this client was blocklisted.
             Err(errno) if errno == Errno::EBUSY || errno.code() == libc::ESHUTDOWN => {
                 return Err(errno.into())
             }
-            // What is there can't be right: every object may exist.
+            // The stored map is unreadable or too short: assume that every object may exist.
             wrong => {
                 invalidate(header, rq).await?;
                 is_valid = false;
@@ -121,24 +121,24 @@ impl LockedMap {
             })),
             Err(errno) if errno.code() == libc::ESHUTDOWN => Err(errno.into()),
             Err(_) => {
-                // Whoever repairs the map may need its lock.
+                // A client that rebuilds the map may need the map's lock.
                 ignore(header.call_object(rq, &object, &lock::unlock(b"")).await);
                 Ok(None)
             }
         }
     }
 
-    /// Gives the lock of the map back.
+    /// Releases the map's lock.
     pub(crate) async fn unlock(&self, owner: &Owner, rq: &Request) {
         ignore(owner.header.call_object(rq, &self.object, &lock::unlock(b"")).await);
     }
 
-    /// The states, to be looked at.
+    /// A read guard of the states.
     pub(crate) fn states(&self) -> RwLockReadGuard<'_, ObjectMap> {
         self.states.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The states, to be changed.
+    /// A write guard of the states.
     pub(crate) fn states_mut(&self) -> RwLockWriteGuard<'_, ObjectMap> {
         self.states.write().unwrap_or_else(PoisonError::into_inner)
     }
@@ -148,7 +148,7 @@ impl LockedMap {
         self.is_valid.load(Ordering::Acquire)
     }
 
-    /// Notes that the map is marked as invalid.
+    /// Records in memory that the map is flagged as invalid.
     pub(crate) fn set_invalid(&self) {
         self.is_valid.store(false, Ordering::Release);
     }
@@ -158,7 +158,7 @@ impl LockedMap {
         self.is_valid() && self.states().state(object) == Some(State::Absent)
     }
 
-    /// Has the map say that objects exist, before they are written.
+    /// Marks objects as existing, before they are written.
     pub(crate) async fn pre_update(
         &self,
         owner: &Owner,
@@ -169,8 +169,8 @@ impl LockedMap {
         self.update(owner, rq, &range, State::Exists, None).await
     }
 
-    /// Counts writes of objects as in flight, before each looks up the state of its object. `objects` is called again when the writes have
-    /// completed, and must give the same objects then; so they must not be chosen by what the map says.
+    /// Counts writes of objects as in flight; call this before the writes look up their objects' states. The guard calls `objects` again
+    /// when it is dropped, and must get the same objects then; so `objects` must not depend on the map.
     pub(crate) fn begin<O: Iterator<Item = u64>, F: Fn() -> O>(&self, objects: F) -> InFlight<'_, O, F> {
         for object in objects() {
             self.place(object).fetch_add(1, Ordering::Relaxed);
@@ -178,7 +178,7 @@ impl LockedMap {
         InFlight { map: self, objects }
     }
 
-    /// The same for one write, which may end after whoever has submitted it has gone.
+    /// As [`Self::begin`], for one write that may outlive the request that submits it.
     pub(crate) fn begin_one(&self, object: u64) -> OneInFlight {
         self.place(object).fetch_add(1, Ordering::Relaxed);
         OneInFlight { in_flight: Arc::clone(&self.in_flight), object }
@@ -193,9 +193,9 @@ impl LockedMap {
         objects.clone().take(PLACES).any(|object| self.place(object).load(Ordering::Acquire) > 0)
     }
 
-    /// Removes objects with `remove`: the map says that they are pending before, and absent afterwards. In a full pool an OSD does a
-    /// removal at once, while a write that was sent before waits for space and creates the object again. So an object with a write in
-    /// flight counts as existing afterwards; `remove` is told whether there may be such a write.
+    /// Removes objects with `remove`, marking them as pending before and as absent afterwards. In a full pool an OSD executes a removal at
+    /// once, while an earlier write waits for space and then creates the object again. So the objects are marked as existing afterwards if
+    /// a write may be in flight; the argument of `remove` says whether that is so.
     pub(crate) async fn remove(
         &self,
         owner: &Owner,
@@ -240,8 +240,8 @@ impl LockedMap {
         Ok(())
     }
 
-    /// Changes the map in the cluster, if this client has the lock; else [`Error::LockLost`]. A change that fails otherwise may still be
-    /// made, so the map is marked as invalid then.
+    /// Updates the map in the cluster; [`Error::LockLost`] if this client has lost the lock. An update that fails otherwise may still be
+    /// applied, so the map is flagged as invalid then.
     pub(crate) async fn guarded(&self, owner: &Owner, rq: &Request, call: &calls::Call) -> Result<(), Error> {
         match self.locked(owner, rq, call).await? {
             Ok(()) => Ok(()),
@@ -269,8 +269,8 @@ impl LockedMap {
         }
     }
 
-    /// Changes the number of objects in the map. Objects that are cut off have to be absent, and new ones are. In a full pool the map
-    /// stays as it is, and the error is one of [`is_full`].
+    /// Changes the number of objects in the map. Objects that are cut off have to be absent; added objects start as absent. In a full pool
+    /// the map stays as it is, and the error satisfies [`is_full`].
     pub(crate) async fn resize(&self, owner: &Owner, rq: &Request, count: u64) -> Result<(), Error> {
         if count == self.states().len() {
             return Ok(());
@@ -288,7 +288,7 @@ impl LockedMap {
         }
     }
 
-    /// Marks the map as invalid. If that fails nobody knows what the map says, and this client has to take the lock anew.
+    /// Flags the map as invalid. If that fails, the state of the stored map is unknown, and this client has to acquire the lock again.
     pub(crate) async fn invalidate(&self, owner: &Owner, rq: &Request) -> Result<(), Error> {
         self.set_invalid();
         invalidate(&owner.header, rq).await.inspect_err(|_| {
@@ -297,7 +297,7 @@ impl LockedMap {
     }
 }
 
-/// Reads a map without its lock; `None` if there is none that can be read.
+/// Reads a map without locking it; `None` if the map is missing or unreadable.
 pub(crate) async fn load_unlocked(
     header: &Header,
     rq: &Request,
@@ -310,12 +310,12 @@ pub(crate) async fn load_unlocked(
     }
 }
 
-/// Whether the pool has no space for something new, by its size or by its quota. Nothing was changed then.
+/// Whether an error says that the pool is full or over its quota. The operation has changed nothing then.
 pub(crate) fn is_full(errno: Errno) -> bool {
     [libc::ENOSPC, libc::EDQUOT].contains(&errno.code())
 }
 
-/// Whether an update changes an object's state. "Exists" stands for "exists unchanged", too, as in the OSD.
+/// Whether an update changes an object's state. As in the OSD, a `current` of `Exists` also matches `Clean`.
 fn changes(state: Option<State>, new: State, current: Option<State>) -> bool {
     let Some(state) = state else { return false };
     let matches = match current {
@@ -341,7 +341,8 @@ async fn load_locked(header: &Header, rq: &Request, object: &CStr) -> Result<Opt
     }
 }
 
-/// Takes the lock of the map. Only the owner of the image's lock comes here, so whoever else has the map's lock is gone.
+/// Acquires the map's lock. Only the owner of the exclusive lock calls this, so any other holder of the map's lock is stale, and its lock
+/// is broken.
 async fn lock_map(header: &Header, rq: &Request, object: &CStr) -> Result<(), Errno> {
     let mut again = true;
     loop {
@@ -364,7 +365,7 @@ async fn lock_map(header: &Header, rq: &Request, object: &CStr) -> Result<(), Er
     }
 }
 
-/// Makes a map of which nothing is known: every object may exist.
+/// Recreates an unusable map, with every object marked as existing.
 async fn remake(
     header: &Header,
     rq: &Request,

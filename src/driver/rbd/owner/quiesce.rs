@@ -46,7 +46,7 @@ impl Owner {
         Err(Errno::from_code(libc::ETIMEDOUT).into())
     }
 
-    /// Lets the other clients go on. A client that misses this goes on after a timeout.
+    /// Notifies Unquiesce, so that the other clients resume writing. A client that misses the notification resumes after a timeout.
     pub(crate) async fn notify_unquiesce(&self, rq: &Request, request: RequestId) {
         drop(self.header.notify(rq, &Message::Unquiesce(request), TIMEOUT).await);
     }

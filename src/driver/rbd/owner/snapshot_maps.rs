@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The object maps of snapshots: copied when one is made, merged into the next newer one when it goes, and taken back by a rollback.
-//! Source: RBD format document, section 13.
+//! The object maps of snapshots. Creating a snapshot copies the head's map, removing a snapshot merges its map into the next newer map, and
+//! a rollback restores the snapshot's map. Source: RBD format document, section 13.
 
 use std::ffi::CStr;
 
@@ -26,7 +26,8 @@ impl LockedMap {
         owner.header.change_object(rq, copy, op).await
     }
 
-    /// After the snapshot `id` was made: no object has changed since. Without a copy of the map nobody knows which objects the snapshot has.
+    /// Updates the maps after the snapshot `id` was created. With `fast_diff` the head's objects become clean. Unless the map was `copied`,
+    /// the snapshot's map is flagged as invalid.
     pub(crate) async fn snapshot(
         &self,
         owner: &Owner,
@@ -45,8 +46,8 @@ impl LockedMap {
         Ok(())
     }
 
-    /// Before the newest snapshot is removed, whose map was `removed`: what had changed before it counts as changed again. Without its
-    /// map that can't be known.
+    /// Merges `removed`, the map of the newest snapshot, into the head's map before that snapshot is removed: objects that were dirty in
+    /// the snapshot become dirty again. Without `removed` these objects are unknown, so the head's map is flagged as invalid.
     pub(crate) async fn merge(
         &self,
         owner: &Owner,
@@ -59,7 +60,7 @@ impl LockedMap {
         Ok(())
     }
 
-    /// Before a rollback: every object that exists now, or did at the snapshot, may exist.
+    /// Before a rollback, marks every object as existing that exists now or in `then`, the snapshot's map.
     pub(crate) async fn before_roll_back(
         &self,
         owner: &Owner,
@@ -74,7 +75,7 @@ impl LockedMap {
         self.replace(owner, rq, both).await
     }
 
-    /// After a rollback: the objects of the snapshot exist.
+    /// After a rollback, marks exactly the objects of `then`, the snapshot's map, as existing.
     pub(crate) async fn after_roll_back(
         &self,
         owner: &Owner,
@@ -84,7 +85,7 @@ impl LockedMap {
         self.replace(owner, rq, then.all_exist()).await
     }
 
-    /// Puts another map in the place of this one, with as many objects.
+    /// Replaces the states, and keeps the number of objects.
     async fn replace(&self, owner: &Owner, rq: &Request, mut states: ObjectMap) -> Result<(), Error> {
         let count = self.states().len();
         if !states.resize(count, State::Exists) {
@@ -96,7 +97,7 @@ impl LockedMap {
     }
 }
 
-/// As [`LockedMap::merge`], for a snapshot that has a newer one: what had changed before it counts as changed in that one's map.
+/// As [`LockedMap::merge`], for a snapshot that is not the newest: merges `removed` into the map of `next`, the next newer snapshot.
 pub(crate) async fn merge(
     header: &Header,
     rq: &Request,
@@ -118,7 +119,7 @@ async fn invalidate(header: &Header, rq: &Request, snapshot: u64) -> Result<(), 
     Ok(header.call(rq, &calls::set_snapshot_flags(snapshot, INVALID, INVALID)).await?)
 }
 
-/// The map of a snapshot, if there is one that is not marked as invalid.
+/// The map of a snapshot; `None` if it is missing, unreadable or flagged as invalid.
 pub(crate) async fn of_snapshot(
     header: &Header,
     rq: &Request,
@@ -134,8 +135,9 @@ pub(crate) async fn of_snapshot(
 /// Marks an object as existing in the maps of `snapshots` (ids, the oldest first), before a copyup creates it for them. The image's own map
 /// already has the object. A map that can't be updated is marked as invalid.
 ///
-/// A fast diff reports zeroes for an object that is in an older map and not in a newer one, although a clone shows its parent's data there.
-/// So with `fast_diff` the updates go out one after the other, the newest first, and end at the first map that stays behind.
+/// A fast diff reports zeroes for an object that is in an older map and not in a newer map, although a clone shows its parent's data there.
+/// So with `fast_diff` the updates go out one after the other, the newest first. Once an update has failed on a map that a diff could use,
+/// the older maps are only flagged as invalid.
 // DIVERGES: the maps of snapshots are updated in order; librbd updates ten at a time, and a diff in between reports zeroes.
 pub(crate) async fn before_copyup(
     header: &Header,

@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The watch of an open image: by it the cluster sends notifications of the image's other clients, and by its handle they know the owner
-//! of the lock. Source: RBD format document, sections 11 and 12.8.
+//! The watch on an open image's header. The watch delivers the notifications of the image's other clients, and its handle identifies the
+//! owner of the lock. Source: RBD format document, sections 11 and 12.8.
 //!
-//! A watch that is lost is registered again by a thread of the image's own. What the notifications mean is none of this file's business.
+//! Each image has a thread that registers a lost watch again. This file does not interpret notifications.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -14,10 +14,10 @@ use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::errno::Errno;
 
-/// How long to wait before a watch that could not be registered is tried again.
+/// The pause after a failed attempt to register the watch.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The watch, and what was heard by it.
+/// The watch, its state, and a count of lock notifications.
 #[derive(Debug, Default)]
 pub(crate) struct ImageWatcher {
     state: Mutex<State>,
@@ -26,15 +26,15 @@ pub(crate) struct ImageWatcher {
 
 #[derive(Debug, Default)]
 struct State {
-    /// None before the first one is registered, for a reader that may not watch, and while another one is being registered. A watch is only
-    /// stored where there is none: one that is dropped waits for callbacks, and those need this mutex.
+    /// `None` before the first registration, for a reader that may not watch, and during a re-registration. Never overwrite a watch under
+    /// the mutex: dropping a watch waits for its callbacks, which need the mutex.
     watch: Option<Watch>,
-    /// The first watch was registered. From then on only the thread registers others.
+    /// The first watch was registered. From then on only the watch thread registers watches.
     has_first: bool,
     is_lost: bool,
-    /// No watch can be registered any more, as the image or this client is gone.
+    /// No watch can be registered any more: the image was removed, or this client was blocklisted.
     is_hopeless: bool,
-    /// Why this client may not watch any more, as its user has lost the right to.
+    /// The error with which the cluster has denied the last registration, as the Ceph user has lost the permission to watch.
     refusal: Option<Errno>,
     /// Counts the notifications that may be about the lock.
     lock_news: u64,
@@ -42,7 +42,7 @@ struct State {
 }
 
 impl State {
-    /// The handle of the watch, if that works.
+    /// The handle of the watch, unless the watch is lost.
     fn working_handle(&self) -> Option<u64> {
         self.watch.as_ref().filter(|_| !self.is_lost).map(Watch::handle)
     }
@@ -66,23 +66,23 @@ impl ImageWatcher {
         state.watch = Some(watch);
         state.has_first = true;
         drop(state);
-        // It may be lost already.
+        // The watch may be lost already, so wake the watch thread.
         self.changed.notify_all();
         Ok(())
     }
 
-    /// Notes that the watch is lost. Any thread; does not block.
+    /// Marks the watch as lost, which holds writes back. Any thread; does not block.
     pub(crate) fn lose(&self, header: &Header) {
         let mut state = self.lock();
-        // Both under the mutex: the thread that registers a watch assumes that one that is not lost receives notifications.
+        // Both under the mutex: the watch thread assumes that a watch that is not marked as lost receives notifications.
         state.is_lost = true;
         header.readiness.set(Reason::WatchLost, true);
         drop(state);
         self.changed.notify_all();
     }
 
-    /// Has writes rely on a new watch, unless that is lost again. It must have been noted before that the header may have changed while
-    /// there was none. Does not block.
+    /// Clears [`Reason::WatchLost`] after a re-registration, unless the new watch is lost, too. The caller must have requested a refresh
+    /// before: the header may have changed while there was no watch. Does not block.
     pub(crate) fn rely(&self, header: &Header) {
         let state = self.lock();
         if !state.is_lost {
@@ -90,8 +90,9 @@ impl ImageWatcher {
         }
     }
 
-    /// The life of the thread that registers a lost watch again, until the watcher is closed. `renewed` is called with the handle of each
-    /// new watch, and has to call [`ImageWatcher::rely`]. `failed` is called with an error after which none can be registered any more.
+    /// The main loop of the watch thread: registers a lost watch again, until the watcher is closed. `renewed` is called with the handle of
+    /// each new watch, and has to call [`ImageWatcher::rely`]. `failed` is called with an error after which no watch can be registered any
+    /// more.
     pub(crate) fn keep_registered(
         &self,
         header: &Header,
@@ -111,21 +112,20 @@ impl ImageWatcher {
 
     /// Waits until the watch is lost; false when the watcher is closed.
     fn wait_until_lost(&self) -> bool {
-        // While the first watch is being registered there is none; its maker looks after it.
+        // `watch` is `None` during the first registration; `register` wakes this thread when it has stored the watch.
         let works = |state: &mut State| !state.is_closed && (!state.is_lost || state.watch.is_none());
         let state = self.changed.wait_while(self.lock(), works);
         !state.unwrap_or_else(PoisonError::into_inner).is_closed
     }
 
-    /// Registers a watch in the place of the lost one, and tries until that succeeds. Its handle; also that of one that was lost again
-    /// meanwhile.
+    /// Replaces the lost watch, and retries until that succeeds. Returns the new handle, even if the new watch is already lost.
     fn register_again(&self, header: &Header, events: &Arc<dyn Watcher>) -> Result<u64, Errno> {
         let mut state = self.lock();
         let old = state.watch.take();
         drop(state);
         drop(old);
         loop {
-            // What is lost from here on is the new one.
+            // From here on `is_lost` refers to the new watch.
             state = self.lock();
             (state.is_lost, state.refusal) = (false, None);
             drop(state);
@@ -158,20 +158,20 @@ impl ImageWatcher {
         }
     }
 
-    /// The handle of the watch, also of one that is lost.
+    /// The handle of the watch, even if the watch is lost.
     pub(crate) fn handle(&self) -> Option<u64> {
         self.lock().watch.as_ref().map(Watch::handle)
     }
 
-    /// The handle of the watch, if that works.
+    /// The handle of the watch, unless the watch is lost.
     pub(crate) fn working_handle(&self) -> Option<u64> {
         self.lock().working_handle()
     }
 
-    /// Waits for a watch that works, and gives its handle, though it may be lost again by now. `None` if `timeout` is over before. Blocks.
+    /// Waits for a working watch and returns its handle, though the watch may be lost again by then. `None` after `timeout`. Blocks.
     ///
     /// # Errors
-    /// Why there may not be one for long: this client may not watch any more, or the image is being closed.
+    /// This client has lost the permission to watch, or the image is being closed.
     pub(crate) fn wait_for_watch(&self, timeout: Duration) -> Result<Option<u64>, Errno> {
         let decided = |state: &State| {
             let refusal = if state.is_closed { Some(Errno::ENOMEDIUM) } else { state.refusal };
@@ -185,7 +185,7 @@ impl ImageWatcher {
         self.lock().lock_news
     }
 
-    /// Notes a notification that may be about the lock.
+    /// Counts a notification that may be about the lock, and wakes the waiters.
     pub(crate) fn note_lock_news(&self) {
         let mut state = self.lock();
         state.lock_news = state.lock_news.wrapping_add(1);
@@ -193,12 +193,12 @@ impl ImageWatcher {
         self.changed.notify_all();
     }
 
-    /// Waits for another such notification than the first `seen`. Blocks.
+    /// Waits until the count of lock notifications differs from `seen`, at most for `timeout`. Blocks.
     pub(crate) fn wait_for_lock_news(&self, seen: u64, timeout: Duration) {
         self.wait(timeout, |state| (state.lock_news != seen).then_some(()));
     }
 
-    /// Waits for something; `None` if that takes longer than `timeout`, or can't be.
+    /// Waits until `until` returns a value. `None` after `timeout`, or if the watcher is closed or no watch can be registered any more.
     fn wait<T>(&self, timeout: Duration, until: impl Fn(&State) -> Option<T>) -> Option<T> {
         let pending = |state: &mut State| !state.is_closed && !state.is_hopeless && until(state).is_none();
         let (state, _) = self
@@ -208,7 +208,7 @@ impl ImageWatcher {
         until(&state)
     }
 
-    /// Ends all waiting, and has the thread end the watch and itself. Does not block.
+    /// Wakes all waiters, and tells the watch thread to unregister the watch and exit. Does not block.
     pub(crate) fn close(&self) {
         self.lock().is_closed = true;
         self.changed.notify_all();
