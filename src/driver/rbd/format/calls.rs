@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Methods of the object class `rbd` on the header of a format 2 image: what goes in. `replies.rs` has what comes out.
+//! Calls of the object class `rbd` on the header of a format 2 image. `replies.rs` decodes their replies.
 //!
 //! Source: RBD format document, sections 5.1 and 5.2. Errors named here are those that have a meaning of their own.
 
@@ -32,17 +32,17 @@ impl Call {
 /// The image as it is now, or a snapshot of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Version {
-    /// Now.
+    /// The image as it is now.
     Head,
-    /// The snapshot with that number.
+    /// The snapshot with this id.
     Snapshot(u64),
 }
 
-/// What stands for "now" where a snapshot's number is expected.
+/// The snapshot id that stands for the head (`CEPH_NOSNAP`).
 pub const NO_SNAPSHOT: u64 = 0xffff_ffff_ffff_fffe;
 
 impl Version {
-    /// The number that stands for it.
+    /// The snapshot id of this version.
     #[must_use]
     pub fn id(self) -> u64 {
         match self {
@@ -52,10 +52,10 @@ impl Version {
     }
 }
 
-/// What goes with every write to a data object, so that the snapshots keep what they had.
+/// The snapshot context that goes with every write to a data object, so that the OSD preserves the snapshots' data.
 ///
 /// # Invariants
-/// The numbers descend, and none is above `seq`; librados refuses anything else.
+/// The ids descend, and none is above `seq`; librados refuses anything else.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SnapContext {
     seq: u64,
@@ -63,7 +63,7 @@ pub struct SnapContext {
 }
 
 impl SnapContext {
-    /// Checks what the cluster said; `decoder` gives the error its place.
+    /// Validates a context from the cluster; `decoder` gives the position for the error.
     ///
     /// # Errors
     /// If librados would refuse it.
@@ -79,19 +79,19 @@ impl SnapContext {
         Ok(Self { seq, ids })
     }
 
-    /// The number of the newest snapshot that there ever was.
+    /// The id of the newest snapshot ever created.
     #[must_use]
     pub fn seq(&self) -> u64 {
         self.seq
     }
 
-    /// Whether this is `older` without some snapshots that were removed since. OSDs know of removed ones themselves.
+    /// Whether this context differs from `older` only by removed snapshots. OSDs learn of removed snapshots by themselves.
     #[must_use]
     pub fn is_rest_of(&self, older: &Self) -> bool {
         self.seq == older.seq && self.ids.iter().all(|id| older.ids.contains(id))
     }
 
-    /// The snapshots that there are, the newest first.
+    /// The ids of the existing snapshots, the newest first.
     #[must_use]
     pub fn ids(&self) -> &[u64] {
         &self.ids
@@ -109,13 +109,13 @@ pub fn get_size(version: Version) -> Call {
     of_version(c"get_size", version)
 }
 
-/// Features, and those that an opener for reading, or for writing, must understand.
+/// The features, and the incompatible features: those that a client must understand to read, or to write.
 #[must_use]
 pub fn get_features(read_only: bool) -> Call {
     Call::rbd(c"get_features", Encoder::new().u64(NO_SNAPSHOT).bool(read_only))
 }
 
-/// What the names of the data objects begin with.
+/// The prefix of the data objects' names.
 #[must_use]
 pub fn get_object_prefix() -> Call {
     Call::rbd(c"get_object_prefix", Encoder::new())
@@ -145,25 +145,25 @@ pub fn get_stripe_unit_count() -> Call {
     Call::rbd(c"get_stripe_unit_count", Encoder::new())
 }
 
-/// What else was done with the image.
+/// The op features.
 #[must_use]
 pub fn op_features_get() -> Call {
     Call::rbd(c"op_features_get", Encoder::new())
 }
 
-/// The parent of the image, also one that only snapshots still see; `EOPNOTSUPP` from clusters older than Nautilus.
+/// The parent of the image, even if only snapshots still use it; `EOPNOTSUPP` from clusters older than Nautilus.
 #[must_use]
 pub fn parent_get() -> Call {
     Call::rbd(c"parent_get", Encoder::new())
 }
 
-/// How much of the parent is still seen; `EOPNOTSUPP` from clusters older than Nautilus.
+/// The parent overlap; `EOPNOTSUPP` from clusters older than Nautilus.
 #[must_use]
 pub fn parent_overlap_get(version: Version) -> Call {
     of_version(c"parent_overlap_get", version)
 }
 
-/// The parent, asked as before Nautilus; `EXDEV` if it is in a namespace.
+/// The parent, by the method from before Nautilus; `EXDEV` if the parent is in a namespace.
 #[must_use]
 pub fn get_parent(version: Version) -> Call {
     of_version(c"get_parent", version)
@@ -175,13 +175,13 @@ pub fn get_protection_status(snapshot: u64) -> Call {
     of_version(c"get_protection_status", Version::Snapshot(snapshot))
 }
 
-/// What there is to know of a snapshot.
+/// The id, kind, name, size, creation time and child count of a snapshot.
 #[must_use]
 pub fn snapshot_get(snapshot: u64) -> Call {
     of_version(c"snapshot_get", Version::Snapshot(snapshot))
 }
 
-/// At most `most` keys and values behind the key `after`.
+/// At most `most` keys and values after the key `after`.
 #[must_use]
 pub fn metadata_list(after: &[u8], most: u64) -> Call {
     Call::rbd(c"metadata_list", Encoder::new().bytes(after).u64(most))
@@ -224,7 +224,7 @@ pub fn set_stripe_unit_count(unit: u64, count: u64) -> Call {
     Call::rbd(c"set_stripe_unit_count", Encoder::new().u64(unit).u64(count))
 }
 
-/// Adds a user's snapshot: `ESTALE` if there is a newer one, `EEXIST` if there is one of that name, `EDQUOT` above the limit.
+/// Adds a user snapshot: `ESTALE` if there is a newer snapshot, `EEXIST` if the name is taken, `EDQUOT` above the snapshot limit.
 #[must_use]
 pub fn snapshot_add(name: &[u8], id: u64) -> Call {
     let user = |members: Encoder| members.u32(0);
@@ -237,7 +237,7 @@ pub fn snapshot_remove(id: u64) -> Call {
     Call::rbd(c"snapshot_remove", Encoder::new().u64(id))
 }
 
-/// Moves a snapshot to the trash: `EBUSY` if it is protected, `EEXIST` if it is there.
+/// Moves a snapshot to the trash: `EBUSY` if it is protected, `EEXIST` if it is in the trash already.
 #[must_use]
 pub fn snapshot_trash_add(id: u64) -> Call {
     Call::rbd(c"snapshot_trash_add", Encoder::new().u64(id))
@@ -312,7 +312,7 @@ mod tests {
         #[test]
         fn snap_context_is_in_order_or_an_error(seq: u64, ids: Vec<u64>) {
             let descend = ids.windows(2).all(|two| two[0] > two[1]);
-            // The largest number stands for something else and is no snapshot.
+            // The largest id is reserved, and is no snapshot.
             let fits = ids.first().is_none_or(|&first| first <= seq && first != u64::MAX);
             prop_assert_eq!(SnapContext::new(&Decoder::new("x", &[]), seq, ids).is_ok(), descend && fits);
         }

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Methods that clones call, on the lists of clones.
+//! The class methods that detach a clone from its parent's list of children.
 //!
 //! Source: RBD format document, sections 5.2, 5.3 and 19.
 
@@ -9,13 +9,13 @@ use super::calls::Call;
 use super::encoding::Encoder;
 use super::records::{ChildSpec, ParentSpec};
 
-/// Removes a clone of the second kind from the list of its parent's snapshot: `ENOENT` if it isn't there.
+/// Removes a v2 clone from the children of its parent's snapshot: `ENOENT` if it isn't listed.
 #[must_use]
 pub fn child_detach(snapshot: u64, child: &ChildSpec) -> Call {
     Call::rbd(c"child_detach", child.encode(Encoder::new().u64(snapshot)))
 }
 
-/// Removes a clone of the first kind from the list in its pool: `ENOENT` if it isn't there.
+/// Removes a v1 clone from `rbd_children` in the clone's pool: `ENOENT` if it isn't listed.
 #[must_use]
 pub fn remove_child(parent: &ParentSpec, child: &[u8]) -> Call {
     let parent = Encoder::new().i64(parent.pool).bytes(&parent.image_id).u64(parent.snapshot);

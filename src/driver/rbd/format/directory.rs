@@ -54,7 +54,7 @@ pub fn name_reply(reply: &[u8]) -> Result<&[u8], DecodeError> {
     Decoder::new("dir_get_name", reply).text("name")
 }
 
-/// What the trash says of the image with that id; `ENOENT` if it is not there.
+/// The trash entry of the image with that id; `ENOENT` if there is none.
 #[must_use]
 pub fn trash_get(id: &[u8]) -> Call {
     Call::rbd(c"trash_get", Encoder::new().bytes(id))
@@ -78,7 +78,7 @@ pub fn is_being_removed(reply: &[u8]) -> Result<bool, DecodeError> {
     })
 }
 
-/// At most `most` namespaces behind the name `after`.
+/// At most `most` namespaces after the name `after`.
 #[must_use]
 pub fn namespace_list(after: &[u8], most: u64) -> Call {
     Call::rbd(c"namespace_list", Encoder::new().bytes(after).u64(most))
@@ -100,8 +100,8 @@ pub fn namespaces_reply(reply: &[u8]) -> Result<Vec<&[u8]>, DecodeError> {
     Decoder::new("namespace_list", reply).list("namespaces", 4, |d| d.text("name"))
 }
 
-/// The format 1 images of a pool, as the data of `rbd_directory` has them. To change it, read, write the whole object under the
-/// condition that its version is the same, and begin again if it isn't.
+/// The format 1 images of a pool, as stored in the data of `rbd_directory`. To change the directory, read it, write the whole object with
+/// an assertion of its version, and retry if the version has changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Directory1 {
     header: Vec<u8>,

@@ -4,10 +4,10 @@
 //! The beginning of an encrypted image, as far as a client has to know it: the rest is libcryptsetup's. Source: RBD format document,
 //! section 22.6.
 
-/// How many bytes it takes.
+/// How many bytes [`Probe::new`] needs.
 pub const PROBE_SIZE: usize = 8;
 
-/// What the first bytes say.
+/// The encryption that the first bytes of an image show.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Probe {
     /// The version of LUKS: 1 or 2.
@@ -33,11 +33,11 @@ impl Probe {
 
 /// How many bytes [`header_id`] needs.
 pub const ID_SIZE: usize = 208;
-/// Where both versions have the UUID that a header gets when it is made, with its key.
+/// Where both LUKS versions store the UUID, which is generated together with the volume key.
 const UUID: std::ops::Range<usize> = 168..ID_SIZE;
 
-/// What tells a header from all others, by the first bytes of the image: another passphrase doesn't change it. `None` for an image without
-/// one.
+/// The magic and UUID that identify a LUKS header, from the first bytes of the image; a new passphrase changes neither. `None` for an image
+/// without a header.
 #[must_use]
 pub fn header_id(start: &[u8]) -> Option<(&[u8], &[u8])> {
     let magic = start.first_chunk::<PROBE_SIZE>()?;
@@ -51,7 +51,7 @@ pub const START_SIZE: usize = 16;
 const LUKS1_SIZE: usize = 4096;
 /// The sizes that each of the two copies of a LUKS2 header may have, in bytes.
 const LUKS2_SIZES: std::ops::RangeInclusive<u64> = (16 << 10)..=(4 << 20);
-/// What a header begins with, and the second copy of a LUKS2 header; and the same for a layer.
+/// The magics of a header and of the second copy of a LUKS2 header. [`LAYER_MAGIC`] has those of a clone's header.
 const MAGIC: [&[u8]; 2] = [b"LUKS", b"SKUL"];
 const LAYER_MAGIC: [&[u8]; 2] = [b"RBDL", b"LDBR"];
 
@@ -66,7 +66,7 @@ pub fn header_size(probe: Probe, start: &[u8]) -> Option<usize> {
     usize::try_from(size).ok().filter(|_| is_possible)?.checked_mul(2)
 }
 
-/// Makes the header of a layer an ordinary one, which libcryptsetup understands. What isn't one stays as it is.
+/// Replaces the magics of a clone's header with the standard magics, which libcryptsetup understands. Any other header stays as it is.
 pub fn restore_magic(header: &mut [u8]) {
     if !header.starts_with(LAYER_MAGIC[0]) {
         return;

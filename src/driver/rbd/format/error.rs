@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What can be wrong with what the cluster says, and the number that each failure becomes.
+//! The errors in metadata from the cluster, and the errno of each.
 
 use super::encoding::DecodeError;
 use super::features::ConfiguredFeatureError;
@@ -13,7 +13,7 @@ use crate::errno::{Errno, ToErrno};
 /// A failure, with what its user needs to know.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
-    /// A name that nothing can have.
+    /// An invalid name.
     #[error(transparent)]
     Name(#[from] NameError),
     /// What the cluster sent can't be read.

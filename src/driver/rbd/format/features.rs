@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Feature bits of an image, their names, and what goes with what. Source: RBD format document, section 4.
+//! The feature bits of an image, their names, and their dependencies. Source: RBD format document, section 4.
 //!
-//! Which of them an opener refuses, and with which words, is the job of `refusal.rs`.
+//! `refusal.rs` decides which features are refused at open, and with which message.
 
 use std::fmt;
 
@@ -35,7 +35,7 @@ impl Features {
     pub const DATA_POOL: Self = Self(0x080);
     /// There are bits in `op_features`.
     pub const OPERATIONS: Self = Self(0x100);
-    /// The image is being moved to another one, or from it.
+    /// The image is the source or the destination of a migration.
     pub const MIGRATING: Self = Self(0x200);
     /// The image is a mirror's copy.
     pub const NON_PRIMARY: Self = Self(0x400);
@@ -44,9 +44,9 @@ impl Features {
 
     /// All bits that have a name.
     pub const KNOWN: Self = Self(0xfff);
-    /// The bits whose reader must understand them: a `get_features` for reading answers these of an image.
+    /// The bits that a reader must understand: `get_features` for reading reports these as incompatible.
     pub const READ_INCOMPATIBLE: Self = Self(0x883);
-    /// The bits that come along with something else, or that only the cluster sets.
+    /// The bits that can't be requested: they are implied by another feature or the layout, or only the cluster sets them.
     pub const IMPLICIT: Self = Self(0xf92);
     /// What `rbd create` makes when nothing is configured.
     pub const DEFAULT: Self = Self(0x03d);
@@ -122,11 +122,11 @@ impl Features {
         Ok(set)
     }
 
-    /// The features of a new image: what is configured, without the bits that can't be asked for, and with those that come along
-    /// with the layout or with others. Source: section 4.1.
+    /// The features of a new image: the configured features without [`Self::IMPLICIT`], plus those that the layout, a data pool or the
+    /// object map implies. Source: section 4.1.
     ///
     /// # Errors
-    /// A feature without the one that it needs, or one that we can't set up.
+    /// A feature without its prerequisite, or a feature that this driver can't set up.
     pub fn for_create(self, stripes: bool, data_pool: bool) -> Result<Self, ConfiguredFeatureError> {
         let mut set = self.without(Self::IMPLICIT);
         let implied = [
@@ -165,7 +165,7 @@ const NAMES: [(Features, &str); 12] = [
     (Features::DIRTY_CACHE, "dirty-cache"),
 ];
 
-/// The names, and the number of what has none.
+/// The names of the known bits, and the unknown bits as a number.
 impl fmt::Display for Features {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let unknown = self.without(Self::KNOWN);
@@ -216,14 +216,14 @@ impl ToErrno for ConfiguredFeatureError {
     }
 }
 
-/// What else was done with the image (`op_features`). Source: section 4.2.
+/// The op features of an image (`op_features`). Source: section 4.2.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OpFeatures(pub u64);
 
 impl OpFeatures {
-    /// Some snapshot has clones of the second kind.
+    /// Some snapshot has v2 clones.
     pub const CLONE_PARENT: u64 = 0x1;
-    /// The image is such a clone.
+    /// The image is a v2 clone.
     pub const CLONE_CHILD: u64 = 0x2;
     /// The image is member of a group.
     pub const GROUP: u64 = 0x4;
@@ -237,14 +237,14 @@ impl OpFeatures {
     }
 }
 
-/// What is known to be wrong with the object map, of the image or of a snapshot. Source: section 4.3.
+/// The flags that mark the object map of an image or of a snapshot as invalid. Source: section 4.3.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Flags(pub u64);
 
 impl Flags {
     /// The map can't be trusted.
     pub const OBJECT_MAP_INVALID: u64 = 0x1;
-    /// What the map says of changes can't be trusted.
+    /// The map's fast-diff states can't be trusted.
     pub const FAST_DIFF_INVALID: u64 = 0x2;
 
     /// Whether the object map says what exists.

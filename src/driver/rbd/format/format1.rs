@@ -10,36 +10,36 @@ use super::encoding::{DecodeError, Decoder, Encoder, Reason};
 use super::names::MAX_BLOCK_NAME;
 use crate::errno::{Errno, ToErrno};
 
-/// What a header begins with.
+/// The text at the start of a header.
 const TEXT: &[u8] = b"<<< Rados Block Device Image >>>\n";
-/// What the header of an image begins with that is being moved.
+/// The text at the start of the header of a migrating image.
 const MIGRATING_TEXT: &[u8] = b"<<< Migrating RBD Image      >>>\n";
-/// How long that text is, with zeros behind it.
+/// The size of the text's field, which is padded with zeroes.
 const TEXT_SIZE: usize = 40;
-/// How long the prefix is, with zeros behind it.
+/// The size of the prefix's field, which is padded with zeroes.
 const BLOCK_NAME_SIZE: usize = MAX_BLOCK_NAME + 1;
-/// What stands in front of the version.
+/// The signature in front of the version.
 const SIGNATURE: &[u8; 4] = b"RBD\0";
 /// The version that is written.
 const VERSION: &[u8; 8] = b"001.005\0";
-/// What every version begins with that can be read.
+/// The prefix of all versions that this driver can read.
 const MAJOR: &[u8] = b"001.";
-/// Where the image's size stands, 8 bytes.
+/// The offset of the image's size, a field of 8 bytes.
 pub const SIZE_OFFSET: u64 = 0x50;
 
 /// Why an object is not the header of a format 1 image that we can use.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
-    /// It doesn't begin as headers do.
+    /// The text or the signature is wrong.
     #[error("the header does not belong to an RBD image")]
     NotAnImage,
-    /// A format that came after us.
+    /// An unknown header version.
     #[error("the header has the unknown version '{0}'")]
     Version(String),
-    /// The image is being moved.
+    /// The image is being migrated.
     #[error("the image is being migrated: end that with 'rbd migration commit' or 'rbd migration abort'")]
     Migrating,
-    /// Encrypted or compressed in a way that was never made.
+    /// The header names an encryption or compression, which Ceph never implemented.
     #[error("the image has the unknown encryption {encryption} or compression {compression}")]
     Coded {
         /// The kind of encryption.
@@ -65,7 +65,7 @@ impl ToErrno for HeaderError {
 /// A snapshot of a format 1 image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot {
-    /// Its number in the pool.
+    /// The snapshot id.
     pub id: u64,
     /// The size of the image then, in bytes.
     pub size: u64,
@@ -82,7 +82,7 @@ pub struct Header {
     pub order: u8,
     /// The size of the image in bytes.
     pub size: u64,
-    /// The number of the newest snapshot that there ever was.
+    /// The id of the newest snapshot ever created.
     pub snap_seq: u64,
     /// The newest first.
     pub snapshots: Vec<Snapshot>,
@@ -146,19 +146,19 @@ impl Header {
         encoder.finish()
     }
 
-    /// What goes with every write to a data object.
+    /// The snapshot context for writes to data objects.
     ///
     /// # Errors
-    /// If the numbers of the snapshots are not in order.
+    /// If the snapshot ids are not in order.
     pub fn snap_context(&self) -> Result<SnapContext, DecodeError> {
         let ids = self.snapshots.iter().map(|snapshot| snapshot.id).collect();
         SnapContext::new(&Decoder::new("format 1 header", &[]), self.snap_seq, ids)
     }
 }
 
-/// The counted snapshots behind the fixed part: all numbers and sizes, then all names.
+/// Decodes the snapshots after the fixed part: all ids and sizes, then all names.
 fn decode_snapshots(decoder: &mut Decoder<'_>) -> Result<Vec<Snapshot>, HeaderError> {
-    // The count is followed by the sizes only 12 bytes later; `list` wants it in front of them.
+    // `Decoder::list` can't be used: 12 bytes lie between the count and the elements.
     let count = decoder.u32("snap_count")?;
     decoder.u32("reserved")?;
     let names_size = usize::try_from(decoder.u64("snap_names_len")?).unwrap_or(usize::MAX);
@@ -186,7 +186,7 @@ fn decode_snapshots(decoder: &mut Decoder<'_>) -> Result<Vec<Snapshot>, HeaderEr
     Ok(snapshots)
 }
 
-/// Size of a snapshot's number and size, in bytes.
+/// The size of a snapshot's record (id and image size), in bytes.
 const SNAPSHOT_SIZE: usize = 16;
 
 /// What stands in front of the first NUL.
@@ -194,7 +194,7 @@ fn until_nul(bytes: &[u8]) -> &[u8] {
     bytes.split(|&byte| byte == 0).next().unwrap_or_default()
 }
 
-/// Text with zeros behind it, the last of which is always there.
+/// Text padded with zeroes, and cut so that the last byte is always zero.
 fn padded<const N: usize>(text: &[u8]) -> [u8; N] {
     let mut field = [0; N];
     for (to, from) in field.iter_mut().take(N.saturating_sub(1)).zip(text) {
@@ -203,7 +203,7 @@ fn padded<const N: usize>(text: &[u8]) -> [u8; N] {
     field
 }
 
-/// Adds a snapshot: `EEXIST` if there is one of that name, `ESTALE` if there is a newer one.
+/// Adds a snapshot: `EEXIST` if the name is taken, `ESTALE` if there is a newer snapshot.
 #[must_use]
 pub fn snap_add(name: &[u8], id: u64) -> Call {
     Call::rbd(c"snap_add", Encoder::new().bytes(name).u64(id))

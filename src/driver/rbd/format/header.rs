@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What a header says of an image, whichever its format: once at open, and again after every change.
+//! The metadata of an image of either format: the immutable part is read at open, the mutable part at every refresh.
 //!
 //! Source: RBD format document, sections 3, 5.6 and 8.1.
 
@@ -14,10 +14,10 @@ use super::records::{ParentSpec, SnapshotInfo, SnapshotKind};
 use super::replies::{self, Protection};
 use super::striping::{check_size, Layout};
 
-/// What never changes in the life of an image.
+/// The immutable metadata of an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// Where its bytes are.
+    /// How the image is striped over objects.
     pub layout: Layout,
     /// How its data objects are named.
     pub names: DataNames,
@@ -25,8 +25,8 @@ pub struct Identity {
     pub data_pool: Option<i64>,
 }
 
-/// The replies that [`Identity::format2`] needs, to `get_size`, `get_object_prefix`, `get_features`, and to those of
-/// `get_stripe_unit_count` and `get_data_pool` that the features ask for.
+/// The replies that [`Identity::format2`] needs: to `get_size`, `get_object_prefix` and `get_features`, and, if the features call for them,
+/// to `get_stripe_unit_count` and `get_data_pool`.
 #[derive(Debug, Clone, Copy)]
 pub struct IdentityReplies<'a> {
     /// Reply to `get_size`.
@@ -45,7 +45,7 @@ impl Identity {
     /// From the header of a format 2 image.
     ///
     /// # Errors
-    /// If a reply is damaged, missing, or says what no image can be.
+    /// If a reply is damaged or missing, or has an invalid value.
     pub fn format2(from: IdentityReplies<'_>) -> Result<Self, FormatError> {
         let (order, _) = replies::size(from.size)?;
         let names = DataNames::format2(replies::object_prefix(from.prefix)?)?;
@@ -73,29 +73,29 @@ impl Identity {
     /// From the header of a format 1 image.
     ///
     /// # Errors
-    /// If it says what no image can be.
+    /// If the header has an invalid value.
     pub fn format1(header: &format1::Header) -> Result<Self, FormatError> {
         let names = DataNames::format1(&header.prefix)?;
         Ok(Self { layout: Layout::plain(header.order)?, names, data_pool: None })
     }
 }
 
-/// What changes by resizes, snapshots and new features, and is read again when it did.
+/// The mutable metadata of an image, which a refresh reads again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct State {
     /// The size in bytes.
     pub size: i64,
     /// The features.
     pub features: Features,
-    /// Those that must be understood for the kind of access that was asked about.
+    /// The features that a client must understand for the requested kind of access.
     pub incompatible: Features,
-    /// What is wrong with the object map.
+    /// Whether the object map is flagged as invalid.
     pub flags: Flags,
-    /// What goes with every write.
+    /// The snapshot context for writes.
     pub snap_context: SnapContext,
-    /// The parent, also one that only snapshots still see.
+    /// The parent, even if only snapshots still use it.
     pub parent: Option<ParentSpec>,
-    /// How many bytes of the parent it still sees.
+    /// How many bytes of the parent show through in the image.
     pub parent_overlap: Option<u64>,
 }
 
@@ -115,8 +115,8 @@ pub struct StateReplies<'a> {
 }
 
 impl State {
-    /// What to ask of a format 2 header, in one operation, so that the answers belong together. How to ask for the parent depends on
-    /// the cluster.
+    /// The calls that read a format 2 header. They go into one operation, so that the replies are consistent. The calls for the `parent`
+    /// depend on the cluster's version.
     #[must_use]
     pub fn calls(read_only: bool, parent: impl IntoIterator<Item = Call>) -> Vec<Call> {
         let head = calls::Version::Head;
@@ -171,22 +171,22 @@ impl State {
     }
 }
 
-/// A snapshot of a format 2 image, with what is asked of it separately.
+/// A snapshot of a format 2 image, with the attributes that need calls of their own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot {
-    /// Number, name, size, kind.
+    /// Id, name, size, kind.
     pub info: SnapshotInfo,
-    /// How many bytes of a parent it still sees.
+    /// How many bytes of the parent show through in the snapshot.
     pub parent_overlap: Option<u64>,
-    /// What is wrong with its object map.
+    /// Whether the snapshot's object map is flagged as invalid.
     pub flags: Flags,
     /// Whether it can be removed.
     pub protection: Protection,
 }
 
 impl Snapshot {
-    /// What to ask of the header about a snapshot. Those of all snapshots go into one operation; an `ENOENT` means that one has
-    /// vanished since the snapshot context was read.
+    /// The calls that read a snapshot from the header. The calls of several snapshots go into one operation; `ENOENT` means that a snapshot
+    /// was removed since the snapshot context was read.
     #[must_use]
     pub fn calls(id: u64) -> [Call; 4] {
         let version = calls::Version::Snapshot(id);
@@ -201,7 +201,7 @@ impl Snapshot {
     /// From the replies to [`Snapshot::calls`].
     ///
     /// # Errors
-    /// If one is damaged, or there is another snapshot in it.
+    /// If a reply is damaged, or describes another snapshot.
     pub fn decode(id: u64, replies: [&[u8]; 4]) -> Result<Self, FormatError> {
         let [info, overlap, flags, protection] = replies;
         let info = replies::snapshot(info)?;
@@ -217,7 +217,7 @@ impl Snapshot {
         })
     }
 
-    /// Whether users get to see it.
+    /// Whether this is a user snapshot; only those are listed.
     #[must_use]
     pub fn is_users(&self) -> bool {
         self.info.kind == SnapshotKind::User
@@ -235,7 +235,7 @@ pub struct NewHeader {
     pub layout: Layout,
     /// The features that are configured.
     pub features: Features,
-    /// The number of the header's pool and of the data's, if they differ.
+    /// The ids of the header's pool and of the data pool, if they differ.
     pub pools: Option<(i64, i64)>,
 }
 
@@ -243,7 +243,7 @@ impl NewHeader {
     /// How the data objects are named.
     ///
     /// # Errors
-    /// None for an id of ours.
+    /// Never for an id from [`ImageId::generate`].
     pub fn names(&self) -> Result<DataNames, FormatError> {
         Ok(DataNames::format2(self.id.new_prefix(self.pools.map(|(header, _)| header)).as_bytes())?)
     }

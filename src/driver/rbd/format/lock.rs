@@ -12,9 +12,9 @@ use super::names::LOCK;
 
 /// The type of a lock that one client holds alone.
 const EXCLUSIVE: u8 = 1;
-/// The tag of locks that clients take by themselves.
+/// The tag of locks that clients acquire automatically, as opposed to a user's locks.
 pub const AUTO_TAG: &[u8] = b"internal";
-/// What the cookie of such a lock begins with; the handle of the owner's watch follows.
+/// The prefix of an automatic lock's cookie; the handle of the owner's watch follows.
 const AUTO_COOKIE: &str = "auto ";
 /// The type of an entity that is a client.
 const CLIENT: u8 = 8;
@@ -36,14 +36,14 @@ pub struct Entity {
     pub number: i64,
 }
 
-/// Where a client is, exactly enough to keep it out of the cluster.
+/// The address of a client, precise enough to blocklist it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Address {
     /// IPv4 or IPv6 address; `None` if there is none, or of a kind that we don't know.
     pub host: Option<std::net::IpAddr>,
     /// Port.
     pub port: u16,
-    /// What tells clients of one host from each other.
+    /// The nonce, which distinguishes the clients of one host.
     pub nonce: u32,
 }
 
@@ -58,29 +58,29 @@ impl fmt::Display for Address {
     }
 }
 
-/// One that holds a lock.
+/// A holder of a lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Locker {
-    /// Who.
+    /// The client that holds the lock.
     pub entity: Entity,
-    /// Which of its locks.
+    /// The cookie, which distinguishes the locks of one client.
     pub cookie: Vec<u8>,
-    /// When it ends; 0 for never.
+    /// When the lock expires; 0 for never.
     pub expires: Time,
-    /// Where it is.
+    /// The client's address.
     pub address: Address,
-    /// Anything.
+    /// Free text.
     pub description: Vec<u8>,
 }
 
 /// What `get_info` answers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Info {
-    /// Those that hold the lock.
+    /// The holders of the lock.
     pub lockers: Vec<Locker>,
     /// 1 exclusive, 2 shared, 3 exclusive and ephemeral, 0 if nobody holds it.
     pub kind: u8,
-    /// What it was taken for.
+    /// The tag that the lock was acquired with.
     pub tag: Vec<u8>,
 }
 
@@ -97,8 +97,7 @@ impl Info {
         })
     }
 
-    /// The owner and the handle of its watch, if a client has taken the lock by itself. Any other lock is a user's, and only a
-    /// user may break it.
+    /// The owner and the handle of its watch, if the lock is automatic. Any other lock is a user's, and only a user may break it.
     #[must_use]
     pub fn auto_owner(&self) -> Option<(&Locker, u64)> {
         let [owner] = self.lockers.as_slice() else { return None };
@@ -126,7 +125,7 @@ fn decode_locker(decoder: &mut Decoder<'_>) -> Result<Locker, DecodeError> {
     })
 }
 
-/// An address, in the form of today or of very old peers.
+/// An address, in the current or the legacy encoding.
 fn decode_address(decoder: &mut Decoder<'_>) -> Result<Address, DecodeError> {
     let place = decoder.clone();
     match decoder.u8("address form")? {
@@ -175,19 +174,19 @@ fn call(method: &'static std::ffi::CStr, members: impl FnOnce(Encoder) -> Encode
     Call { class: c"lock", method, input: input.finish() }
 }
 
-/// Takes the lock: `EBUSY` if somebody else has it, `EEXIST` if this client has, with this cookie.
+/// Acquires the lock: `EBUSY` if another locker holds it, `EEXIST` if this client already does with this cookie.
 #[must_use]
 pub fn lock(cookie: &[u8], tag: &[u8]) -> Call {
     call(c"lock", |e| e.u8(EXCLUSIVE).bytes(cookie).bytes(tag).bytes(b"").time(Time::default()).u8(0))
 }
 
-/// Gives the lock back: `ENOENT` if this client doesn't have it.
+/// Releases the lock: `ENOENT` if this client doesn't hold it.
 #[must_use]
 pub fn unlock(cookie: &[u8]) -> Call {
     call(c"unlock", |e| e.bytes(cookie))
 }
 
-/// Takes the lock away from its owner: `ENOENT` if that doesn't have it.
+/// Breaks the lock of `owner`: `ENOENT` if `owner` doesn't hold it.
 #[must_use]
 pub fn break_lock(owner: Entity, cookie: &[u8]) -> Call {
     call(c"break_lock", |e| e.u8(owner.kind).i64(owner.number).bytes(cookie))
@@ -199,13 +198,13 @@ pub fn get_info() -> Call {
     call(c"get_info", |e| e)
 }
 
-/// Fails with `EBUSY` if this client doesn't have the lock; goes in front of what needs it.
+/// Fails with `EBUSY` unless this client holds the lock; guards the calls that follow in the same operation.
 #[must_use]
 pub fn assert_locked(cookie: &[u8], tag: &[u8]) -> Call {
     call(c"assert_locked", |e| e.u8(EXCLUSIVE).bytes(cookie).bytes(tag))
 }
 
-/// Changes the cookie of the lock that this client has: `EBUSY` if it hasn't.
+/// Changes the cookie of this client's lock: `EBUSY` if this client doesn't hold the lock.
 #[must_use]
 pub fn set_cookie(old: &[u8], tag: &[u8], new: &[u8]) -> Call {
     call(c"set_cookie", |e| e.u8(EXCLUSIVE).bytes(old).bytes(tag).bytes(new))

@@ -1,8 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The RBD format, as far as it can be said without asking the cluster: names, encodings, headers, striping, and what clients say
-//! to each other. Safe code without I/O.
+//! The RBD format: names, encodings, headers, striping and notifications. Safe code without I/O.
 
 pub mod calls;
 pub mod clones;

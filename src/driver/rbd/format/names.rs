@@ -11,30 +11,30 @@ use crate::errno::{Errno, ToErrno};
 pub const DIRECTORY: &CStr = c"rbd_directory";
 /// The images that were moved to the trash.
 pub const TRASH: &CStr = c"rbd_trash";
-/// Whether the pool was found fit for images (data), and its configuration (omap); in the default namespace.
+/// Whether the pool was validated for images (data), and the pool's configuration (omap); in the default namespace.
 pub const INFO: &CStr = c"rbd_info";
-/// The list of a pool's clones of the first kind.
+/// The list of a pool's v1 clones.
 pub const CHILDREN: &CStr = c"rbd_children";
 /// The namespaces of the pool; in the default namespace.
 pub const NAMESPACES: &CStr = c"rbd_namespace";
 /// The lock that makes a client the only writer; on the header, and on the object map.
 pub const LOCK: &str = "rbd_lock";
-/// What `rbd_info` holds when the pool was found fit.
+/// The content of `rbd_info` once the pool is validated.
 pub const VALIDATED: &[u8] = b"overwrite validated";
 
-/// The most characters of an id that we make.
+/// The maximum length of a generated id.
 pub const MAX_NEW_ID: usize = 14;
-/// The most bytes of an id that we read; older clients made longer ones.
+/// The maximum length of an id that is read; older clients generated longer ids.
 pub const MAX_ID: usize = 64;
-/// The most bytes of a data object's prefix that is read: the name with its number and NUL fits in [`ObjectName`].
+/// The maximum length of a data object's prefix, so that the name with its number and NUL fits in [`ObjectName`].
 pub const MAX_PREFIX: usize = 200;
-/// The most bytes of a format 1 prefix: its field in the header, with a NUL.
+/// The maximum length of a format 1 prefix, so that it fits in its header field with a NUL.
 pub const MAX_BLOCK_NAME: usize = 23;
 
 /// What is wrong with a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// Nothing.
+    /// An empty name.
     #[error("the {0} is empty")]
     Empty(&'static str),
     /// A character that is not allowed.
@@ -65,7 +65,7 @@ impl ToErrno for NameError {
 pub struct ImageId(String);
 
 impl ImageId {
-    /// The id of a new image, from the number of this client's connection and a random number.
+    /// The id of a new image, from this client's instance id and a random number.
     #[must_use]
     pub fn generate(instance_id: u64, random: u32) -> Self {
         let id = format!("{instance_id:x}{random:x}");
@@ -92,7 +92,7 @@ impl ImageId {
         &self.0
     }
 
-    /// The object with everything about the image.
+    /// The name of the header object.
     #[must_use]
     pub fn header(&self) -> CString {
         known_good(format!("rbd_header.{}", self.0))
@@ -107,8 +107,8 @@ impl ImageId {
         }
     }
 
-    /// The prefix of the data objects of a new image; `pool` is the number of the pool that has the header, if the data is in
-    /// another one. Of an image that exists it stands in the header.
+    /// The prefix of the data objects of a new image; `pool` is the id of the header's pool, if the data is in another pool. An existing
+    /// image has its prefix in its header.
     #[must_use]
     pub fn new_prefix(&self, pool: Option<i64>) -> String {
         match pool {
@@ -159,7 +159,7 @@ pub fn check_image(name: &[u8]) -> Result<(), NameError> {
     Ok(())
 }
 
-/// Whether there is something, and not too much of it.
+/// Checks that a name is not empty, and has at most `most` bytes.
 fn check_length(what: &'static str, name: &[u8], most: usize) -> Result<(), NameError> {
     match name.len() {
         0 => Err(NameError::Empty(what)),
@@ -173,7 +173,7 @@ fn known_good(name: String) -> CString {
     CString::new(name).unwrap_or_default()
 }
 
-/// The name of a data object, without memory of its own to allocate.
+/// The name of a data object, stored inline so that it needs no allocation.
 ///
 /// # Invariants
 /// The last byte is a NUL.

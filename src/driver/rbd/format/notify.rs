@@ -1,56 +1,56 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What the clients of an image say to each other through its header: notifications, and the answers to them.
+//! The notifications that the clients of an image send each other through its header, and their responses.
 //!
-//! Source: RBD format document, section 11. A watcher must acknowledge every notification, also those that it can't read.
+//! Source: RBD format document, section 11. A watcher must acknowledge every notification, even one that it can't decode.
 
 use super::encoding::{DecodeError, Decoder, Encoder};
 
-/// The version of the messages that we send; of those that we receive any will do.
+/// The version of the messages that this client sends. Received messages may have any version.
 const VERSION: u8 = 7;
 
 /// A client: its connection and its watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ClientId {
-    /// The number of its connection.
+    /// The instance id of the client's connection.
     pub instance: u64,
     /// The handle of its watch.
     pub handle: u64,
 }
 
-/// A request that takes its time: who asked, and which of its requests it is.
+/// The id of an asynchronous request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct RequestId {
-    /// Who asked.
+    /// The client that has sent the request.
     pub client: ClientId,
-    /// Counted by that client.
+    /// A sequence number that the client assigns.
     pub number: u64,
 }
 
 /// A notification.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
-    /// That client has the lock now.
+    /// The given client has acquired the exclusive lock.
     AcquiredLock(ClientId),
-    /// That client has the lock no more.
+    /// The given client has released the exclusive lock.
     ReleasedLock(ClientId),
-    /// That client wants the lock; its owner answers, nobody else does.
+    /// The given client requests the exclusive lock; only the owner responds.
     RequestLock(ClientId),
     /// The header has changed and is to be read again.
     HeaderUpdate,
-    /// How far a request has come.
+    /// The progress of an asynchronous request.
     AsyncProgress {
-        /// Which one.
+        /// The request.
         request: RequestId,
-        /// What is done.
+        /// The amount of work done.
         done: u64,
-        /// What there is to do.
+        /// The total amount of work.
         total: u64,
     },
     /// A request has ended.
     AsyncComplete {
-        /// Which one.
+        /// The request.
         request: RequestId,
         /// 0, or a negative errno.
         result: i32,
@@ -66,38 +66,38 @@ pub enum Message {
         /// Whether the image may become smaller.
         may_shrink: bool,
     },
-    /// A snapshot is about to be made.
+    /// A snapshot is about to be created: clients are to pause their writes.
     Quiesce(RequestId),
-    /// It has been made.
+    /// The snapshot is over: clients may resume their writes.
     Unquiesce(RequestId),
-    /// Work for the owner of the lock that we can't do: its number, from 8 on.
+    /// A maintenance request to the lock's owner that this driver does not support, with its operation code (8 or higher).
     Maintenance(u32),
-    /// Something newer than us, with its number.
+    /// An unknown notification, with its operation code.
     Other(u32),
 }
 
-/// Reads who asked for what.
+/// Reads a client id.
 fn decode_client(decoder: &mut Decoder<'_>) -> Result<ClientId, DecodeError> {
     Ok(ClientId { instance: decoder.u64("client id")?, handle: decoder.u64("client handle")? })
 }
 
-/// Reads which request it is.
+/// Reads a request id.
 fn decode_request(decoder: &mut Decoder<'_>) -> Result<RequestId, DecodeError> {
     Ok(RequestId { client: decode_client(decoder)?, number: decoder.u64("request id")? })
 }
 
-/// Writes a client.
+/// Writes a client id.
 fn encode_client(encoder: Encoder, client: ClientId) -> Encoder {
     encoder.u64(client.instance).u64(client.handle)
 }
 
-/// Writes a request.
+/// Writes a request id.
 fn encode_request(encoder: Encoder, request: RequestId) -> Encoder {
     encode_client(encoder, request.client).u64(request.number)
 }
 
 impl Message {
-    /// Reads what a watcher was told; nothing at all is a [`Message::HeaderUpdate`].
+    /// Decodes a notification; an empty payload is a [`Message::HeaderUpdate`].
     ///
     /// # Errors
     /// If it is damaged.
@@ -105,7 +105,7 @@ impl Message {
         if payload.is_empty() {
             return Ok(Self::HeaderUpdate);
         }
-        // What older and newer senders say begins in the same way, whatever they ask of their readers.
+        // The fields read here are the same in all versions, so any compat version is accepted.
         Decoder::new("notification", payload).versioned("notification", u8::MAX, |version, d| {
             Ok(match d.u32("operation")? {
                 0 => Self::AcquiredLock(decode_client(d)?),
@@ -122,7 +122,7 @@ impl Message {
                 7 => Self::Resize {
                     size: d.u64("size")?,
                     request: decode_request(d)?,
-                    // Older senders could not say no.
+                    // Before version 4 a sender could not forbid shrinking.
                     may_shrink: version < 4 || d.bool("allow_shrink")?,
                 },
                 18 => Self::Quiesce(decode_request(d)?),
@@ -133,13 +133,13 @@ impl Message {
         })
     }
 
-    /// Writes what watchers are to be told. What can't be sent because it isn't known becomes its number alone.
+    /// Encodes the notification. [`Message::Maintenance`] and [`Message::Other`] are encoded as their operation code alone.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let members = |e: Encoder| match *self {
             Self::AcquiredLock(client) => encode_client(e.u32(0), client),
             Self::ReleasedLock(client) => encode_client(e.u32(1), client),
-            // Nobody is forced.
+            // The flag `force` is never set.
             Self::RequestLock(client) => encode_client(e.u32(2), client).bool(false),
             Self::HeaderUpdate => e.u32(3),
             Self::AsyncProgress { request, done, total } => {
@@ -158,13 +158,13 @@ impl Message {
     }
 }
 
-/// What goes back with an acknowledgement that says something; `result` is 0 or a negative errno.
+/// Encodes the payload of an acknowledgement; `result` is 0 or a negative errno.
 #[must_use]
 pub fn encode_response(result: i32) -> Vec<u8> {
     Encoder::new().versioned(1, 1, |e| e.i32(result)).finish()
 }
 
-/// What came with an acknowledgement: 0 or a negative errno, or nothing, from those who have nothing to say.
+/// Decodes the payload of an acknowledgement: 0 or a negative errno, or `None` if the payload is empty.
 ///
 /// # Errors
 /// If it is damaged.
@@ -175,17 +175,17 @@ pub fn decode_response(payload: &[u8]) -> Result<Option<i32>, DecodeError> {
     Decoder::new("response", payload).versioned("response", 1, |_, d| d.i32("result").map(Some))
 }
 
-/// What the sender of a notification gets back, also if some did not answer in time.
+/// The reply that the sender of a notification gets, even if some watchers have timed out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reply<'a> {
-    /// Those who acknowledged it, and with what.
+    /// The watchers that have acknowledged, each with its payload.
     pub acks: Vec<(ClientId, &'a [u8])>,
-    /// Those who did not.
+    /// The watchers that have timed out.
     pub timeouts: Vec<ClientId>,
 }
 
 impl<'a> Reply<'a> {
-    /// Reads it; nothing at all means that nobody was there.
+    /// Decodes a reply; an empty reply means that there was no watcher.
     ///
     /// # Errors
     /// If it is damaged.
@@ -199,13 +199,13 @@ impl<'a> Reply<'a> {
         Ok(Self { acks, timeouts })
     }
 
-    /// Whether that client was watching, answer or not.
+    /// Whether `client` was watching, whether it has acknowledged or timed out.
     #[must_use]
     pub fn was_watching(&self, client: ClientId) -> bool {
         self.acks.iter().any(|(who, _)| *who == client) || self.timeouts.contains(&client)
     }
 
-    /// The answer of the lock's owner: the only one that isn't empty. None if nobody, or more than one, gave one.
+    /// The response of the lock's owner: the only payload that isn't empty. `None` if there is no such payload, or more than one.
     #[must_use]
     pub fn owner_answer(&self) -> Option<&'a [u8]> {
         let mut answers = self.acks.iter().map(|(_, payload)| *payload).filter(|payload| !payload.is_empty());

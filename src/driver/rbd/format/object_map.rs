@@ -90,7 +90,7 @@ impl ObjectMap {
         Encoder::new().bytes(&header).raw(&self.data).bytes(&footer).finish()
     }
 
-    /// The same without checksums, as methods take it.
+    /// As [`Self::encode`], without checksums, as class methods take the map.
     #[must_use]
     pub fn encode_bare(&self) -> Vec<u8> {
         Encoder::new().bytes(&self.encode_header()).raw(&self.data).bytes(b"").finish()
@@ -131,7 +131,7 @@ impl ObjectMap {
     /// How many objects may exist.
     #[must_use]
     pub fn count_existing(&self) -> u64 {
-        // Of each object's bits at least one is set then.
+        // An object may exist if at least one of its two bits is set.
         let count = |byte: &u8| u64::from(((*byte | *byte >> 1) & 0b0101_0101).count_ones());
         self.data.iter().map(count).sum()
     }
@@ -148,8 +148,7 @@ impl ObjectMap {
         }
     }
 
-    /// Gives the map another number of objects, the new ones in that state. False, and nothing has changed, if there can't be so
-    /// many.
+    /// Changes the number of objects; added objects get `state`. Returns false, and changes nothing, if `count` is too large.
     #[must_use]
     pub fn resize(&mut self, count: u64, state: State) -> bool {
         let Ok(size) = usize::try_from(count.div_ceil(PER_BYTE)) else { return false };
@@ -159,7 +158,7 @@ impl ObjectMap {
         let first = self.count;
         self.data.resize(size, 0b0101_0101u8.wrapping_mul(state.bits()));
         self.count = count;
-        // The last byte that there was has room for some of the new ones.
+        // The previous last byte may have room for some of the added objects.
         for object in first..count.min(first.next_multiple_of(PER_BYTE)) {
             self.set(object, state);
         }
@@ -177,27 +176,28 @@ impl ObjectMap {
         }
     }
 
-    /// The same objects, of which those that may be there may have changed.
+    /// A copy in which every object that is not absent has the state [`State::Exists`].
     #[must_use]
     pub fn all_exist(&self) -> Self {
         let mut map = self.clone();
         for byte in &mut map.data {
-            // Where one of the two bits is set, the low one will be, and the high one not.
+            // If either bit of an object is set, set the low bit and clear the high bit.
             *byte = (*byte | *byte >> 1) & 0b0101_0101;
         }
         // INVARIANT: as many objects, and bits that were 0 in pairs stay 0.
         map
     }
 
-    /// After a snapshot: nothing has changed since.
+    /// Marks the existing objects as clean, after a snapshot was created.
     pub fn snap_add(&mut self) {
         for byte in &mut self.data {
-            // Where the low bit is set and the high one is not, both will be.
+            // If only the low bit of an object is set, set the high bit, too.
             *byte |= (*byte & !(*byte >> 1) & 0b0101_0101) << 1;
         }
     }
 
-    /// After the newest snapshot, whose map was `removed`, has gone: what had changed before it has changed since the one before.
+    /// Merges `removed`, the map of the newest snapshot, when that snapshot is removed: a clean object becomes dirty if it is dirty in
+    /// `removed`, or beyond its end.
     pub fn snap_remove(&mut self, removed: &Self) {
         for object in 0..self.count {
             let changed_before = matches!(removed.state(object), None | Some(State::Exists));
@@ -232,7 +232,7 @@ fn crc32c(bytes: &[u8]) -> u32 {
     })
 }
 
-/// What each byte makes of the checksum.
+/// The CRC lookup table, by byte.
 #[expect(clippy::indexing_slicing, reason = "evaluated by the compiler")]
 static TABLE: [u32; 256] = {
     let mut table = [0; 256];
@@ -241,7 +241,7 @@ static TABLE: [u32; 256] = {
         let mut crc = byte;
         let mut bit = 0;
         while bit < 8 {
-            // The polynomial, with its bits in the order of the data's.
+            // The polynomial, bit-reflected.
             crc = if crc & 1 == 0 { crc >> 1 } else { crc >> 1 ^ 0x82f6_3b78 };
             bit += 1;
         }
@@ -263,13 +263,13 @@ pub fn save(map: &ObjectMap) -> Call {
     Call::rbd(c"object_map_save", Encoder::new().raw(&map.encode_bare()))
 }
 
-/// Changes the number of objects, which makes the map if there is none: `ESTALE` if one that goes is not in that state.
+/// Changes the number of objects, and creates the map if there is none: `ESTALE` if an object that is cut off is not in `state`.
 #[must_use]
 pub fn resize(count: u64, state: State) -> Call {
     Call::rbd(c"object_map_resize", Encoder::new().u64(count).u8(state.bits()))
 }
 
-/// Changes the objects from `start` up to `end`; of these, if `current` is given, only those in that state.
+/// Sets the objects from `start` up to `end` to `new`; with `current`, only the objects that are in that state.
 #[must_use]
 pub fn update(start: u64, end: u64, new: State, current: Option<State>) -> Call {
     let input = Encoder::new().u64(start).u64(end).u8(new.bits());

@@ -11,18 +11,18 @@ const CHILD_VERSION: u8 = 2;
 /// An image's parent: a snapshot of another image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParentSpec {
-    /// The pool's number.
+    /// The pool's id.
     pub pool: i64,
     /// The namespace, empty for the default one.
     pub namespace: Vec<u8>,
     /// The image's id.
     pub image_id: Vec<u8>,
-    /// The snapshot's number.
+    /// The snapshot's id.
     pub snapshot: u64,
 }
 
 impl ParentSpec {
-    /// Reads one; `None` stands for no parent.
+    /// Decodes a parent; `None` stands for no parent.
     ///
     /// # Errors
     /// If it is damaged.
@@ -40,7 +40,7 @@ impl ParentSpec {
 /// A clone of an image's snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChildSpec {
-    /// The pool's number.
+    /// The pool's id.
     pub pool: i64,
     /// The image's id.
     pub image_id: Vec<u8>,
@@ -49,7 +49,7 @@ pub struct ChildSpec {
 }
 
 impl ChildSpec {
-    /// Writes one.
+    /// Encodes the child.
     #[must_use]
     pub fn encode(&self, encoder: Encoder) -> Encoder {
         let members = |e: Encoder| e.i64(self.pool).bytes(&self.image_id).bytes(&self.namespace);
@@ -57,7 +57,7 @@ impl ChildSpec {
     }
 }
 
-/// What a snapshot is for.
+/// The namespace of a snapshot, which says what the snapshot is for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SnapshotKind {
     /// A user made it; only these are shown.
@@ -71,21 +71,21 @@ pub enum SnapshotKind {
         /// The id of the group's snapshot.
         snapshot_id: Vec<u8>,
     },
-    /// A removed one that still has clones.
+    /// A removed snapshot that still has clones.
     Trash {
         /// The name that it had.
         original_name: Vec<u8>,
-        /// What it was for; 0 is a user's.
+        /// The namespace type before the removal; 0 is a user snapshot.
         original_type: u32,
     },
     /// Made by mirroring.
     Mirror,
-    /// Something newer than us, with its number.
+    /// An unknown namespace, with its type.
     Other(u32),
 }
 
 impl SnapshotKind {
-    /// Reads one.
+    /// Decodes a snapshot namespace.
     ///
     /// # Errors
     /// If it is damaged.
@@ -109,10 +109,10 @@ impl SnapshotKind {
     }
 }
 
-/// What there is to know of a snapshot of a format 2 image.
+/// The record of a snapshot of a format 2 image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotInfo {
-    /// Its number in the data's pool.
+    /// The snapshot id, which the data pool has allocated.
     pub id: u64,
     /// What it is for.
     pub kind: SnapshotKind,
@@ -122,7 +122,7 @@ pub struct SnapshotInfo {
     pub size: u64,
     /// When it was made.
     pub created: Time,
-    /// How many clones of the second kind it has.
+    /// How many v2 clones it has.
     pub child_count: u32,
 }
 
@@ -133,7 +133,7 @@ impl SnapshotInfo {
         matches!(self.kind, SnapshotKind::Trash { .. }) && self.child_count == 0
     }
 
-    /// Reads one.
+    /// Decodes the record.
     ///
     /// # Errors
     /// If it is damaged.

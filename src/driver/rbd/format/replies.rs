@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What the methods of a format 2 header answer; `calls.rs` has what they are asked. Bytes behind a reply's last known member
-//! are left alone: a newer cluster may have more to say.
+//! The replies of the class methods on a format 2 header; `calls.rs` encodes the calls. Bytes after a reply's last known member are
+//! ignored: a newer cluster may have added members.
 //!
 //! Source: RBD format document, section 5.1. Every function fails if the reply is damaged.
 
@@ -23,7 +23,7 @@ pub fn size(reply: &[u8]) -> Reply<(u8, u64)> {
     Ok((decoder.u8("order")?, decoder.u64("size")?))
 }
 
-/// `get_features`: the features, and those that an opener of the kind that was asked for must understand.
+/// `get_features`: the features, and those that a client must understand for the requested kind of access.
 ///
 /// # Errors
 /// If the reply is damaged.
@@ -61,7 +61,7 @@ pub fn snapcontext(reply: &[u8]) -> Reply<SnapContext> {
     SnapContext::new(&ids_at, seq, ids)
 }
 
-/// `get_data_pool`: the number of the data's pool, if it isn't that of the header.
+/// `get_data_pool`: the id of the data pool, if it isn't the header's pool.
 ///
 /// # Errors
 /// If the reply is damaged.
@@ -103,7 +103,7 @@ pub fn parent(reply: &[u8]) -> Reply<Option<ParentSpec>> {
     ParentSpec::decode(&mut Decoder::new("parent_get", reply))
 }
 
-/// `parent_overlap_get`: how many bytes of the parent are still seen; `None` if the image or snapshot has no parent.
+/// `parent_overlap_get`: the parent overlap in bytes; `None` if the image or snapshot has no parent.
 ///
 /// # Errors
 /// If the reply is damaged.
@@ -130,7 +130,7 @@ pub fn legacy_parent(reply: &[u8]) -> Reply<Option<(ParentSpec, u64)>> {
 pub enum Protection {
     /// It can be removed.
     Unprotected,
-    /// It is being made so.
+    /// It is being unprotected.
     Unprotecting,
     /// It can be cloned.
     Protected,
@@ -145,7 +145,7 @@ pub fn protection_status(reply: &[u8]) -> Reply<Protection> {
 }
 
 impl Protection {
-    /// Reads one.
+    /// Decodes a protection status.
     ///
     /// # Errors
     /// If it is damaged, or a value that doesn't exist.

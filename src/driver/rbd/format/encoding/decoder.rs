@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Reading.
+//! Decoding Ceph's wire format.
 
 use super::{DecodeError, Reason, Time};
 
-/// Reads members one after the other; a failed read leaves it where it was.
+/// Reads members one after the other; a failed read does not advance the position.
 #[derive(Debug, Clone)]
 pub struct Decoder<'a> {
     what: &'static str,
@@ -206,8 +206,8 @@ impl<'a> Decoder<'a> {
         Ok(list)
     }
 
-    /// A structure with a version: `read` gets the structure's own version and the members; what it leaves is skipped, since a
-    /// newer writer may have added members. `known` is the newest version that `read` understands.
+    /// A versioned structure: `read` gets the structure's version and its members. Bytes that `read` leaves are skipped, since a newer
+    /// writer may have added members. `known` is the newest version that `read` understands.
     ///
     /// # Errors
     /// If the input is too short, the structure needs a newer reader, or `read` fails.

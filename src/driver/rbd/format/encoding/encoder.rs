@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Writing.
+//! Encoding Ceph's wire format.
 
 use super::Time;
 
@@ -10,7 +10,7 @@ use super::Time;
 pub struct Encoder(Vec<u8>);
 
 impl Encoder {
-    /// Nothing yet.
+    /// An empty encoder.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -22,7 +22,7 @@ impl Encoder {
         self.0
     }
 
-    /// Makes room for so many bytes more, so that they are added without moving the others.
+    /// Reserves capacity for `bytes` more bytes.
     #[must_use]
     pub fn with_room(mut self, bytes: usize) -> Self {
         self.0.reserve(bytes);
@@ -84,7 +84,7 @@ impl Encoder {
         self.u32(value.seconds).u32(value.nanoseconds)
     }
 
-    /// A string or a buffer. One of 4 GiB or more gets a length that does not match, which every reader refuses.
+    /// A string or a buffer. From 4 GiB on the encoded length does not match, which every reader refuses.
     #[must_use]
     pub fn bytes(self, bytes: &[u8]) -> Self {
         self.count(bytes.len()).raw(bytes)

@@ -14,13 +14,13 @@ pub use encoder::Encoder;
 
 use crate::errno::{Errno, ToErrno};
 
-/// Why some bytes are not what they should be. Becomes `EIO`.
+/// Why decoding has failed. Becomes `EIO`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{what}: {field} at byte {at}: {reason}")]
 pub struct DecodeError {
     /// The reply or structure that was being decoded.
     pub what: &'static str,
-    /// The member of it.
+    /// The member that could not be decoded.
     pub field: &'static str,
     /// Where that member begins, in bytes from the start of the whole input.
     pub at: usize,
@@ -39,12 +39,12 @@ pub enum Reason {
         /// How many there are.
         left: usize,
     },
-    /// A structure that can't be read with what we know.
+    /// A structure that needs a newer decoder.
     #[error("it needs a reader of version {compat}, this one knows {known}")]
     Version {
-        /// What the structure asks for.
+        /// The structure's compat version.
         compat: u8,
-        /// The newest that the reader knows.
+        /// The newest version that the decoder knows.
         known: u8,
     },
     /// A value that must not be there.
@@ -70,7 +70,7 @@ impl ToErrno for DecodeError {
 pub struct Time {
     /// Seconds since 1970, UTC.
     pub seconds: u32,
-    /// Nanoseconds beside them.
+    /// The nanoseconds within that second.
     pub nanoseconds: u32,
 }
 

@@ -22,7 +22,7 @@ pub const MAX_ORDER: u8 = 25;
 pub const MIN_NEW_ORDER: u8 = 12;
 /// The smallest stripe unit that a new image can have, in bytes.
 pub const MIN_NEW_STRIPE_UNIT: u64 = 512;
-/// The order of a new image when nothing is said: objects of 4 MiB.
+/// The default order of a new image: objects of 4 MiB.
 pub const DEFAULT_ORDER: u8 = 22;
 
 /// What is wrong with a layout.
@@ -31,7 +31,7 @@ pub enum LayoutError {
     /// Objects larger than any client can read.
     #[error("the image has objects of 2^{0} bytes, more than 2^{MAX_ORDER}")]
     Order(u8),
-    /// A stripe unit that doesn't fill an object evenly, or no stripe at all, or more than can be counted.
+    /// A stripe unit that doesn't divide the object size, a stripe count of 0, or an object set whose size overflows.
     #[error("the image has an impossible striping pattern: unit {unit}, count {count}, objects of 2^{order} bytes")]
     Stripes {
         /// The stripe unit in bytes.
@@ -61,7 +61,7 @@ impl ToErrno for LayoutError {
 /// A size that an image can have, in bytes.
 ///
 /// # Errors
-/// If its end has no offset.
+/// If the size does not fit in an `i64`.
 pub fn check_size(size: u64) -> Result<i64, LayoutError> {
     i64::try_from(size).map_err(|_| LayoutError::Size(size))
 }
@@ -159,7 +159,7 @@ impl Layout {
         self.object_size().saturating_mul(self.stripe_count())
     }
 
-    /// The same as a divisor.
+    /// [`Self::set_size`] as a divisor.
     fn set_divisor(self) -> NonZeroU64 {
         NonZeroU64::new(self.set_size()).unwrap_or(NonZeroU64::MIN)
     }
@@ -174,7 +174,7 @@ impl Layout {
         (object, self.in_object(block / self.count, self.in_block(in_set)))
     }
 
-    /// Which byte of the image a byte of an object is; `None` if no image is that large or no object.
+    /// The image offset of a byte of an object; `None` if `in_object` is beyond the object, or the offset does not fit in an `i64`.
     #[must_use]
     pub fn offset(self, object: u64, in_object: u64) -> Option<u64> {
         if in_object >= self.object_size() {
@@ -188,7 +188,7 @@ impl Layout {
         i64::try_from(offset).is_ok().then_some(offset)
     }
 
-    /// What is left of an offset within its block.
+    /// The offset within its block of the byte at `offset`.
     fn in_block(self, offset: u64) -> u64 {
         offset & self.stripe_unit().saturating_sub(1)
     }
@@ -203,7 +203,7 @@ impl Layout {
     pub fn object_count(self, size: u64) -> u64 {
         let full = size / self.set_divisor();
         let rest = size % self.set_divisor();
-        // The objects of the last set that have something: one for each block, until all have.
+        // The last set uses one object for each block, up to the stripe count.
         let blocks = (rest >> self.unit_shift).saturating_add(u64::from(self.in_block(rest) != 0));
         full.saturating_mul(self.stripe_count()).saturating_add(blocks.min(self.stripe_count()))
     }
@@ -224,8 +224,8 @@ impl Layout {
         self.in_object(stripes, if own == column { self.in_block(rest) } else { 0 })
     }
 
-    /// The ranges of the image that a range of an object holds, in ascending order. What lies behind the object's end, or where no
-    /// image can reach, is left out. Neighbours are joined.
+    /// The ranges of the image that a range of an object holds, in ascending order. Bytes beyond the object's end or beyond the largest
+    /// image offset are left out. Adjacent ranges are merged.
     pub fn image_ranges(self, object: u64, offset: u64, length: u64) -> impl Iterator<Item = ByteRange> {
         let mut at = offset;
         let end = offset.saturating_add(length).min(self.object_size());
@@ -239,7 +239,7 @@ impl Layout {
             let run = if whole { left } else { left.min(to_block_end) };
             let start = i64::try_from(self.offset(object, at)?).ok()?;
             at = at.saturating_add(run);
-            // The last block that an image can reach may reach beyond it.
+            // The last block may extend beyond the largest image offset.
             let run = i64::try_from(run).ok()?.min(i64::MAX.saturating_sub(start));
             ByteRange::new(start, run).ok().filter(|range| !range.is_empty())
         })

@@ -38,7 +38,7 @@ impl ObjectRange {
         self.is_one_piece() && i64::try_from(self.length) == Ok(range.bytes())
     }
 
-    /// A range of an object for an operation without memory.
+    /// A range of an object for an operation without a buffer.
     #[must_use]
     pub fn of(object: u64, offset: u64, length: u64) -> Self {
         Self { object, offset, length, first: 0, head: length, unit: length, gap: 0 }
@@ -95,10 +95,10 @@ pub struct Objects {
     /// The part of the request in this set, counted from the set's start.
     low: u64,
     high: u64,
-    /// The blocks of the set that it touches, from the first to the last one.
+    /// The first and the last block of the set that the request touches.
     first: u64,
     last: u64,
-    /// How many objects of this set were given out.
+    /// How many objects of this set the iterator has returned.
     next: u64,
 }
 
@@ -142,7 +142,7 @@ impl Objects {
     /// The range of the object that has the block `first`, the first of its blocks that the request touches.
     fn object_range(&self, first: u64) -> ObjectRange {
         let layout = self.layout;
-        // Its last block is the last one of the request that is a whole number of stripes away.
+        // The object's last block is the request's last block that is a whole number of stripes after `first`.
         let span = self.last.saturating_sub(first);
         let last = self.last.saturating_sub(span % layout.count);
         let head = if first == self.first { layout.in_block(self.low) } else { 0 };

@@ -17,14 +17,14 @@ fn formula(su: u64, sc: u64, os: u64, off: u64) -> (u64, u64) {
     (stripe / spo * sc + col, stripe % spo * su + off % su)
 }
 
-/// Its number of objects of an image.
+/// The document's formula for the number of objects of an image.
 fn formula_count(su: u64, sc: u64, os: u64, size: u64) -> u64 {
     let period = os * sc;
     let (full, rest) = (size / period, size % period);
     full * sc + rest.div_ceil(su).min(sc)
 }
 
-/// Its length of an object.
+/// The document's formula for the length of an object.
 fn formula_length(su: u64, sc: u64, os: u64, object: u64, size: u64) -> u64 {
     let period = os * sc;
     let of_set = size.saturating_sub(object / sc * period).min(period);
