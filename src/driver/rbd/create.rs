@@ -3,8 +3,8 @@
 
 //! Creating an image. Runs in a coroutine; what blocks runs on other threads. Source: RBD format document, sections 3.3 and 9.1.
 //!
-//! Every step creates something that must not be there yet, so two clients never make the same image; a step that fails takes back
-//! the ones before it, and itself if nobody knows whether it was done.
+//! Every step creates its object or entry exclusively, so two clients never create the same image. After a failure the earlier steps are
+//! undone, and also the failed step if its outcome is unknown.
 
 use std::ffi::{CStr, CString};
 use std::hash::{BuildHasher, Hasher};
@@ -36,7 +36,7 @@ use crate::host::{spawn_blocking, Request};
 /// How often the directory of format 1 images is read again because another client has changed it.
 const MAX_TRIES: u32 = 100;
 
-/// Creates an image. It never takes the place of one that is there, and leaves nothing behind if it fails.
+/// Creates an image. Never replaces an existing image, and leaves nothing behind on failure.
 ///
 /// # Errors
 /// `EEXIST`; wrong options or configuration; no connection; the cluster's.
@@ -120,7 +120,7 @@ async fn create_in(
         .unwrap_or(DEFAULT_ORDER);
     // DIVERGES: format 1 is made if it is configured; the C driver wants RBD_FORCE_ALLOW_V1 in the environment, too.
     if defaults.number(c"rbd_default_format", defaults::uint) == Some(1) {
-        // As with `rbd create`: format 1 knows neither.
+        // As with `rbd create`: format 1 has neither namespaces nor encryption.
         if !options.location.namespace.is_empty() {
             return Err(maker.failed("format 1 has no namespaces")(Errno::EINVAL));
         }
@@ -164,7 +164,7 @@ async fn create_in(
     }
     let in_namespace = !options.location.namespace.is_empty();
     let Some(encryption) = encryption else { return maker.create2(&new, in_namespace, 0).await };
-    // As for all that is made here, no space is an error at once.
+    // As in every other step, a full pool is an error at once.
     let data = data.unwrap_or(pool).in_namespace(&options.location.namespace)?.also_when_full();
     let names = new.names()?;
     encryption.write(rq, &data, &names).await.map_err(maker.failed("writing its encryption header"))?;
@@ -175,7 +175,7 @@ async fn create_in(
     made
 }
 
-/// The pool that is configured for the data, if it is another one.
+/// The configured data pool, if it differs from the image's pool.
 async fn data_pool(
     rq: &Request,
     cluster: &Arc<Cluster>,
@@ -188,7 +188,7 @@ async fn data_pool(
     spawn_blocking(rq, move || pool_named(&cluster, &name).map(Some)).await?
 }
 
-/// Who makes an image.
+/// The context for creating one image.
 struct Maker<'a> {
     finder: Lookup<'a>,
     cluster: &'a Cluster,
@@ -196,7 +196,7 @@ struct Maker<'a> {
 }
 
 impl Maker<'_> {
-    /// What a failed step becomes.
+    /// Turns the errno of the failed step `what` into an error.
     fn failed(&self, what: &'static str) -> impl FnOnce(Errno) -> Error + '_ {
         move |errno| Error::Create { image: text(self.name), what, errno }
     }
@@ -231,8 +231,7 @@ impl Maker<'_> {
         Ok(())
     }
 
-    /// Removes what there may be of a format 2 image, in the order in which images are removed; what can't be removed now can't be
-    /// helped.
+    /// Undoes the creation of a format 2 image up to `made`, in the order in which images are removed. Errors are ignored.
     async fn take_back2(&self, id: &ImageId, made: Made) {
         let (name, id_bytes) = (self.name.to_bytes(), id.as_str().as_bytes());
         if made >= Made::Header {
@@ -242,17 +241,17 @@ impl Maker<'_> {
             ignore(self.remove(&id.object_map(None)).await);
         }
         if let Some(object) = names::id_object(name).ok().filter(|_| made >= Made::Id) {
-            // The object holds what the call has.
+            // The content of the id object equals the input of `set_id`.
             ignore(self.remove_own(&object, &directory::set_id(id_bytes).input).await);
         }
         if made >= Made::Entry {
-            // Of that id only.
+            // The OSD removes the entry only if it has this id.
             ignore(self.finder.call(names::DIRECTORY, &directory::dir_remove_image(name, id_bytes)).await);
         }
     }
 
-    /// Creates the objects of a format 2 image; says what there may be if a step fails. `map` is how many data objects its map has, and how
-    /// many of these exist.
+    /// Creates the metadata objects of a format 2 image; an error comes with how far the creation may have got. `map` is the number of data
+    /// objects in the object map, and the number of those that exist.
     async fn create2_objects(
         &self,
         new: &NewHeader,
@@ -321,7 +320,7 @@ impl Maker<'_> {
             Ok(())
         };
         if let Err(errno) = self.change_directory1(insert).await {
-            // An entry doesn't say whose it is; that of an image that is there stays.
+            // An entry doesn't say which client has added it, so it stays if the image exists.
             if !is_refusal(errno) && self.is_missing(&object).await {
                 ignore(self.change_directory1(remove).await);
             }
@@ -367,8 +366,7 @@ impl Maker<'_> {
         }
     }
 
-    /// Makes sure, once for each pool, that objects in it can be overwritten, and that it has snapshots of the kind that images
-    /// need. `data` is in the default namespace.
+    /// Validates, once for each pool, that the pool supports overwrites and self-managed snapshots. `data` is in the default namespace.
     async fn validate(&self, data: &PoolHandle) -> Result<(), Errno> {
         let rq = self.finder.rq;
         let op = ReadOp::new()?.read(names::VALIDATED.len().saturating_add(1));
@@ -383,7 +381,7 @@ impl Maker<'_> {
         let first = data.change(rq, names::INFO, op).await.and_then(Errno::check);
         let removed = data.remove_snapshot_id(rq, id).await;
         match first {
-            // It may be there without being finished.
+            // The object may exist from a validation that has not finished.
             Err(errno) if errno != Errno::EEXIST => return Err(errno),
             _ => removed?,
         }
@@ -402,7 +400,7 @@ impl Maker<'_> {
         asked.await.and_then(Errno::check).is_err_and(|errno| errno == Errno::ENOENT)
     }
 
-    /// Removes an object of that content: one of the same name may be another client's.
+    /// Removes an object only if it has this content: an object of the same name may be another client's.
     async fn remove_own(&self, object: &CStr, content: &[u8]) -> Result<(), Errno> {
         let op = ReadOp::new()?.in_order().read(HEADER_SIZE);
         let there = self.finder.pool.ask(self.finder.rq, object, op).await?;
@@ -421,19 +419,19 @@ impl Maker<'_> {
 /// How far the creation of an image has come, or may have come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Made {
-    /// There is nothing of it.
+    /// Nothing was created.
     Nothing,
-    /// It is in the directory.
+    /// The directory entry was added.
     Entry,
-    /// Its id has an object.
+    /// The id object was created.
     Id,
-    /// It has a header.
+    /// The header was created.
     Header,
-    /// It may have an object map.
+    /// The object map may have been created.
     Map,
 }
 
-/// How far a step has come that fails: one whose answer was lost may have been done.
+/// How far the creation may have got when a step fails: a step whose reply was lost may have been applied.
 fn reached(errno: Errno, before: Made, this: Made) -> Made {
     if is_refusal(errno) {
         before
@@ -452,7 +450,7 @@ fn is_race(errno: Errno) -> bool {
     [libc::ERANGE, libc::EOVERFLOW, libc::EEXIST].contains(&errno.code())
 }
 
-/// A random number; the standard library seeds its hash maps with those.
+/// A random number, from the seed that the standard library makes for a hash map.
 fn random() -> u32 {
     let number = std::collections::hash_map::RandomState::new().build_hasher().finish();
     u32::try_from(number & u64::from(u32::MAX)).unwrap_or(0)

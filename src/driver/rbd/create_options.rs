@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What a new image is to be: the options of `qemu-img create` and of `blockdev-create`. Source: `block/rbd.c`, its `create_opts`,
-//! and `BlockdevCreateOptionsRbd`.
+//! The options of a new image, from `qemu-img create` and from `blockdev-create`. Source: `block/rbd.c`, its `create_opts`, and
+//! `BlockdevCreateOptionsRbd`.
 
 use std::ffi::CString;
 
@@ -18,11 +18,11 @@ const SECTOR: u64 = 512;
 /// What is to be created.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CreateOptions {
-    /// Where.
+    /// The image's name and the connection's settings.
     pub location: Options,
     /// The size in bytes; it fits in an `i64`.
     pub size: u64,
-    /// The size of the objects as a power of two; `None` for what Ceph is configured to make.
+    /// The size of the objects as a power of two; `None` for Ceph's configured default.
     pub order: Option<u8>,
     /// How it is to be encrypted.
     pub encryption: Option<CreateEncryption>,
@@ -31,7 +31,7 @@ pub struct CreateOptions {
 /// How a new image is to be encrypted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CreateEncryption {
-    /// The format; a particular one.
+    /// The format; never [`Format::LuksAny`].
     pub format: Format,
     /// Bits of the AES key: 128 or 256.
     pub key_bits: u16,
@@ -82,7 +82,7 @@ impl CreateOptions {
         Self::new(location, size, order, source)
     }
 
-    /// What both have in common.
+    /// The common part of [`Self::from_blockdev`] and [`Self::from_create_opts`].
     fn new(
         location: Options,
         size: u64,

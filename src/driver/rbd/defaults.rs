@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What is configured for new images: in the options of the image, for its pool (`rbd config pool set`), or for clients of the
-//! cluster. Source: RBD format document, sections 1.3 and 8.1.
+//! The settings for new images, from the image's options, from the pool's configuration (`rbd config pool set`), or from the client's
+//! configuration. Source: RBD format document, sections 1.3 and 8.1.
 
 use std::ffi::{CStr, CString};
 
@@ -16,13 +16,13 @@ use crate::backend::rados::{Cluster, PoolHandle};
 use crate::errno::Errno;
 use crate::host::Request;
 
-/// The settings that a pool may have of its own begin so, behind [`PREFIX`]. Which format is made is none of them.
+/// The start of the names of the settings that a pool may override, after [`PREFIX`]. [`FORMAT`] is the exception.
 const DEFAULTS: &[u8] = b"rbd_default_";
-/// What the metadata of a pool has in front of settings.
+/// The prefix of settings in a pool's metadata.
 const PREFIX: &[u8] = b"conf_";
-/// More of these than there are.
+/// How many metadata entries are listed: more than there are such settings.
 const MOST: u64 = 64;
-/// A setting that no pool has of its own.
+/// A setting that a pool can't override.
 const FORMAT: &CStr = c"rbd_default_format";
 
 /// The settings for one new image.
@@ -34,7 +34,7 @@ pub(super) struct Defaults<'a> {
 }
 
 impl<'a> Defaults<'a> {
-    /// Asks for what is configured for the pool, given in its default namespace.
+    /// Reads the pool's configuration. `pool` is in the default namespace.
     ///
     /// # Errors
     /// The cluster's.
@@ -53,7 +53,7 @@ impl<'a> Defaults<'a> {
         Ok(Self { cluster, options, pool })
     }
 
-    /// What is configured for the pool, if nothing is said in the options.
+    /// The pool's value of a setting, unless the image's options set it.
     fn of_pool(&self, key: &CStr) -> Option<CString> {
         // DIVERGES: options of the image win over what is configured for its pool; in the C driver it is the other way round.
         if key == FORMAT || self.options.pairs.iter().any(|(own, _)| own.as_c_str() == key) {
@@ -71,7 +71,7 @@ impl<'a> Defaults<'a> {
 
     /// A setting that is a number; `parse` is [`uint`] or [`size`], as its type is in Ceph.
     pub(super) fn number<T: TryFrom<u64>>(&self, key: &CStr, parse: fn(&CStr) -> Option<u64>) -> Option<T> {
-        // A value of the pool that is no number has no effect.
+        // A pool's value that is not a number is ignored.
         let of_pool = self.of_pool(key).and_then(|text| parse(&text));
         T::try_from(of_pool.or_else(|| parse(&self.cluster.get(key)?))?).ok()
     }
@@ -105,7 +105,7 @@ fn exponent(prefix: &str) -> Option<u32> {
         .map(|(_, power)| power)
 }
 
-/// Whether nothing was configured, or this client may not ask, as one that may only use a namespace.
+/// Whether an error means that the pool has no configuration, or that this client may not read it, like a client restricted to a namespace.
 fn is_nothing(errno: Errno) -> bool {
     [libc::ENOENT, libc::EPERM, libc::EACCES, libc::EOPNOTSUPP].contains(&errno.code())
 }

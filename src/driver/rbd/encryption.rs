@@ -10,16 +10,16 @@ use crate::errno::{Errno, ToErrno};
 /// What is wrong.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EncryptionError {
-    /// The key, the header, or what can be done with them.
+    /// An error of the key, of the LUKS header, or of a cryptographic operation.
     #[error(transparent)]
     Crypto(#[from] CryptoError),
-    /// An image without a header.
+    /// An image without a LUKS header.
     #[error("the image is not encrypted; open it without 'encrypt'")]
     Plain,
     /// Another version of LUKS than the user asks for.
     #[error("its format is '{}', and not '{}'", name(*found), wanted.name())]
     Format {
-        /// What it is.
+        /// The version in the header.
         found: LuksVersion,
         /// What was asked for.
         wanted: Format,
@@ -27,20 +27,21 @@ pub enum EncryptionError {
     /// More passphrases than images.
     #[error("there are {given} formats in 'encrypt', and only {images} images in the chain")]
     Layers {
-        /// Those in the options.
+        /// The number of formats in the options.
         given: usize,
-        /// The image and its parents.
+        /// The number of images in the chain: the image and its parents.
         images: usize,
     },
-    /// The passphrase of a clone protects only what the clone itself has.
+    /// The header is a clone's, but the image has no parent: it was flattened without its passphrase. A clone's passphrase covers only the
+    /// clone's own data.
     #[error(
         "its header is that of a clone, which it is not any more: it was flattened without its passphrase"
     )]
     Flattened,
-    /// Data that doesn't begin with an object, or sectors that are in several ones.
+    /// The data offset is not at the start of an object set or is beyond the image, or a sector is larger than the stripe unit.
     #[error("its header doesn't fit to its size or its striping pattern")]
     Layout,
-    /// What is written would be in the journal, too.
+    /// The journal would hold a copy of the written data.
     #[error("images with a journal can't be encrypted: 'rbd feature disable' it")]
     Journal,
     /// Images of the old format.

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What goes wrong in the rbd driver, and the number that each failure becomes.
+//! The errors of the rbd driver, and the errno of each.
 
 use super::encryption::EncryptionError;
 use super::format::FormatError;
@@ -16,10 +16,10 @@ pub enum Error {
     /// The options are wrong.
     #[error(transparent)]
     Options(#[from] OptionsError),
-    /// What the cluster says can't be understood, or can't be.
+    /// Metadata from the cluster can't be decoded, or is invalid.
     #[error(transparent)]
     Format(#[from] FormatError),
-    /// An image with features that stand against what is wanted.
+    /// The image's features rule out the requested access or operation.
     #[error(transparent)]
     Feature(#[from] FeatureError),
     /// The secret with the key is not there.
@@ -50,10 +50,10 @@ pub enum Error {
         errno: Errno,
     },
     /// No connection to the cluster.
-    // QEMU's own tests look for the words of the case that they try.
+    // QEMU's own tests match the message of the case that they try.
     #[error("error connecting{}: {errno}", as_user(user, *errno))]
     Connect {
-        /// As whom.
+        /// The Ceph user.
         user: String,
         /// The library's answer.
         errno: Errno,
@@ -101,7 +101,7 @@ pub enum Error {
         parent: String,
         /// What is wrong.
         reason: String,
-        /// The same as a number.
+        /// The errno for `reason`.
         errno: Errno,
     },
     /// No such snapshot.
@@ -146,35 +146,35 @@ pub enum Error {
         /// The cluster's answer.
         errno: Errno,
     },
-    /// The lock that makes a client the only writer was set by a user.
+    /// A user has locked the image by hand.
     #[error("image '{image}' is locked by {holder}: end the lock with 'rbd lock remove' when you know that nobody uses the image")]
     LockHeld {
         /// The image.
         image: String,
-        /// Who has it.
+        /// The client that holds the lock.
         holder: String,
     },
-    /// The owner of the lock keeps it.
+    /// The owner of the lock refuses to release it.
     #[error("image '{image}' is locked by {holder}, which keeps the lock for itself: {errno}")]
     LockRefused {
         /// The image.
         image: String,
-        /// Who has it.
+        /// The client that holds the lock.
         holder: String,
         /// Its answer.
         errno: Errno,
     },
-    /// The owner of the lock is gone, and can't be shut out.
+    /// The owner of the lock is dead, and can't be blocklisted.
     #[error("image '{image}' is still locked by {holder}, which is gone and can't be blocklisted: {errno}; the capability 'profile rbd' for monitors allows that")]
     Blocklist {
         /// The image.
         image: String,
-        /// Who has it.
+        /// The client that holds the lock.
         holder: String,
         /// The monitor's answer.
         errno: Errno,
     },
-    /// Another client has shut this one out.
+    /// Another client has blocklisted this client.
     #[error("rbd image '{0}': this client was blocklisted, most likely as another one has taken over the image's lock; 'rbd status' and 'rbd lock ls' show who. Nothing was written since. Reopen the node to go on with a new connection")]
     Blocklisted(String),
     /// This client has lost the exclusive lock in the middle of a change. The request starts again, if it can.
@@ -186,7 +186,7 @@ pub enum Error {
     /// Another request has changed what this one relied on, such as an entry of the object map. The request starts again.
     #[error("the image has changed meanwhile")]
     Again,
-    /// A number says everything.
+    /// An errno without further context.
     #[error("{0}")]
     Errno(Errno),
 }
@@ -235,7 +235,7 @@ impl From<HostError> for Error {
     }
 }
 
-/// What is wrong with a part of the format is wrong with the format.
+/// Converts the errors of the format's modules to [`Error::Format`].
 macro_rules! from_format {
     ($($part:ty),*) => {
         $(impl From<$part> for Error {
@@ -272,7 +272,7 @@ impl Error {
     }
 }
 
-/// As whom one could not connect. Where there is no configuration or no key it doesn't matter yet.
+/// The part of a connect error that names the Ceph user. Empty for `ENOENT`: without a configuration or a key the user doesn't matter yet.
 fn as_user(user: &str, errno: Errno) -> String {
     if errno == Errno::ENOENT {
         String::new()
@@ -281,7 +281,7 @@ fn as_user(user: &str, errno: Errno) -> String {
     }
 }
 
-/// For what is done as well as it can be: that it failed changes nothing for who asked.
+/// Drops the result of a best-effort step, whose failure changes nothing for the caller.
 pub(super) fn ignore(_: Result<(), Errno>) {}
 
 /// Whether the cluster has refused a change, so that it was surely not made.

@@ -1,8 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! File names: `rbd:pool/[namespace/]image[@snapshot][:key=value[:key=value...]]`, where a backslash takes away the meaning of the
-//! character behind it.
+//! File names: `rbd:pool/[namespace/]image[@snapshot][:key=value[:key=value...]]`, where a backslash escapes the next character.
 //!
 //! Pure text work. Parts are found from left to right, as in the C driver: the pool ends at the first `/`, the image at the first
 //! `@` if there is one anywhere, else at the first `:`.
@@ -96,7 +95,7 @@ impl FileName {
         Ok(name)
     }
 
-    /// Adds a setting. Of a user or configuration file that is given twice the last one counts.
+    /// Adds a setting. If `id` or `conf` is given twice, the last value counts.
     fn set(&mut self, key: Vec<u8>, value: Vec<u8>) {
         match key.as_slice() {
             b"id" => self.user = Some(value),
@@ -155,12 +154,12 @@ fn split(text: &[u8], end: u8) -> Option<(&[u8], &[u8])> {
     Some((before, rest.get(1..).unwrap_or_default()))
 }
 
-/// The same, where everything is the first half if there is no `end`.
+/// As [`split`], but without an `end` the whole text is the first half.
 fn split_or_all(text: &[u8], end: u8) -> (&[u8], Option<&[u8]>) {
     split(text, end).map_or((text, None), |(before, rest)| (before, Some(rest)))
 }
 
-/// Takes the backslashes away; one at the very end stays.
+/// Removes the escaping backslashes; a backslash at the very end stays.
 fn unescape(text: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(text.len());
     let mut bytes = text.iter();
@@ -171,7 +170,7 @@ fn unescape(text: &[u8]) -> Vec<u8> {
     plain
 }
 
-/// Adds text with a backslash in front of everything that has a meaning somewhere.
+/// Appends `plain` to `text`, with every special character escaped.
 fn escape(text: &mut Vec<u8>, plain: &[u8]) {
     for &byte in plain {
         if b"\\/@:=".contains(&byte) {

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The LUKS header of a new image. It is written before the image is in any directory, so nobody ever sees an image without it. Source: RBD
-//! format document, section 22.6.
+//! The LUKS header of a new image. The header is written before the image is in any directory, so no client ever sees the image without it.
+//! Source: RBD format document, section 22.6.
 
 use super::create_options::CreateEncryption;
 use super::encryption::EncryptionError;
@@ -66,12 +66,12 @@ impl NewEncryption {
         Ok(Self { start, objects })
     }
 
-    /// How many objects there may be.
+    /// How many objects the header spans, up to the last object that is written.
     pub(super) fn object_count(&self) -> u64 {
         self.objects.iter().map(|(object, _)| object.saturating_add(1)).max().unwrap_or(0)
     }
 
-    /// Writes the header, or nothing of it.
+    /// Writes the header; after an error, removes the objects written so far.
     ///
     /// # Errors
     /// The cluster's.
@@ -92,7 +92,7 @@ impl NewEncryption {
         Ok(())
     }
 
-    /// Removes the header; what can't be removed now can't be helped.
+    /// Removes the header's objects. Errors are ignored.
     pub(super) async fn remove(&self, rq: &Request, pool: &PoolHandle, names: &DataNames) {
         for (object, _) in &self.objects {
             let removed = pool.remove(rq, names.name(*object).as_c_str()).await.and_then(Errno::check);

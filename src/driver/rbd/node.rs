@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What QEMU has open: an image with the options and the connection by which it was found, and what the node may do with it.
+//! A node that QEMU has open: an image, the options and connection with which it was opened, and the node's access mode.
 
 use std::ffi::CString;
 use std::sync::Arc;
@@ -19,14 +19,14 @@ use crate::host::Request;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 
-/// How an image was found.
+/// The options and the connection with which an image was opened.
 #[derive(Debug)]
 pub(super) struct Origin {
     pub(super) options: Options,
     pub(super) connection: Connection,
     /// The secret key, for a new connection when this one was blocklisted.
     pub(super) key: Option<Key>,
-    /// How the image is encrypted, by somebody else.
+    /// The encryption that the image's first bytes showed when it was opened.
     pub(super) probe: Option<Probe>,
 }
 
@@ -36,14 +36,14 @@ pub struct Rbd {
     pub(super) image: Arc<Image>,
     pub(super) origin: Arc<Origin>,
     mode: Mode,
-    /// That of the node that this one takes the place of.
+    /// The mode of the node that this node replaces in a reopen; [`Rbd::abort`] restores it.
     mode_before: Mode,
 }
 
 /// What a node may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mode {
-    /// For what it is open.
+    /// Whether the node is read-only or writable.
     pub access: Access,
     /// Whether writes may be acknowledged before they are durable.
     pub is_cached: bool,
@@ -65,10 +65,10 @@ impl Rbd {
         Self { image, origin: Arc::new(origin), mode, mode_before: mode }
     }
 
-    /// Another node of the same image, which takes this one's place.
+    /// Makes the node of the same image that replaces this node.
     ///
     /// # Errors
-    /// The cluster's; `ETIMEDOUT` if the lock can't be given back before the image is only read.
+    /// The cluster's; `ETIMEDOUT` if the lock can't be released before the image becomes read-only.
     pub(super) fn reopen(&self, mode: Mode) -> Result<Self, Error> {
         // DIVERGES: a reopen changes whether writes are cached.
         self.image.change_access(mode.access)?;
@@ -77,7 +77,7 @@ impl Rbd {
         Ok(Self { image, origin, mode, mode_before: self.mode })
     }
 
-    /// Closes a node that was made by a reopen which does not take place.
+    /// Aborts a reopen: restores the previous mode, and closes this node, which the reopen had prepared.
     pub fn abort(self) {
         self.image.state().set_access(self.mode_before.access);
         self.image.set_cached(self.mode_before.is_cached);
@@ -105,13 +105,14 @@ impl Rbd {
         self.image.report_size().saturating_sub(self.data_offset()).max(0)
     }
 
-    /// Whether the image is encrypted, and read and written as if it were not.
+    /// Whether the image is encrypted, and this node decrypts reads and encrypts writes.
     #[must_use]
     pub fn is_decrypted(&self) -> bool {
         self.data_offset() > 0
     }
 
-    /// The size of a sector in bytes, if a write begins or ends within one: then no other write may touch that sector meanwhile.
+    /// The sector size in bytes, if a write of `range` begins or ends within a sector. No other write may touch that sector during the
+    /// read-modify-write.
     #[must_use]
     pub fn sector_to_share(&self, range: ByteRange) -> Option<u32> {
         let data = self.image.state().data();
@@ -123,7 +124,7 @@ impl Rbd {
         self.image.state().data().data_offset()
     }
 
-    /// A range of the disk as a range of the image, which may begin with a header of encryption.
+    /// Converts a range of the guest's disk to a range of the image, which may begin with a LUKS header.
     fn in_image(&self, range: ByteRange) -> ByteRange {
         range.shift(self.data_offset())
     }
@@ -134,8 +135,8 @@ impl Rbd {
         u32::try_from(self.image.state().layout().object_size()).unwrap_or(u32::MAX)
     }
 
-    /// How many bytes the image's objects take in its pool; `None` if it has no object map that is right. Does not wait: while another
-    /// client has the lock this is what the open, or an earlier query, has found.
+    /// The disk usage of the image's objects in bytes; `None` without a valid object map. Does not wait: while another client owns the
+    /// lock, this is the value that the open or an earlier query has measured.
     #[must_use]
     pub fn allocated(&self) -> Option<i64> {
         self.image.disk_usage()
@@ -147,7 +148,7 @@ impl Rbd {
         self.origin.probe
     }
 
-    /// Reads a range. Objects that aren't there, and what lies behind their ends, read as zeroes.
+    /// Reads a range. Missing objects, and bytes beyond the end of an object, read as zeroes.
     ///
     /// # Errors
     /// The cluster's.
@@ -155,7 +156,7 @@ impl Rbd {
         self.image.read(rq, iov, self.in_image(range)).await
     }
 
-    /// Writes a range; the image grows if the range ends behind its end. With `is_durable` the bytes are durable then. See
+    /// Writes a range; the image grows if the range ends beyond its end. With `is_durable` the bytes are durable on return. See
     /// [`Rbd::sector_to_share`].
     ///
     /// # Errors
@@ -174,16 +175,16 @@ impl Rbd {
     /// Makes everything that was acknowledged durable.
     ///
     /// # Errors
-    /// The cluster's, as long as there is something that can't be written.
+    /// The cluster's, as long as acknowledged data can't be written.
     pub async fn flush(&self, rq: &Request) -> Result<(), Error> {
         self.image.flush(rq).await
     }
 
-    /// Writes zeroes, which take no space: nobody can reserve any in a pool. The image grows if the range ends behind its end.
+    /// Writes zeroes without allocating space, as a pool can't reserve space. The image grows if the range ends beyond its end.
     ///
     /// # Errors
-    /// As [`Rbd::write`]; `ENOTSUP` for an encrypted image: then the block layer writes them. librbd would read garbage where they take no
-    /// space.
+    /// As [`Rbd::write`]; `ENOTSUP` for an encrypted image, so that the block layer writes the zeroes as data: librbd would decrypt
+    /// unallocated zeroes to garbage.
     pub async fn write_zeroes(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
         self.check_writable()?;
         if self.is_decrypted() {
@@ -192,7 +193,7 @@ impl Rbd {
         self.image.write_zeroes(rq, range).await
     }
 
-    /// Gives back the space of a range, as far as it is whole blocks. What it reads as then is not promised.
+    /// Frees the whole blocks within a range. The content of the range is unspecified afterwards.
     ///
     /// # Errors
     /// As [`Rbd::write`].
@@ -211,7 +212,7 @@ impl Rbd {
         self.image.execute(rq, Operation::Resize(size.saturating_add(start))).await.map(drop)
     }
 
-    /// What the beginning of a range holds. Without `want_zero` everything may be said to be data.
+    /// The block status of the beginning of a range. Without `want_zero` everything may be reported as data.
     ///
     /// # Errors
     /// The cluster's.
@@ -224,7 +225,7 @@ impl Rbd {
         self.image.block_status(rq, want_zero, self.in_image(range)).await
     }
 
-    /// The users' snapshots as far as they are known, the oldest first. Never asks the cluster: QEMU's monitor must not wait.
+    /// The user snapshots as of the last refresh, the oldest first. Never asks the cluster: QEMU's monitor must not wait.
     #[must_use]
     pub fn snapshot_list(&self) -> Vec<SnapInfo> {
         let snapshots = self.image.state().snapshots();
@@ -236,11 +237,11 @@ impl Rbd {
             .collect()
     }
 
-    /// Makes a snapshot. An id that QEMU gives it is not looked at: `savevm` passes on what the disk before has chosen. Main loop; blocks on
-    /// the network.
+    /// Creates a snapshot. The id that QEMU passes is ignored: `savevm` passes on the id that the previous disk has chosen. Main loop;
+    /// blocks on the network.
     ///
     /// # Errors
-    /// `EINVAL` without a name; `ERANGE` for one that is too long; `EEXIST`; as [`Rbd::write`].
+    /// `EINVAL` without a name; `ERANGE` for a name that is too long; `EEXIST`; as [`Rbd::write`].
     // DIVERGES: the id of another disk's snapshot is ignored; the C driver refuses one that is not the name.
     pub async fn snapshot_create(&self, rq: &Request, name: &[u8]) -> Result<(), Error> {
         self.image.execute(rq, Operation::SnapshotCreate(name)).await.map(drop)
@@ -249,7 +250,8 @@ impl Rbd {
     /// Removes a snapshot, which may be named by its id. Main loop; blocks on the network.
     ///
     /// # Errors
-    /// `EINVAL` without a name, or with another id; `ENOENT`; `EBUSY` if it is protected; as [`Rbd::write`].
+    /// `EINVAL` without a name, or with an id that differs from the name; `ENOENT`; `EBUSY` if the snapshot is protected; as
+    /// [`Rbd::write`].
     pub async fn snapshot_delete(
         &self,
         rq: &Request,
@@ -265,7 +267,7 @@ impl Rbd {
         Ok(())
     }
 
-    /// Gives the image the content and the size of a snapshot. Main loop; blocks on the network.
+    /// Rolls the image back to the content and the size of a snapshot. Main loop; blocks on the network.
     ///
     /// # Errors
     /// `ENOENT`; as [`Rbd::write`], and then some objects may have been rolled back and others not.
@@ -273,7 +275,7 @@ impl Rbd {
         self.image.execute(rq, Operation::Rollback(name)).await.map(drop)
     }
 
-    /// Gives the lock back before another process goes on with the image. Main loop; blocks for some seconds at most.
+    /// Releases the exclusive lock before another process takes over the image. Main loop; blocks for some seconds at most.
     ///
     /// # Errors
     /// `ETIMEDOUT` if the node has to stay active.

@@ -28,13 +28,13 @@ use crate::options::OptionMap;
 /// The options that a file name stands for.
 ///
 /// # Errors
-/// If it is none of ours.
+/// If the name is not a valid rbd file name.
 pub fn parse_filename(name: &[u8]) -> Result<OptionMap, Error> {
     let found = FileName::parse(name).map_err(|source| OptionsError::file_name(name, source))?;
     Ok(found.into_options())
 }
 
-/// Opens a node. Options that it doesn't know stay in the dictionary for the block layer to refuse.
+/// Opens a node. Unknown options stay in the dictionary for the block layer to refuse.
 ///
 /// `secret` gives the content of a secret object in base64. `allow_read_only` is asked when the image can only be read; it fails
 /// if the user insists on writing.
@@ -71,11 +71,11 @@ pub fn open(
     }
 }
 
-/// Makes the node that takes `old`'s place, with other access to the same image. The image stays open, unless its connection is of no use
-/// any more: then this is the way to go on.
+/// Makes the node that replaces `old`, with another mode for the same image. The image stays open, unless its connection has become
+/// unusable: then the reopen recovers with a new connection.
 ///
 /// # Errors
-/// As for [`open`]; if another image has the name by now.
+/// As for [`open`]; also if the name now belongs to another image.
 pub fn reopen(old: &Rbd, mode: Mode) -> Result<Rbd, Error> {
     let Origin { options, key, .. } = &*old.origin;
     if let Some(snapshot) = options.snapshot.as_ref().filter(|_| mode.access == Access::Write) {
@@ -83,12 +83,12 @@ pub fn reopen(old: &Rbd, mode: Mode) -> Result<Rbd, Error> {
     }
     if old.image.is_usable() {
         let reopened = old.reopen(mode);
-        // Nobody may have noticed before that this client is blocklisted.
+        // The failed reopen may be the first sign that this client is blocklisted.
         if reopened.is_ok() || old.image.is_usable() {
             return reopened;
         }
     }
-    // By the old connection, as what waits there is known to nobody else.
+    // Flush through the old connection: only the old image has the dirty data.
     run(async |rq| old.image.flush(rq).await)?;
     let encryption = Keys::Known(Arc::clone(&old.image));
     let new = connect_and_open(options, key.clone(), &encryption, mode)?;
@@ -97,7 +97,7 @@ pub fn reopen(old: &Rbd, mode: Mode) -> Result<Rbd, Error> {
     Ok(new)
 }
 
-/// What the options name as passphrases.
+/// The passphrases in the secret objects that the options name.
 fn passphrases(
     options: &Options,
     secret: impl Fn(&CStr) -> Result<CString, Error>,
@@ -138,10 +138,11 @@ fn connect_and_open(
     }
 }
 
-/// Watches an image, and reads what has changed since it was found. How it is encrypted, by this driver or another one.
+/// Registers the watch, and refreshes the image, which may have changed since it was loaded. Returns the encryption that the image's first
+/// bytes show, whether or not this node decrypts.
 fn begin(image: &Arc<Image>, options: &Options, access: Access) -> Result<Option<Probe>, Error> {
     match image.watch() {
-        // Who may only read may not be allowed to watch, and then doesn't learn of changes.
+        // A read-only client may lack the permission to watch, and then gets no notifications.
         Err(errno) if access != Access::Read => return Err(open_error(options, "watching it", errno)),
         _ => image.refresh()?,
     }
@@ -169,7 +170,7 @@ async fn find(
     load(rq, header, options.snapshot.as_deref(), encryption, access).await
 }
 
-/// The pool as seen in the namespace of the options.
+/// A handle of the pool in the namespace that the options name.
 pub(super) async fn enter_namespace(
     rq: &Request,
     pool: &PoolHandle,
@@ -181,12 +182,12 @@ pub(super) async fn enter_namespace(
         match (Lookup { rq, pool }).has_namespace(name).await {
             Ok(true) => {}
             Ok(false) => return Err(failed(Errno::ENOENT)),
-            // Who may use a namespace only may not ask which ones there are.
+            // A client that is restricted to a namespace may not list namespaces.
             Err(error) if is_read_only(error.errno()) => {}
             Err(error) => return Err(failed(error.errno())),
         }
     }
-    // The header of an image in a full pool must be there to make room.
+    // The header must stay accessible in a full pool, so that a client can free space.
     Ok(pool.in_namespace(name)?.also_when_full())
 }
 
@@ -199,7 +200,7 @@ fn is_read_only(errno: Errno) -> bool {
 mod tests {
     use super::*;
 
-    /// Opens with options that are refused before anybody is asked.
+    /// Opens with options that are refused before any connection is made.
     fn open_of(options: &[(&str, &str)]) -> Error {
         let mut map = OptionMap::default();
         for (key, value) in options {

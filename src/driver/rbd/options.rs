@@ -18,12 +18,12 @@ pub const LEGACY_WARNING: &str = "RBD options encoded in the filename as keyvalu
 /// The option in which the settings of a file name travel from the parser to the node: a JSON list of keys and values.
 pub const PAIRS: &str = "=keyvalue-pairs";
 
-/// The same for settings that are secrets: not part of the names that QEMU generates and prints.
+/// As [`PAIRS`], for secret settings, which are not part of the names that QEMU generates and prints.
 pub const SECRET_PAIRS: &str = "=secret-keyvalue-pairs";
-/// The setting that is one.
+/// The only setting that is secret.
 const SECRET: &[u8] = b"key";
 
-/// What a node wants, as plain data.
+/// The parsed options of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
     /// Name of the pool.
@@ -32,7 +32,7 @@ pub struct Options {
     pub namespace: CString,
     /// Name of the image.
     pub image: CString,
-    /// Name of the snapshot, of which a node can be read-only only.
+    /// Name of the snapshot; a node of a snapshot is read-only.
     pub snapshot: Option<CString>,
     /// Ceph's configuration file; without it the default ones are tried.
     pub conf: Option<CString>,
@@ -42,11 +42,11 @@ pub struct Options {
     pub pairs: Vec<(CString, CString)>,
     /// The monitors, as Ceph's `mon_host` has them: `HOST:PORT` with semicolons between.
     pub mon_host: Option<CString>,
-    /// Ways to authenticate, as Ceph's `auth_client_required` has them.
+    /// The authentication methods, in the syntax of Ceph's `auth_client_required`.
     pub auth: Option<CString>,
     /// The id of the secret object with the key.
     pub key_secret: Option<CString>,
-    /// How the image is encrypted: its own layer first, then those of its parents. Empty if it isn't.
+    /// The image's own encryption first, then that of each parent. Empty for a node that does not decrypt.
     pub encryption: Vec<Encryption>,
     /// The options came as a file name within structured options, which is deprecated: see [`LEGACY_WARNING`].
     pub is_legacy: bool,
@@ -59,7 +59,7 @@ pub enum Format {
     Luks,
     /// LUKS, version 2.
     Luks2,
-    /// Either; which one is found out.
+    /// Either version, detected from the header.
     LuksAny,
 }
 
@@ -85,7 +85,7 @@ impl Format {
     }
 }
 
-/// One layer of encryption.
+/// The encryption of one image of the chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Encryption {
     /// The format.
@@ -124,7 +124,7 @@ pub enum OptionsError {
         /// What was given.
         value: String,
     },
-    /// A value that exists but can't be had here.
+    /// A valid value that is not supported here.
     #[error("'{value}' of parameter '{key}' is not supported here")]
     Unsupported {
         /// The option.
@@ -219,8 +219,8 @@ impl Options {
         })
     }
 
-    /// The settings of the connection that come after the configuration file, in the order in which to make them: later ones win.
-    /// `key` is the content of the secret object, in base64.
+    /// The connection's settings that are applied after the configuration file, in order: later settings win. `key` is the content of the
+    /// secret object, in base64.
     pub fn settings<'a>(
         &'a self,
         key: Option<&'a CString>,
@@ -236,7 +236,7 @@ impl Options {
 }
 
 impl FileName {
-    /// The options that stand for a file name; the settings in one of them, as a list.
+    /// The options that stand for a file name; its Ceph settings go into [`PAIRS`] and [`SECRET_PAIRS`].
     #[must_use]
     pub fn into_options(self) -> OptionMap {
         let mut map = OptionMap::default();
@@ -300,7 +300,7 @@ fn parse_servers(source: &mut OptionMap, list: &str) -> Result<Option<CString>, 
     joined(list, &servers)
 }
 
-/// The ways to authenticate.
+/// The authentication methods.
 fn parse_auth(source: &mut OptionMap, list: &str) -> Result<Option<CString>, OptionsError> {
     let ways = parse_list(source, list, |source, key| match source.take(key) {
         Some(way) if way == b"cephx" || way == b"none" => Ok(way),
@@ -331,7 +331,7 @@ fn parse_list(
         refuse_rest(source, &members)?;
     }
     match source.first_key(list) {
-        // What follows a gap.
+        // A numbered key that is left follows a gap in the list.
         Some(key)
             if key.get(list.len()..).is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit())) =>
         {
@@ -350,7 +350,7 @@ fn joined(list: &str, elements: &[Vec<u8>]) -> Result<Option<CString>, OptionsEr
     c_value(list.trim_end_matches('.'), elements.join(&b';')).map(Some)
 }
 
-/// The secret with the key, in today's or in yesterday's spelling.
+/// The id of the secret with the key, from `key-secret` or the legacy `password-secret`.
 fn parse_key_secret(source: &mut OptionMap, prefix: &str) -> Result<Option<CString>, OptionsError> {
     let (key, legacy) = (format!("{prefix}key-secret"), format!("{prefix}password-secret"));
     match (source.take(&key), source.take(&legacy)) {
@@ -388,7 +388,7 @@ pub(super) fn parse_format(source: &mut OptionMap, key: String) -> Result<Format
     }
 }
 
-/// Members that nobody took do not exist.
+/// Refuses any key under `prefix` that the parser has not consumed.
 pub(super) fn refuse_rest(source: &OptionMap, prefix: &str) -> Result<(), OptionsError> {
     match source.first_key(prefix) {
         Some(key) => Err(OptionsError::Unexpected(key.to_owned())),

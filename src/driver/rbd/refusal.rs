@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Which images are not opened, or not written, because of what they are; each with its name and what to do about it.
+//! The features for which an image is refused, or refused for writing; each with its name and advice for the user.
 //!
 //! Nothing is guessed: a feature that isn't named in a table here is refused. Source: RBD format document, sections 4 and 22.
 
@@ -20,10 +20,10 @@ pub enum Access {
 /// Why an image is not opened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FeatureError {
-    /// Bits that this driver has never heard of, and whose reader or writer must understand them.
+    /// Unknown feature bits that a client must understand for this kind of access.
     #[error("the image has features that this driver does not know: {0}")]
     Unknown(Features),
-    /// A feature that can't be read past.
+    /// A feature that rules out even reading.
     #[error("images with the feature '{feature}' are not supported: {advice}")]
     Unsupported {
         /// Its name.
@@ -31,7 +31,7 @@ pub enum FeatureError {
         /// What the user can do.
         advice: &'static str,
     },
-    /// A feature that can't be written past.
+    /// A feature that rules out writing.
     #[error("images with the feature '{feature}' are only supported read-only: {advice}")]
     WriteUnsupported {
         /// Its name.
@@ -39,10 +39,10 @@ pub enum FeatureError {
         /// What the user can do.
         advice: &'static str,
     },
-    /// An image that nobody may write, whoever asks.
+    /// A non-primary mirror image, which no client may write.
     #[error("the image is a mirror's copy ('non-primary') and is read-only: promote it with 'rbd mirror image promote'")]
     NonPrimary,
-    /// The image can be used but not maintained.
+    /// The image has unknown op features: I/O is allowed, maintenance operations are not.
     #[error("the image has operations that this driver does not know ({0:#x}): resize and snapshots need a newer one")]
     UnknownOperation(u64),
 }
@@ -56,7 +56,7 @@ impl ToErrno for FeatureError {
     }
 }
 
-/// What can't even be read.
+/// The features that rule out even reading.
 const UNREADABLE: [(Features, &str, &str); 2] = [
     (
         Features::DIRTY_CACHE,
@@ -70,7 +70,7 @@ const UNREADABLE: [(Features, &str, &str); 2] = [
     ),
 ];
 
-/// What can be read but not written. The order is the order in which users should deal with them.
+/// The features that rule out writing, in the order in which users should deal with them.
 const UNWRITABLE: [(Features, &str, &str); 1] = [(
     Features::JOURNALING,
     "journaling",
@@ -81,7 +81,7 @@ const UNWRITABLE: [(Features, &str, &str); 1] = [(
 /// kind of access: the features that must be understood.
 ///
 /// # Errors
-/// The first feature that stands against it.
+/// The first feature that rules out `access`.
 pub fn check_open(access: Access, features: Features, incompatible: Features) -> Result<(), FeatureError> {
     for (bit, feature, advice) in UNREADABLE {
         if features.contains(bit) {
@@ -98,7 +98,7 @@ pub fn check_open(access: Access, features: Features, incompatible: Features) ->
             }
         }
     }
-    // A bit that must be understood and has no name, even if only one of the two words has it.
+    // Unknown bits are refused: for reading those in `incompatible`, for writing those in either mask.
     let must_know = match access {
         Access::Read => incompatible,
         Access::Write => incompatible.union(features),
@@ -114,7 +114,7 @@ pub fn check_open(access: Access, features: Features, incompatible: Features) ->
 /// Whether an image can be resized, and its snapshots be changed.
 ///
 /// # Errors
-/// If something was done with the image that we don't know.
+/// If the image has unknown op features.
 pub fn check_maintenance(operations: OpFeatures) -> Result<(), FeatureError> {
     match operations.unknown() {
         0 => Ok(()),
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Opens as a cluster of today would answer.
+    /// Checks an open with the incompatible features that a current cluster would report.
     fn open(access: Access, features: u64) -> Result<(), FeatureError> {
         let features = Features::from_bits(features);
         let mask = match access {

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Removing a parent's snapshot from the trash when its last clone has left it. Runs in the main loop, outside of coroutines, and blocks on
-//! the network. Source: RBD format document, section 19.4.
+//! Removing a parent's snapshot from the trash when its last clone has been detached. Runs in the main loop, outside of coroutines, and
+//! blocks on the network. Source: RBD format document, section 19.4.
 
 use super::cluster::connect::Key;
 use super::cluster::header::Header;
@@ -16,8 +16,8 @@ use super::options::Options;
 use super::refusal::Access;
 use crate::host::qemu;
 
-/// Removes the snapshot `orphan`, and those of further parents that lose their last clone by that. An error only costs space, so it is a
-/// warning. `options` and `key` say how to connect.
+/// Removes the snapshot `orphan`, and then each snapshot further up the chain that thereby loses its last clone. An error only costs space,
+/// so it is a warning. `options` and `key` say how to connect.
 pub(super) fn remove_orphans(options: &Options, key: Option<&Key>, mut orphan: Option<ParentSpec>) {
     while let Some(spec) = orphan {
         orphan = remove(options, key, &spec).unwrap_or_else(|error| {

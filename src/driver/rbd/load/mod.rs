@@ -31,14 +31,14 @@ use encryption::RawChain;
 pub(super) enum Keys {
     /// With these passphrases; with none the image is taken as it is stored.
     Passphrases(Vec<Passphrase>),
-    /// With the ciphers of this open image, which has to be the same one.
+    /// With the ciphers of this open image; the image that is loaded has to be the same image.
     Known(Arc<Image>),
 }
 
-/// Reads the header, and opens the parents and the encryption of an image, or of its snapshot of that name.
+/// Reads the header, opens the parents and loads the encryption of an image, or of its snapshot named `snapshot`.
 ///
 /// # Errors
-/// No such snapshot, a feature that stands against `access`, a parent or a key that can't be used; the cluster's.
+/// No such snapshot, a feature that rules out `access`, a parent or a key that can't be used; the cluster's.
 pub(super) async fn load(
     rq: &Request,
     header: Header,
