@@ -135,7 +135,7 @@ impl Cluster {
     }
 
     /// Notes that the cluster has shut this client out, which is final.
-    pub fn note_blocklisted(&self) {
+    pub fn mark_blocklisted(&self) {
         self.blocklisted.store(true, Ordering::Release);
     }
 

@@ -101,17 +101,17 @@ async fn create_in(
     let failed = |source| encryption_error(options, source);
     let meta = enter_namespace(rq, pool, &options.location).await?;
     let name = &options.location.image;
-    let maker = Maker { finder: Lookup { rq, pool: &meta }, cluster, name };
+    let creator = Creator { lookup: Lookup { rq, pool: &meta }, cluster, name };
     for object in [names::id_object(name.to_bytes())?, names::header1(name.to_bytes())?] {
         match meta.exists(rq, &object).await.and_then(Errno::check) {
-            Ok(_) => return Err(maker.failed("looking for one of that name")(Errno::EEXIST)),
+            Ok(_) => return Err(creator.failed("looking for one of that name")(Errno::EEXIST)),
             Err(errno) if errno == Errno::ENOENT => {}
-            Err(errno) => return Err(maker.failed("looking for one of that name")(errno)),
+            Err(errno) => return Err(creator.failed("looking for one of that name")(errno)),
         }
     }
     let defaults =
         Defaults::read(rq, cluster, &options.location, pool).await.map_err(|error| match error {
-            Error::Errno(errno) => maker.failed("asking what is configured for its pool")(errno),
+            Error::Errno(errno) => creator.failed("asking what is configured for its pool")(errno),
             other => other,
         })?;
     let order = options
@@ -122,12 +122,12 @@ async fn create_in(
     if defaults.number(c"rbd_default_format", defaults::uint) == Some(1) {
         // As with `rbd create`: format 1 has neither namespaces nor encryption.
         if !options.location.namespace.is_empty() {
-            return Err(maker.failed("format 1 has no namespaces")(Errno::EINVAL));
+            return Err(creator.failed("format 1 has no namespaces")(Errno::EINVAL));
         }
         if passphrase.is_some() {
             return Err(failed(EncryptionError::Format1));
         }
-        return maker.create1(order, options.size).await;
+        return creator.create1(order, options.size).await;
     }
     let data = data_pool(rq, cluster, &defaults, &options.location.pool).await?;
     let data = data.as_ref();
@@ -157,18 +157,18 @@ async fn create_in(
         pools: data.map(|data| (meta.id(), data.id())),
     };
     if cluster.get(c"rbd_validate_pool").is_none_or(|value| value.as_c_str() == c"true") {
-        maker
+        creator
             .validate(data.unwrap_or(pool))
             .await
-            .map_err(maker.failed("checking that the pool can hold it"))?;
+            .map_err(creator.failed("checking that the pool can hold it"))?;
     }
     let in_namespace = !options.location.namespace.is_empty();
-    let Some(encryption) = encryption else { return maker.create2(&new, in_namespace, 0).await };
+    let Some(encryption) = encryption else { return creator.create2(&new, in_namespace, 0).await };
     // As in every other step, a full pool is an error at once.
     let data = data.unwrap_or(pool).in_namespace(&options.location.namespace)?.also_when_full();
     let names = new.names()?;
-    encryption.write(rq, &data, &names).await.map_err(maker.failed("writing its encryption header"))?;
-    let made = maker.create2(&new, in_namespace, encryption.object_count()).await;
+    encryption.write(rq, &data, &names).await.map_err(creator.failed("writing its encryption header"))?;
+    let made = creator.create2(&new, in_namespace, encryption.object_count()).await;
     if made.is_err() {
         encryption.remove(rq, &data, &names).await;
     }
@@ -189,13 +189,13 @@ async fn data_pool(
 }
 
 /// The context for creating one image.
-struct Maker<'a> {
-    finder: Lookup<'a>,
+struct Creator<'a> {
+    lookup: Lookup<'a>,
     cluster: &'a Cluster,
     name: &'a CStr,
 }
 
-impl Maker<'_> {
+impl Creator<'_> {
     /// Turns the errno of the failed step `what` into an error.
     fn failed(&self, what: &'static str) -> impl FnOnce(Errno) -> Error + '_ {
         move |errno| Error::Create { image: text(self.name), what, errno }
@@ -225,14 +225,14 @@ impl Maker<'_> {
             }
         };
         if let Err((error, made)) = done {
-            self.take_back2(&new.id, made).await;
+            self.undo_create2(&new.id, made).await;
             return Err(error);
         }
         Ok(())
     }
 
     /// Undoes the creation of a format 2 image up to `made`, in the order in which images are removed. Errors are ignored.
-    async fn take_back2(&self, id: &ImageId, made: Made) {
+    async fn undo_create2(&self, id: &ImageId, made: Made) {
         let (name, id_bytes) = (self.name.to_bytes(), id.as_str().as_bytes());
         if made >= Made::Header {
             ignore(self.remove(&id.header()).await);
@@ -246,7 +246,7 @@ impl Maker<'_> {
         }
         if made >= Made::Entry {
             // The OSD removes the entry only if it has this id.
-            ignore(self.finder.call(names::DIRECTORY, &directory::dir_remove_image(name, id_bytes)).await);
+            ignore(self.lookup.call(names::DIRECTORY, &directory::dir_remove_image(name, id_bytes)).await);
         }
     }
 
@@ -270,7 +270,7 @@ impl Maker<'_> {
         let set_id = self.change(&id_object, exec(op, &directory::set_id(new.id.as_str().as_bytes()))).await;
         set_id.map_err(failed("creating its id", Made::Entry, Made::Id))?;
 
-        let all = self.finder.ask(names::DIRECTORY, &[calls::get_all_features()]).await;
+        let all = self.lookup.ask(names::DIRECTORY, &[calls::get_all_features()]).await;
         let all = all.map_err(self.failed("asking which features the cluster has")).map_err(at(Made::Id))?;
         let all = replies::all_features(all.bytes(0)).map_err(Error::from).map_err(at(Made::Id))?;
         if !features.without(all).is_empty() {
@@ -283,14 +283,14 @@ impl Maker<'_> {
         let created = self.change(&header, exec(op, create)).await;
         created.map_err(failed("creating its header", Made::Id, Made::Header))?;
         if let Some(call) = stripes {
-            let set = self.finder.call(&header, call).await;
+            let set = self.lookup.call(&header, call).await;
             set.map_err(self.failed("setting its striping pattern")).map_err(at(Made::Header))?;
         }
         if let Some((objects, written)) = map {
             let resize = object_map::resize(objects, object_map::State::Absent);
             let update = object_map::update(0, written, object_map::State::Exists, None);
             for call in [Some(resize), (written > 0).then_some(update)].into_iter().flatten() {
-                let made = self.finder.call(&new.id.object_map(None), &call).await;
+                let made = self.lookup.call(&new.id.object_map(None), &call).await;
                 made.map_err(self.failed("creating its object map")).map_err(at(Made::Map))?;
             }
         }
@@ -345,7 +345,7 @@ impl Maker<'_> {
         let mut tries: u32 = 0;
         loop {
             let op = ReadOp::new()?.in_order().read(HEADER_SIZE);
-            let (mut names, op) = match self.finder.pool.ask(self.finder.rq, names::DIRECTORY, op).await {
+            let (mut names, op) = match self.lookup.pool.ask(self.lookup.rq, names::DIRECTORY, op).await {
                 Ok(replies) => {
                     let bytes = replies.bytes(0);
                     let names =
@@ -368,7 +368,7 @@ impl Maker<'_> {
 
     /// Validates, once for each pool, that the pool supports overwrites and self-managed snapshots. `data` is in the default namespace.
     async fn validate(&self, data: &PoolHandle) -> Result<(), Errno> {
-        let rq = self.finder.rq;
+        let rq = self.lookup.rq;
         let op = ReadOp::new()?.read(names::VALIDATED.len().saturating_add(1));
         match data.ask(rq, names::INFO, op).await {
             Ok(replies) if replies.bytes(0) == names::VALIDATED => return Ok(()),
@@ -391,19 +391,19 @@ impl Maker<'_> {
 
     /// Changes an object.
     async fn change(&self, object: &CStr, op: WriteOp) -> Result<(), Errno> {
-        self.finder.pool.change(self.finder.rq, object, op).await.and_then(Errno::check).map(drop)
+        self.lookup.pool.change(self.lookup.rq, object, op).await.and_then(Errno::check).map(drop)
     }
 
     /// Whether an object is surely not there.
     async fn is_missing(&self, object: &CStr) -> bool {
-        let Ok(asked) = self.finder.pool.exists_in_order(self.finder.rq, object) else { return false };
+        let Ok(asked) = self.lookup.pool.exists_in_order(self.lookup.rq, object) else { return false };
         asked.await.and_then(Errno::check).is_err_and(|errno| errno == Errno::ENOENT)
     }
 
     /// Removes an object only if it has this content: an object of the same name may be another client's.
     async fn remove_own(&self, object: &CStr, content: &[u8]) -> Result<(), Errno> {
         let op = ReadOp::new()?.in_order().read(HEADER_SIZE);
-        let there = self.finder.pool.ask(self.finder.rq, object, op).await?;
+        let there = self.lookup.pool.ask(self.lookup.rq, object, op).await?;
         if there.bytes(0) != content {
             return Ok(());
         }
@@ -412,7 +412,7 @@ impl Maker<'_> {
 
     /// Removes an object.
     async fn remove(&self, object: &CStr) -> Result<(), Errno> {
-        self.finder.pool.remove(self.finder.rq, object).await.and_then(Errno::check).map(drop)
+        self.lookup.pool.remove(self.lookup.rq, object).await.and_then(Errno::check).map(drop)
     }
 }
 

@@ -21,7 +21,7 @@ const DEFAULTS: &[u8] = b"rbd_default_";
 /// The prefix of settings in a pool's metadata.
 const PREFIX: &[u8] = b"conf_";
 /// How many metadata entries are listed: more than there are such settings.
-const MOST: u64 = 64;
+const MAX_ENTRIES: u64 = 64;
 /// A setting that a pool can't override.
 const FORMAT: &CStr = c"rbd_default_format";
 
@@ -44,7 +44,7 @@ impl<'a> Defaults<'a> {
         options: &'a Options,
         pool: &PoolHandle,
     ) -> Result<Self, Error> {
-        let call = calls::metadata_list(&[PREFIX, DEFAULTS].concat(), MOST);
+        let call = calls::metadata_list(&[PREFIX, DEFAULTS].concat(), MAX_ENTRIES);
         let pool = match (Lookup { rq, pool }).ask(names::INFO, &[call]).await {
             Ok(replies) => replies::metadata(replies.bytes(0))?,
             Err(errno) if is_nothing(errno) => Pairs::new(),

@@ -124,14 +124,14 @@ fn connect_and_open(
         let image = run(async |rq| find(rq, &pool, options, encryption, access).await)?;
         image.start().map_err(|errno| open_error(options, "starting its threads", errno))
     });
-    let image = opened.inspect_err(|error| connection.note(error.errno()))?;
+    let image = opened.inspect_err(|error| connection.record_error(error.errno()))?;
     match begin(&image, options, access) {
         Ok(probe) => {
             let origin = Origin { options: options.clone(), connection, key, probe };
             Ok(Rbd::new(image, origin, mode))
         }
         Err(error) => {
-            connection.note(error.errno());
+            connection.record_error(error.errno());
             image.close(connection);
             Err(error)
         }

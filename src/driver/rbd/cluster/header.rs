@@ -155,7 +155,7 @@ impl Header {
     /// all its further operations.
     pub(crate) fn check(&self, errno: Errno) -> Errno {
         if errno.code() == libc::ESHUTDOWN {
-            self.pool.cluster().note_blocklisted();
+            self.pool.cluster().mark_blocklisted();
             if !self.readiness.set(Reason::Blocklisted, true) {
                 qemu::report_error(&Error::Blocklisted(self.text()).to_string());
             }

@@ -22,7 +22,7 @@ const VARIABLE: &str = "QBR_RBD_SHARE_CONNECTIONS";
 
 /// The parameters that two nodes must have in common to share a connection: where and as which user to connect.
 #[derive(Debug, PartialEq, Eq)]
-struct Way {
+struct ConnectParams {
     conf: Option<CString>,
     user: Option<CString>,
     pairs: Vec<(CString, CString)>,
@@ -37,7 +37,7 @@ type Name = (CString, CString, CString);
 /// A connection, and the images that nodes use through it.
 #[derive(Debug)]
 struct Entry {
-    way: Way,
+    params: ConnectParams,
     cluster: Weak<Cluster>,
     images: Vec<(Name, Weak<()>)>,
 }
@@ -62,7 +62,7 @@ impl Connection {
             return Self::private(options, key);
         }
         let image = (options.pool.clone(), options.namespace.clone(), options.image.clone());
-        let way = Way {
+        let params = ConnectParams {
             conf: options.conf.clone(),
             user: options.user.clone(),
             pairs: options.pairs.clone(),
@@ -73,7 +73,7 @@ impl Connection {
         // Nodes are opened one after the other, in the main loop, so this mutex is not contended.
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
         shared.retain(|entry| entry.cluster.strong_count() > 0);
-        for entry in shared.iter_mut().filter(|entry| entry.way == way) {
+        for entry in shared.iter_mut().filter(|entry| entry.params == params) {
             let Some(cluster) = entry.cluster.upgrade().filter(|cluster| !cluster.is_blocklisted()) else {
                 continue;
             };
@@ -86,7 +86,7 @@ impl Connection {
         }
         let connection = Self::private(options, key)?;
         let images = vec![(image, Arc::downgrade(&connection.image))];
-        shared.push(Entry { way, cluster: Arc::downgrade(&connection.cluster), images });
+        shared.push(Entry { params, cluster: Arc::downgrade(&connection.cluster), images });
         Ok(connection)
     }
 
@@ -110,9 +110,9 @@ impl Connection {
 
     /// Marks the connection as blocklisted if the error of a failed open says so; no other node may have noticed yet. The next open then
     /// gets another connection.
-    pub(crate) fn note(&self, errno: Errno) {
+    pub(crate) fn record_error(&self, errno: Errno) {
         if errno.code() == libc::ESHUTDOWN {
-            self.cluster.note_blocklisted();
+            self.cluster.mark_blocklisted();
         }
     }
 

@@ -53,16 +53,16 @@ impl<T> Window<T> {
     }
 }
 
-/// Runs `work` for each of `items`, `most` at a time. Starts no further batch after an error, and returns the first error.
+/// Runs `work` for each of `items`, `limit` at a time. Starts no further batch after an error, and returns the first error.
 pub(crate) async fn join_each<T, E>(
     rq: &Request,
-    most: usize,
+    limit: usize,
     items: impl Iterator<Item = T>,
     work: impl AsyncFn(&Request, T) -> Result<(), E>,
 ) -> Result<(), E> {
     let mut items = items.peekable();
     while items.peek().is_some() {
-        rq.join_all(items.by_ref().take(most), &work).await.into_iter().collect::<Result<(), E>>()?;
+        rq.join_all(items.by_ref().take(limit), &work).await.into_iter().collect::<Result<(), E>>()?;
     }
     Ok(())
 }

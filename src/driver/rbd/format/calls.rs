@@ -181,10 +181,10 @@ pub fn snapshot_get(snapshot: u64) -> Call {
     of_version(c"snapshot_get", Version::Snapshot(snapshot))
 }
 
-/// At most `most` keys and values after the key `after`.
+/// At most `limit` keys and values after the key `after`.
 #[must_use]
-pub fn metadata_list(after: &[u8], most: u64) -> Call {
-    Call::rbd(c"metadata_list", Encoder::new().bytes(after).u64(most))
+pub fn metadata_list(after: &[u8], limit: u64) -> Call {
+    Call::rbd(c"metadata_list", Encoder::new().bytes(after).u64(limit))
 }
 
 /// All features that the cluster knows; `ENOENT` if the object isn't there.

@@ -78,10 +78,10 @@ pub fn is_being_removed(reply: &[u8]) -> Result<bool, DecodeError> {
     })
 }
 
-/// At most `most` namespaces after the name `after`.
+/// At most `limit` namespaces after the name `after`.
 #[must_use]
-pub fn namespace_list(after: &[u8], most: u64) -> Call {
-    Call::rbd(c"namespace_list", Encoder::new().bytes(after).u64(most))
+pub fn namespace_list(after: &[u8], limit: u64) -> Call {
+    Call::rbd(c"namespace_list", Encoder::new().bytes(after).u64(limit))
 }
 
 /// The reply to `get_id`, which is also what is in an `rbd_id` object.

@@ -181,20 +181,21 @@ impl ExclusiveLock {
     /// Tries to acquire the lock until that succeeds or fails.
     ///
     /// # Errors
-    /// As [`Owner::try_take`]; `EBUSY` if the main loop has waited for [`MAIN_LOOP_TIMEOUT`].
+    /// As [`Owner::try_acquire`]; `EBUSY` if the main loop has waited for [`MAIN_LOOP_TIMEOUT`].
     async fn acquire(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
         let (begun, mut refused_since) = (Instant::now(), None);
         // A map from an earlier ownership is outdated.
         context.map = None;
         loop {
             self.owner().transition(Event::Acquire);
-            let seen = self.owner().watcher.lock_news();
+            let seen = self.owner().watcher.lock_notifications();
             match self.try_acquire(rq, context, &mut refused_since).await? {
-                Next::Taken => return Ok(()),
+                Next::Acquired => return Ok(()),
                 Next::Again => {}
                 Next::Wait(timeout) => {
                     let owner = Arc::clone(self.owner());
-                    spawn_waiting(rq, move || owner.watcher.wait_for_lock_news(seen, timeout)).await?;
+                    spawn_waiting(rq, move || owner.watcher.wait_for_lock_notification(seen, timeout))
+                        .await?;
                 }
             }
             if !rq.is_coroutine() && begun.elapsed() > MAIN_LOOP_TIMEOUT {
@@ -215,10 +216,10 @@ impl ExclusiveLock {
             // The watcher has renewed the cookie already, and would not do so again for a lock with the old handle.
             return Ok(Next::Again);
         }
-        let taken = self.owner().try_take(rq, watch, &mut cookie, refused_since).await;
+        let taken = self.owner().try_acquire(rq, watch, &mut cookie, refused_since).await;
         drop(cookie);
         match taken? {
-            Next::Taken => self.post_acquire(rq, context).await,
+            Next::Acquired => self.post_acquire(rq, context).await,
             next => Ok(next),
         }
     }
@@ -232,14 +233,14 @@ impl ExclusiveLock {
         if owner.lock.state() == State::Disabled {
             // The feature was disabled meanwhile. If it is enabled again, nobody would release this lock.
             owner.unlock(rq, &mut cookie).await?;
-            return loaded.map(|()| Next::Taken);
+            return loaded.map(|()| Next::Acquired);
         }
         if loaded.is_ok() && cookie.is_some() && *cookie == owner.watcher.working_handle() {
             // The cookie is still locked, so the next renewal of the watch finds the lock held.
             owner.transition(Event::Acquired);
             drop(cookie);
             owner.jobs.add(Job::NotifyAcquired);
-            return Ok(Next::Taken);
+            return Ok(Next::Acquired);
         }
         drop(cookie);
         // The watch was lost meanwhile, so other clients may have taken this one for dead.
@@ -262,7 +263,7 @@ impl ExclusiveLock {
     pub(super) async fn reacquire(&self, rq: &Request) -> Result<(), Error> {
         let owner = self.owner();
         // Further clients may be waiting for the lock.
-        owner.watcher.wait_for_lock_news(owner.watcher.lock_news(), GRACE);
+        owner.watcher.wait_for_lock_notification(owner.watcher.lock_notifications(), GRACE);
         if !owner.lock.should_reacquire() {
             return Ok(());
         }
@@ -274,13 +275,13 @@ impl ExclusiveLock {
         }
         guard.map = None;
         owner.transition(Event::Acquire);
-        let taken = owner.take_free(rq, watch, &mut cookie).await;
+        let taken = owner.acquire_if_free(rq, watch, &mut cookie).await;
         drop(cookie);
         let taken = match taken {
-            Ok(Next::Taken) => self.post_acquire(rq, &mut guard).await,
+            Ok(Next::Acquired) => self.post_acquire(rq, &mut guard).await,
             other => other,
         };
-        if !matches!(taken, Ok(Next::Taken)) {
+        if !matches!(taken, Ok(Next::Acquired)) {
             self.give_up_acquiring(rq).await;
         }
         taken.map(drop)
@@ -338,10 +339,10 @@ impl ExclusiveLock {
         let mut guard = self.state.context().block_writes(rq).await?;
         self.write_back(rq, &mut guard).await?;
         let owner = self.owner();
-        let seen = owner.watcher.lock_news();
+        let seen = owner.watcher.lock_notifications();
         if is_due(owner.lock.state()) && self.unlock(rq, &mut guard).await {
             owner.notify_lock(rq, Message::ReleasedLock).await;
-            owner.watcher.wait_for_lock_news(seen, grace);
+            owner.watcher.wait_for_lock_notification(seen, grace);
         }
         Ok(())
     }
@@ -362,7 +363,7 @@ impl ExclusiveLock {
         };
         if timed_out.is_err() {
             // An OSD could execute a write of this client after those of the next owner, so the lock stays, if it is still there.
-            *cookie = owner.find_own(rq).await.unwrap_or(*cookie);
+            *cookie = owner.find_own_cookie(rq).await.unwrap_or(*cookie);
             owner.transition(if cookie.is_some() { Event::Doubt } else { Event::Free });
             return false;
         }

@@ -68,7 +68,7 @@ impl Refresh {
 
     /// Records that the exclusive lock may have another owner, and wakes the tasks that wait for it. Any thread; does not block.
     pub(super) fn lock_changed(&self) {
-        self.state.owner().watcher.note_lock_news();
+        self.state.owner().watcher.count_lock_notification();
         self.chain.drop_unlocked_map();
     }
 

@@ -35,7 +35,7 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Next {
     /// This client has acquired the lock.
-    Taken,
+    Acquired,
     /// Try again at once.
     Again,
     /// Try again after a notification about the lock, or after this timeout.
@@ -73,7 +73,7 @@ impl Owner {
     /// # Errors
     /// `EBUSY` for a lock that a user has set, `EROFS` if the owner refuses for longer than [`REFUSAL_TIMEOUT`], `EACCES` without the
     /// permission to blocklist a dead owner; the cluster's.
-    pub(crate) async fn try_take(
+    pub(crate) async fn try_acquire(
         &self,
         rq: &Request,
         watch: u64,
@@ -83,7 +83,7 @@ impl Owner {
         let info = self.header.lock_info(rq).await?;
         if info.lockers.is_empty() {
             *cookie = None;
-            return self.take_free(rq, watch, cookie).await;
+            return self.acquire_if_free(rq, watch, cookie).await;
         }
         let Some((owner, owners_watch)) = info.auto_owner() else {
             *cookie = None;
@@ -97,7 +97,7 @@ impl Owner {
             *cookie = None;
         } else if owners_watch == watch {
             *cookie = Some(watch);
-            return Ok(Next::Taken);
+            return Ok(Next::Acquired);
         }
         let client = self.header.client(watch);
         let answers = self.header.notify(rq, &Message::RequestLock(client), REQUEST_TIMEOUT).await;
@@ -129,7 +129,7 @@ impl Owner {
     }
 
     /// Acquires the lock if it is free.
-    pub(crate) async fn take_free(
+    pub(crate) async fn acquire_if_free(
         &self,
         rq: &Request,
         watch: u64,
@@ -145,7 +145,7 @@ impl Owner {
             }
             _ => {
                 *cookie = Some(watch);
-                Ok(Next::Taken)
+                Ok(Next::Acquired)
             }
         }
     }
@@ -181,7 +181,7 @@ impl Owner {
         let Some(watch) = *cookie else { return Ok(false) };
         let unlocked = match self.header.call(rq, &lock::unlock(&lock::auto_cookie(watch))).await {
             // A cookie update whose reply was lost may or may not have changed the cookie.
-            Err(errno) if errno == Errno::ENOENT => self.unlock_whatever_is_there(rq).await,
+            Err(errno) if errno == Errno::ENOENT => self.unlock_any_cookie(rq).await,
             done => done,
         };
         match unlocked {
@@ -195,8 +195,8 @@ impl Owner {
     }
 
     /// Releases a lock that this client holds under the cookie of any other watch.
-    async fn unlock_whatever_is_there(&self, rq: &Request) -> Result<(), Errno> {
-        let Some(cookie) = self.find_own(rq).await? else { return Ok(()) };
+    async fn unlock_any_cookie(&self, rq: &Request) -> Result<(), Errno> {
+        let Some(cookie) = self.find_own_cookie(rq).await? else { return Ok(()) };
         match self.header.call(rq, &lock::unlock(&lock::auto_cookie(cookie))).await {
             Err(errno) if errno != Errno::ENOENT => Err(errno),
             _ => Ok(()),
@@ -207,7 +207,7 @@ impl Owner {
     ///
     /// # Errors
     /// The cluster's.
-    pub(crate) async fn find_own(&self, rq: &Request) -> Result<Cookie, Errno> {
+    pub(crate) async fn find_own_cookie(&self, rq: &Request) -> Result<Cookie, Errno> {
         let info = self.header.lock_info(rq).await.map_err(|error| error.errno())?;
         let is_own = |owner: &Locker| self.header.is_own(u64::try_from(owner.entity.number).unwrap_or(0));
         Ok(info.auto_owner().filter(|(owner, _)| is_own(owner)).map(|(_, watch)| watch))

@@ -28,7 +28,7 @@ use crate::errno::Errno;
 use crate::host::{Claims, Request};
 
 /// The number of counters for writes in flight: enough that few requests share a counter.
-const PLACES: usize = 1024;
+const COUNTERS: usize = 1024;
 /// How many objects one operation changes at most.
 const CHUNK: u64 = 262_144;
 /// Both flags that mark a map as invalid.
@@ -43,8 +43,8 @@ pub(crate) struct LockedMap {
     is_valid: AtomicBool,
     /// Ranges of objects whose states are being updated.
     changing: Claims,
-    /// How many writes are in flight, by the numbers of their objects modulo [`PLACES`].
-    in_flight: Arc<[AtomicU32; PLACES]>,
+    /// How many writes are in flight, by the numbers of their objects modulo [`COUNTERS`].
+    in_flight: Arc<[AtomicU32; COUNTERS]>,
 }
 
 /// A guard that counts writes of several objects as in flight until it is dropped.
@@ -57,7 +57,7 @@ pub(crate) struct InFlight<'a, O: Iterator<Item = u64>, F: Fn() -> O> {
 impl<O: Iterator<Item = u64>, F: Fn() -> O> Drop for InFlight<'_, O, F> {
     fn drop(&mut self) {
         for object in (self.objects)() {
-            self.map.place(object).fetch_sub(1, Ordering::Release);
+            self.map.counter(object).fetch_sub(1, Ordering::Release);
         }
     }
 }
@@ -65,21 +65,21 @@ impl<O: Iterator<Item = u64>, F: Fn() -> O> Drop for InFlight<'_, O, F> {
 /// A guard that counts a write of one object as in flight until it is dropped. The guard may outlive the map.
 #[derive(Debug)]
 pub(crate) struct OneInFlight {
-    in_flight: Arc<[AtomicU32; PLACES]>,
+    in_flight: Arc<[AtomicU32; COUNTERS]>,
     object: u64,
 }
 
 impl Drop for OneInFlight {
     fn drop(&mut self) {
-        place(&self.in_flight, self.object).fetch_sub(1, Ordering::Release);
+        counter(&self.in_flight, self.object).fetch_sub(1, Ordering::Release);
     }
 }
 
 /// The counter of an object's writes in flight. Several objects share each counter.
-fn place(in_flight: &[AtomicU32; PLACES], object: u64) -> &AtomicU32 {
-    let place = usize::try_from(object).unwrap_or(usize::MAX) % PLACES;
+fn counter(in_flight: &[AtomicU32; COUNTERS], object: u64) -> &AtomicU32 {
+    let index = usize::try_from(object).unwrap_or(usize::MAX) % COUNTERS;
     #[expect(clippy::indexing_slicing, reason = "a remainder is less than its divisor")]
-    &in_flight[place]
+    &in_flight[index]
 }
 
 impl LockedMap {
@@ -106,7 +106,7 @@ impl LockedMap {
                 invalidate(header, rq).await?;
                 is_valid = false;
                 match wrong {
-                    Ok(states) => remake(header, rq, &object, needed, states.is_none()).await,
+                    Ok(states) => recreate(header, rq, &object, needed, states.is_none()).await,
                     Err(errno) => Err(errno),
                 }
             }
@@ -117,7 +117,7 @@ impl LockedMap {
                 states: RwLock::new(states),
                 is_valid: AtomicBool::new(is_valid),
                 changing: Claims::default(),
-                in_flight: Arc::new([const { AtomicU32::new(0) }; PLACES]),
+                in_flight: Arc::new([const { AtomicU32::new(0) }; COUNTERS]),
             })),
             Err(errno) if errno.code() == libc::ESHUTDOWN => Err(errno.into()),
             Err(_) => {
@@ -173,24 +173,24 @@ impl LockedMap {
     /// when it is dropped, and must get the same objects then; so `objects` must not depend on the map.
     pub(crate) fn begin<O: Iterator<Item = u64>, F: Fn() -> O>(&self, objects: F) -> InFlight<'_, O, F> {
         for object in objects() {
-            self.place(object).fetch_add(1, Ordering::Relaxed);
+            self.counter(object).fetch_add(1, Ordering::Relaxed);
         }
         InFlight { map: self, objects }
     }
 
     /// As [`Self::begin`], for one write that may outlive the request that submits it.
     pub(crate) fn begin_one(&self, object: u64) -> OneInFlight {
-        self.place(object).fetch_add(1, Ordering::Relaxed);
+        self.counter(object).fetch_add(1, Ordering::Relaxed);
         OneInFlight { in_flight: Arc::clone(&self.in_flight), object }
     }
 
-    fn place(&self, object: u64) -> &AtomicU32 {
-        place(&self.in_flight, object)
+    fn counter(&self, object: u64) -> &AtomicU32 {
+        counter(&self.in_flight, object)
     }
 
     /// Whether a write of any of these objects may be in flight.
     fn is_any_in_flight(&self, objects: &Range<u64>) -> bool {
-        objects.clone().take(PLACES).any(|object| self.place(object).load(Ordering::Acquire) > 0)
+        objects.clone().take(COUNTERS).any(|object| self.counter(object).load(Ordering::Acquire) > 0)
     }
 
     /// Removes objects with `remove`, marking them as pending before and as absent afterwards. In a full pool an OSD executes a removal at
@@ -366,7 +366,7 @@ async fn lock_map(header: &Header, rq: &Request, object: &CStr) -> Result<(), Er
 }
 
 /// Recreates an unusable map, with every object marked as existing.
-async fn remake(
+async fn recreate(
     header: &Header,
     rq: &Request,
     object: &CStr,

@@ -61,7 +61,7 @@ impl LockedMap {
     }
 
     /// Before a rollback, marks every object as existing that exists now or in `then`, the snapshot's map.
-    pub(crate) async fn before_roll_back(
+    pub(crate) async fn before_rollback(
         &self,
         owner: &Owner,
         rq: &Request,
@@ -76,7 +76,7 @@ impl LockedMap {
     }
 
     /// After a rollback, marks exactly the objects of `then`, the snapshot's map, as existing.
-    pub(crate) async fn after_roll_back(
+    pub(crate) async fn after_rollback(
         &self,
         owner: &Owner,
         rq: &Request,

@@ -33,11 +33,11 @@ struct State {
     has_first: bool,
     is_lost: bool,
     /// No watch can be registered any more: the image was removed, or this client was blocklisted.
-    is_hopeless: bool,
+    is_unrecoverable: bool,
     /// The error with which the cluster has denied the last registration, as the Ceph user has lost the permission to watch.
     refusal: Option<Errno>,
     /// Counts the notifications that may be about the lock.
-    lock_news: u64,
+    lock_notifications: u64,
     is_closed: bool,
 }
 
@@ -83,7 +83,7 @@ impl ImageWatcher {
 
     /// Clears [`Reason::WatchLost`] after a re-registration, unless the new watch is lost, too. The caller must have requested a refresh
     /// before: the header may have changed while there was no watch. Does not block.
-    pub(crate) fn rely(&self, header: &Header) {
+    pub(crate) fn mark_restored(&self, header: &Header) {
         let state = self.lock();
         if !state.is_lost {
             header.readiness.set(Reason::WatchLost, false);
@@ -91,7 +91,7 @@ impl ImageWatcher {
     }
 
     /// The main loop of the watch thread: registers a lost watch again, until the watcher is closed. `renewed` is called with the handle of
-    /// each new watch, and has to call [`ImageWatcher::rely`]. `failed` is called with an error after which no watch can be registered any
+    /// each new watch, and has to call [`ImageWatcher::mark_restored`]. `failed` is called with an error after which no watch can be registered any
     /// more.
     pub(crate) fn keep_registered(
         &self,
@@ -140,7 +140,7 @@ impl ImageWatcher {
                     return Ok(handle);
                 }
                 Err(errno) if errno == Errno::ENOENT || errno.code() == libc::ESHUTDOWN => {
-                    state.is_hopeless = true;
+                    state.is_unrecoverable = true;
                     drop(state);
                     self.changed.notify_all();
                     return Err(errno);
@@ -181,26 +181,27 @@ impl ImageWatcher {
     }
 
     /// How many notifications there were that may be about the lock.
-    pub(crate) fn lock_news(&self) -> u64 {
-        self.lock().lock_news
+    pub(crate) fn lock_notifications(&self) -> u64 {
+        self.lock().lock_notifications
     }
 
     /// Counts a notification that may be about the lock, and wakes the waiters.
-    pub(crate) fn note_lock_news(&self) {
+    pub(crate) fn count_lock_notification(&self) {
         let mut state = self.lock();
-        state.lock_news = state.lock_news.wrapping_add(1);
+        state.lock_notifications = state.lock_notifications.wrapping_add(1);
         drop(state);
         self.changed.notify_all();
     }
 
     /// Waits until the count of lock notifications differs from `seen`, at most for `timeout`. Blocks.
-    pub(crate) fn wait_for_lock_news(&self, seen: u64, timeout: Duration) {
-        self.wait(timeout, |state| (state.lock_news != seen).then_some(()));
+    pub(crate) fn wait_for_lock_notification(&self, seen: u64, timeout: Duration) {
+        self.wait(timeout, |state| (state.lock_notifications != seen).then_some(()));
     }
 
     /// Waits until `until` returns a value. `None` after `timeout`, or if the watcher is closed or no watch can be registered any more.
     fn wait<T>(&self, timeout: Duration, until: impl Fn(&State) -> Option<T>) -> Option<T> {
-        let pending = |state: &mut State| !state.is_closed && !state.is_hopeless && until(state).is_none();
+        let pending =
+            |state: &mut State| !state.is_closed && !state.is_unrecoverable && until(state).is_none();
         let (state, _) = self
             .changed
             .wait_timeout_while(self.lock(), timeout, pending)

@@ -32,11 +32,11 @@ pub(super) async fn run(layers: Layers<'_>, context: &mut WriteContext, name: &[
     let target = load_map(layers, id).await?;
     if let Some(map) = &context.map {
         // Without the snapshot's map every object may exist afterwards.
-        map.before_roll_back(state.owner(), rq, target.as_ref().unwrap_or(&ObjectMap::default())).await?;
+        map.before_rollback(state.owner(), rq, target.as_ref().unwrap_or(&ObjectMap::default())).await?;
     }
     roll_objects_back(layers, context, id)?;
     if let (Some(map), Some(target)) = (&context.map, &target) {
-        map.after_roll_back(state.owner(), rq, target).await?;
+        map.after_rollback(state.owner(), rq, target).await?;
     }
     if ancestry.parents.is_some() && overlap > layers.chain.overlap() {
         layers.objects.copyup().restore_overlap(rq, context, &ancestry, overlap).await?;

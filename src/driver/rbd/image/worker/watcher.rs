@@ -31,7 +31,7 @@ impl Notifications {
         let renewed = |watch| {
             // Notifications may have been missed. The worker refreshes, as a query of the size does not.
             image.refresh.schedule();
-            owner.watcher.rely(&owner.header);
+            owner.watcher.mark_restored(&owner.header);
             if block_on(async |rq| owner.renew_cookie(rq, watch).await).is_err() {
                 owner.transition(Event::Doubt);
             }
