@@ -12,13 +12,13 @@ use super::overlay::Overlay;
 use super::settings::Settings;
 use super::write_around::WriteArounds;
 use crate::driver::rbd::error::Error;
-use crate::driver::rbd::format::striping::Layout;
+use crate::driver::rbd::format::striping::{Layout, ObjectRange};
 use crate::driver::rbd::image::objects::{Change, Objects};
 use crate::driver::rbd::image::state::{ImageState, SharedGuard};
 use crate::driver::rbd::jobs::Job;
 use crate::errno::Errno;
 use crate::host::{qemu, Request};
-use crate::iov::GuestIov;
+use crate::iov::{GuestIov, Span};
 use crate::range::{as_len, ByteRange};
 
 /// A write of this many bytes is large: it is written around the cache, or else only copied while the cluster has little to do.
@@ -125,12 +125,10 @@ impl Cache {
     fn write_around(&self, guard: &SharedGuard<'_>, iov: &GuestIov<'_>, range: ByteRange) -> Option<()> {
         let data = self.state.data();
         // Writes of whole objects can't be merged, so they count as large.
-        if range.len() < LARGE && range.len() != as_len(data.layout().object_size()) || data.crypto.is_some()
-        {
+        if range.len() < LARGE && range.len() != as_len(data.layout().object_size()) {
             return None;
         }
-        let target = data.layout().objects(range).next().filter(|first| first.is_all_of(range))?;
-        let span = iov.span(0, range.len())?;
+        let (target, span) = self.as_one_operation(iov, range)?;
         // librados has the only copy, so the operation must not fail for a reason that a second attempt would mend.
         let may_fail = self.objects.is_guarded(guard, &target)
             || guard.needs_pre_update(target.object)
@@ -158,6 +156,21 @@ impl Cache {
         self.objects.change_detached(guard, target, Change::Write(span), ended).ok()
     }
 
+    /// The object and the memory of a write that librados can take straight from the guest, in one operation.
+    fn as_one_operation<'a>(
+        &self,
+        iov: &'a GuestIov<'_>,
+        range: ByteRange,
+    ) -> Option<(ObjectRange, Span<'a>)> {
+        let data = self.state.data();
+        let target = data
+            .layout()
+            .objects(range)
+            .next()
+            .filter(|first| first.is_all_of(range) && data.crypto.is_none())?;
+        Some((target, iov.span(0, range.len())?))
+    }
+
     /// Makes the bytes of a write dirty, if there is room.
     fn copy(&self, iov: &GuestIov<'_>, range: ByteRange) -> Admission {
         // A quarter of the cache, in whole MiB, is reserved for write-arounds.
@@ -178,9 +191,13 @@ impl Cache {
         self.set_timer();
         match taken {
             Taken::Yes | Taken::YesAndEnough => Admission::Accepted,
-            // A write only waits if a write-through would have to wait, too. The end of a write-around wakes no waiting request.
-            Taken::No if !has_failed && around <= reserved && self.overlaps(range) => Admission::NoRoom,
-            Taken::No => Admission::WriteThrough,
+            // The end of a write-around wakes no request that waits for room.
+            Taken::No if has_failed || around > reserved => Admission::WriteThrough,
+            // Such a write can go out at once, and needs no copy.
+            Taken::No if self.as_one_operation(iov, range).is_some() && !self.overlaps(range) => {
+                Admission::WriteThrough
+            }
+            Taken::No => Admission::NoRoom,
         }
     }
 
