@@ -132,11 +132,13 @@ impl Image {
         // Another client may have grown the image already.
         self.refresh.doubt_size();
         drop(self.lock.shared(rq, Purpose::Write).await?);
+        // Loaded before the size, as a request that grows the image meanwhile raises the size first.
+        let reported_size = self.reported_size.load(Ordering::Acquire);
         if size <= self.state.size() {
             return Ok(());
         }
         // DIVERGES: a smaller image stays so. QEMU takes this range for a part of the image, so another client has cut it off.
-        if size <= self.reported_size.load(Ordering::Acquire) {
+        if size <= reported_size {
             return Err(Errno::EINVAL.into());
         }
         match self.execute(rq, Operation::Grow(size)).await {
