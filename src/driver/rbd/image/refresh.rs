@@ -130,7 +130,7 @@ impl Refresh {
             self.cache.truncate(u64::try_from(header.size).unwrap_or(0));
         }
         let op_features = state.header().op_features(rq, header.features).await?;
-        let mut new = WriteContext::new(data, &header, op_features)?;
+        context.update(data, &header, op_features)?;
         // A removed snapshot goes to the trash before its objects are removed.
         if !self.has_snapshot(&snapshots) {
             state.set_removed();
@@ -138,11 +138,6 @@ impl Refresh {
         state.set_snapshots(snapshots);
         let has_lock = header.features.contains(Features::EXCLUSIVE_LOCK);
         state.owner().transition(if has_lock { Event::Enabled } else { Event::Disabled });
-        new.map = context.map.take().filter(|_| has_lock);
-        if let Some(map) = new.map.as_ref().filter(|_| !header.flags.object_map_is_valid()) {
-            map.set_invalid();
-        }
-        *context = new;
         Ok(())
     }
 

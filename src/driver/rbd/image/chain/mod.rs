@@ -263,7 +263,11 @@ impl Chain {
             found = match known {
                 Some(known) => known,
                 None if part.depth == 0 && !want_zero => break,
-                None => status::by_stat(rq, data, part.range, missing).await?,
+                None if part.depth == 0 => {
+                    status::by_stat(rq, data, part.range, status::MAX_WINDOWS, missing).await?
+                }
+                // The next parent may end the status after one object, and the next call would scan this one again.
+                None => status::by_stat(rq, data, part.range, 1, missing).await?,
             };
             if found.zero {
                 walk.descend(Part { range: part.range.truncate(found.bytes), ..part });

@@ -21,9 +21,10 @@ pub struct BlockStatus {
 }
 
 /// How many windows of operations one call sends at most; the block layer asks again for the rest.
-const MAX_WINDOWS: u32 = 1024;
+pub(super) const MAX_WINDOWS: u32 = 1024;
 
-/// The status of the beginning of a range, by asking for each object. Calls `missing` with the number of each object that does not exist.
+/// The status of the beginning of a range, by asking for each object, in at most `windows` windows of operations.
+/// Calls `missing` with the number of each object that does not exist.
 ///
 /// # Errors
 /// The cluster's.
@@ -31,11 +32,12 @@ pub(super) async fn by_stat(
     rq: &Request,
     data: &DataObjects,
     range: ByteRange,
+    windows: u32,
     mut missing: impl FnMut(u64),
 ) -> Result<BlockStatus, Errno> {
     let layout = data.layout();
     let (mut rest, mut status) = (range, BlockStatus { bytes: 0, zero: false });
-    for _ in 0..MAX_WINDOWS {
+    for _ in 0..windows {
         // For each object set: its number, and its status in the range.
         let mut sets: Vec<(u64, BlockStatus)> = Vec::new();
         let completed = |object: &ObjectRange, ret| {

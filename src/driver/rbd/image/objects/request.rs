@@ -121,7 +121,11 @@ impl Objects {
         ranges: impl Fn() -> R,
         change: impl Fn(&ObjectRange, usize) -> Result<Change<'a>, Errno>,
     ) -> Result<(), Error> {
-        let step = |range: &ObjectRange| self.first_step(context, options.when_missing, range);
+        // A wrong guess reads a parent's object for nothing, so only a write of one object guesses. With a map there is no need to.
+        let may_guess = || {
+            options.when_missing == WhenMissing::Create && context.map.is_none() && ranges().nth(1).is_none()
+        };
+        let step = |range: &ObjectRange| self.first_step(context, options.when_missing, may_guess, range);
         let needs_update = |range: &ObjectRange| {
             context.needs_pre_update(range.object) && matches!(step(range), Step::Send { .. })
         };
@@ -157,6 +161,8 @@ impl Objects {
                     return Ok(());
                 }
                 Err(errno) if errno == Errno::ENOENT && options.when_missing != WhenMissing::Create => Ok(()),
+                // Such a change succeeds also if the object is missing.
+                result if options.when_missing == WhenMissing::Skip => result,
                 result => result.inspect(|()| self.chain.set_exists(object, true)),
             };
             options.report(object, result.map_err(Error::from))
@@ -203,12 +209,16 @@ impl Objects {
         result
     }
 
-    fn first_step(&self, context: &WriteContext, when_missing: WhenMissing, range: &ObjectRange) -> Step {
+    fn first_step(
+        &self,
+        context: &WriteContext,
+        when_missing: WhenMissing,
+        may_guess: impl Fn() -> bool,
+        range: &ObjectRange,
+    ) -> Step {
         let object = range.object;
         if when_missing != WhenMissing::Skip && self.is_guarded(context, range) {
-            // With a map there is no need to guess.
-            let may_guess = when_missing == WhenMissing::Create && context.map.is_none();
-            let is_guess = may_guess && self.chain.is_probably_missing(object);
+            let is_guess = self.chain.is_probably_missing(object) && may_guess();
             return if is_guess || context.is_absent(object) {
                 Step::Copyup { is_guess }
             } else {

@@ -45,15 +45,11 @@ impl WriteContext {
     /// # Errors
     /// The library's.
     pub(crate) fn new(data: &DataObjects, header: &State, op_features: OpFeatures) -> Result<Self, Errno> {
-        let snapshots = &header.snap_context;
-        let writer = || match data.snapshot {
-            Some(id) => data.pool.at_snapshot(id),
-            None => data.pool.with_snapshots(snapshots.seq(), snapshots.ids()),
-        };
+        let (writer, full_try) = writers(data, &header.snap_context)?;
         Ok(Self {
-            writer: writer()?,
-            full_try: writer()?.also_when_full(),
-            snap_context: snapshots.clone(),
+            writer,
+            full_try,
+            snap_context: header.snap_context.clone(),
             features: header.features,
             op_features,
             flags: header.flags,
@@ -61,6 +57,31 @@ impl WriteContext {
             is_attached: header.parent_overlap.is_some(),
             map: None,
         })
+    }
+
+    /// Takes over a header that has just been read.
+    ///
+    /// # Errors
+    /// The library's; then nothing is changed.
+    pub(crate) fn update(
+        &mut self,
+        data: &DataObjects,
+        header: &State,
+        op_features: OpFeatures,
+    ) -> Result<(), Errno> {
+        if header.snap_context != self.snap_context {
+            (self.writer, self.full_try) = writers(data, &header.snap_context)?;
+            self.snap_context.clone_from(&header.snap_context);
+        }
+        (self.features, self.op_features, self.flags) = (header.features, op_features, header.flags);
+        (self.parent, self.is_attached) = (header.parent.clone(), header.parent_overlap.is_some());
+        if !header.features.contains(Features::EXCLUSIVE_LOCK) {
+            self.map = None;
+        }
+        if let Some(map) = self.map.as_ref().filter(|_| !header.flags.object_map_is_valid()) {
+            map.set_invalid();
+        }
+        Ok(())
     }
 
     /// The handle that writes with the snapshot context.
@@ -90,6 +111,15 @@ impl WriteContext {
     pub(crate) fn needs_pre_update(&self, object: u64) -> bool {
         self.map.as_ref().is_some_and(|map| map.states().state(object) != Some(ObjectState::Exists))
     }
+}
+
+/// The handles that write with a snapshot context: one that waits for space in a full pool, and one that doesn't.
+fn writers(data: &DataObjects, snapshots: &SnapContext) -> Result<(PoolHandle, PoolHandle), Errno> {
+    let writer = || match data.snapshot {
+        Some(id) => data.pool.at_snapshot(id),
+        None => data.pool.with_snapshots(snapshots.seq(), snapshots.ids()),
+    };
+    Ok((writer()?, writer()?.also_when_full()))
 }
 
 /// What an operation does in a full pool.
