@@ -412,6 +412,7 @@ TEST(rbd_reads_from_a_parents_parent_share_the_answer_of_the_headers)
     wait_until_headers_are_asked(&bs);
     ceph_fail_object(ceph_header(PARENT), CEPH_READ_OP, 0, CEPH_FOR_EVER, ETIMEDOUT);
     ceph_mode(CEPH_READ, CEPH_IN_SUBMIT);
+    ceph_mode(CEPH_STAT, CEPH_IN_SUBMIT);
     ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
     asked = ceph_count(CEPH_READ_OP);
     for (i = 0; i < READS; i++) {
