@@ -4,33 +4,52 @@
 //! Several operations in flight together, each on a different object.
 
 use crate::backend::rados::Operation;
+use crate::errno::Errno;
 use crate::host::Request;
 
 /// How many object operations one request has in flight at a time.
 pub(crate) const WINDOW: usize = 32;
 
-/// Operations that are in flight together, each with its item: what the operation is about.
+/// How many slots of a window cost nothing to set up. Nearly all requests need no more.
+const FIRST: usize = 2;
+
+/// An item, which says what an operation is about, and the operation once it is started.
+type Slot<T> = Option<(T, Option<Operation>)>;
+
+/// Operations that are in flight together.
 pub(crate) struct Window<T> {
-    slots: [Option<(T, Option<Operation>)>; WINDOW],
+    first: [Slot<T>; FIRST],
+    rest: Option<[Slot<T>; WINDOW - FIRST]>,
 }
 
 impl<T> Window<T> {
     pub(crate) fn new() -> Self {
-        Self { slots: [const { None }; WINDOW] }
+        Self { first: [None, None], rest: None }
     }
 
-    /// Takes as many items from `next` as there is room for. Returns false if `next` had no item.
+    fn slots(&mut self) -> impl Iterator<Item = &mut Slot<T>> {
+        self.first.iter_mut().chain(self.rest.as_mut().map_or(&mut [][..], |rest| &mut rest[..]))
+    }
+
+    /// Takes as many items from `next` as there is room for. False if there was none.
     pub(crate) fn fill(&mut self, mut next: impl FnMut() -> Option<T>) -> bool {
-        for slot in &mut self.slots {
-            let Some(item) = next() else { break };
+        for (index, slot) in self.first.iter_mut().enumerate() {
+            let Some(item) = next() else { return index > 0 };
             *slot = Some((item, None));
         }
-        matches!(self.slots, [Some(_), ..])
+        for index in 0..WINDOW - FIRST {
+            let Some(item) = next() else { break };
+            if let Some(slot) = self.rest.get_or_insert_with(|| std::array::from_fn(|_| None)).get_mut(index)
+            {
+                *slot = Some((item, None));
+            }
+        }
+        true
     }
 
     /// Starts the operation of each item, up to the first error. [`Window::complete`] has to follow, also after an error.
     pub(crate) fn start<E>(&mut self, mut start: impl FnMut(&T) -> Result<Operation, E>) -> Result<(), E> {
-        for (item, operation) in self.slots.iter_mut().map_while(Option::as_mut) {
+        for (item, operation) in self.slots().map_while(Option::as_mut) {
             *operation = Some(start(item)?);
         }
         Ok(())
@@ -44,13 +63,20 @@ impl<T> Window<T> {
     ) -> Result<(), E> {
         rq.settled().await;
         let mut result = Ok(());
-        for (item, operation) in self.slots.iter_mut().map_while(Option::take) {
-            let Some(operation) = operation else { continue };
-            let ret = operation.await.unwrap_or_else(|errno| errno.to_ret().into());
-            result = result.and(completed(&item, ret));
+        for slot in self.slots() {
+            let Some((item, operation)) = slot else { break };
+            if let Some(operation) = operation {
+                result = result.and(completed(item, ret_of(operation.await)));
+            }
+            *slot = None;
         }
         result
     }
+}
+
+/// The result of an operation as the library returns it, also if it could not be submitted.
+pub(crate) fn ret_of(result: Result<i64, Errno>) -> i64 {
+    result.unwrap_or_else(|errno| errno.to_ret().into())
 }
 
 /// Runs `work` for each of `items`, `limit` at a time. Starts no further batch after an error, and returns the first error.
@@ -75,6 +101,9 @@ pub(crate) async fn for_each<T, E>(
     mut start: impl FnMut(&T) -> Result<Operation, E>,
     mut completed: impl FnMut(&T, i64) -> Result<(), E>,
 ) -> Result<(), E> {
+    let Some(first) = items.next() else { return Ok(()) };
+    let Some(second) = items.next() else { return completed(&first, ret_of(start(&first)?.await)) };
+    let mut items = [first, second].into_iter().chain(items);
     let mut window = Window::new();
     while window.fill(|| items.next()) {
         let started = window.start(&mut start);

@@ -307,7 +307,9 @@ impl Cache {
     /// # Errors
     /// That of a lost write-around in the range; `ENOMEM`.
     pub(crate) async fn read(&self, rq: &Request, range: ByteRange) -> Result<Overlay, Errno> {
-        self.wait_for_write_arounds(rq, Some(range)).await?;
+        if self.arounds.bytes() > 0 {
+            self.wait_for_write_arounds(rq, Some(range)).await?;
+        }
         self.arounds.check(|| self.state.layout().objects(range))?;
         let mut overlay = Overlay::default();
         if self.is_dirty() {

@@ -24,9 +24,11 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::state::{ImageState, WriteContext};
+use crate::driver::rbd::cluster::window::ret_of;
 use crate::driver::rbd::data::ChainCrypto;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::object_map::ObjectMap;
+use crate::driver::rbd::format::striping::ObjectRange;
 use crate::host::{Buffer, Pool, Request};
 use crate::iov::{ReadMemory, Span};
 use crate::range::ByteRange;
@@ -162,9 +164,30 @@ impl Chain {
     ) -> Result<Sources, Error> {
         let ancestry = if self.overlap() > 0 { self.ancestry() } else { Ancestry::default() };
         let mut own = Own { chain: self, may_predict: true, has_unconfirmed_hole: false };
+        let (data, part) = (self.state.data(), Part { depth: 0, range, at: 0 });
+        // Nearly every read is one operation that brings all bytes. So a reader is only set up after that first round.
+        let is_plain = |first: &ObjectRange| {
+            first.is_all_of(range)
+                && data.crypto.is_none()
+                && own.existence(first.object) == Existence::Possible
+        };
+        let mut first = None;
+        if let Some((object, span)) =
+            data.layout().objects(range).next().filter(is_plain).zip(memory.span(0, range.len()))
+        {
+            let ret = ret_of(data.read(rq, &object, span).await);
+            if ret == range.bytes() {
+                own.found(object.object, true);
+                return Ok(Sources::default());
+            }
+            first = Some((object, ret));
+        }
         let outcome = loop {
-            let mut reader = Reader::new(ancestry.walk(self.state.data()), memory, own);
-            reader.push(Part { depth: 0, range, at: 0 });
+            let mut reader = Reader::new(ancestry.walk(data), memory, own);
+            match first.take() {
+                Some((object, ret)) => reader.push_result(part, object, ret)?,
+                None => reader.push(part),
+            }
             reader.run(rq, &self.buffers).await?;
             let outcome;
             (outcome, own) = reader.finish();

@@ -101,6 +101,14 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         self.walk.push(part);
     }
 
+    /// Adds a part that is one object of the image and one piece of memory, and that the caller has read with the result `ret`.
+    ///
+    /// # Errors
+    /// The cluster's.
+    pub(super) fn push_result(&mut self, part: Part, object: ObjectRange, ret: i64) -> Result<(), Errno> {
+        self.complete(&Task { part, object, target: Target::Memory }, ret, None)
+    }
+
     /// Adds what shows in a part whose image has no object.
     pub(super) fn push_missing(&mut self, part: Part) {
         let shown = self.walk.descend(part);

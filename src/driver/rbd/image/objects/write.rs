@@ -6,8 +6,8 @@
 //! Nearly every write is sent straight from the guest's memory. A bounce buffer is needed if the bytes of an object are scattered there, or
 //! have to be encrypted.
 
-use std::mem;
 use std::sync::Arc;
+use std::{iter, mem};
 
 use super::change::Change;
 use super::request::{with_offsets, Objects, Options};
@@ -57,8 +57,8 @@ impl Writer {
             return Box::pin(self.write_unaligned(rq, context, iov, range)).await;
         }
         let ranges = || data.layout().objects(range);
-        let is_small = |first: &ObjectRange| range.len() < MAX_MERGED && first.is_all_of(range);
-        let _slot = match ranges().next().filter(is_small) {
+        let only = ranges().next().filter(|first| first.is_all_of(range));
+        let _slot = match only.filter(|_| range.len() < MAX_MERGED) {
             None => None,
             Some(first) => match self.scheduler.schedule(rq, &first, iov).await? {
                 Role::Single(slot) => slot,
@@ -67,11 +67,19 @@ impl Writer {
             },
         };
         let span = |range: &ObjectRange| iov.span(as_len(range.first), as_len(range.length));
-        if data.crypto.is_some() || !ranges().all(|range| range.is_one_piece() && span(&range).is_some()) {
-            return self.write_bounced(rq, context, iov, range, 0).await;
-        }
         let change = |range: &ObjectRange, _| span(range).map(Change::Write).ok_or(Errno::EINVAL);
-        self.objects.change(rq, context, Options::WRITE, ranges, change).await
+        let is_direct =
+            |range: &ObjectRange| data.crypto.is_none() && range.is_one_piece() && span(range).is_some();
+        match only {
+            // This saves computing the range again in each step.
+            Some(only) if is_direct(&only) => {
+                self.objects.change(rq, context, Options::WRITE, || iter::once(only), change).await
+            }
+            None if ranges().all(|range| is_direct(&range)) => {
+                self.objects.change(rq, context, Options::WRITE, ranges, change).await
+            }
+            _ => self.write_bounced(rq, context, iov, range, 0).await,
+        }
     }
 
     /// Writes the merged bytes of several requests, and completes the other requests.
