@@ -17,7 +17,7 @@ use crate::options::OptionMap;
 /// The length of an image made by `qemu-img create` is a multiple of this.
 const SECTOR: u64 = 512;
 
-/// What is to be created.
+/// The parsed options of an image to create.
 #[derive(Debug)]
 pub struct Create {
     options: Options,
@@ -28,7 +28,7 @@ pub struct Create {
 /// Reads the options of `blockdev-create`, flattened.
 ///
 /// # Errors
-/// The first thing that is wrong.
+/// The first invalid or missing option.
 // DIVERGES: vsock and fd servers are refused with a message; the C driver aborts the process. debug and logfile have the documented
 // defaults here too.
 pub fn parse_create_options(mut map: OptionMap) -> Result<Create, Error> {
@@ -47,7 +47,7 @@ pub fn parse_create_options(mut map: OptionMap) -> Result<Create, Error> {
 /// Reads the options of `qemu-img create`; `length` in bytes.
 ///
 /// # Errors
-/// The first thing that is wrong.
+/// The first invalid or missing option.
 pub fn parse_create_opts(
     uri: &[u8],
     length: u64,
@@ -61,12 +61,12 @@ pub fn parse_create_opts(
     Ok(Create { options, length: checked_length(length)?, preallocation })
 }
 
-/// A length that a file can have.
+/// Converts a length to `i64`, and refuses one that no file can have.
 fn checked_length(length: u64) -> Result<i64, Error> {
     i64::try_from(length).map_err(|_| Error::Size(length.into()))
 }
 
-/// Creates the image. An existing file is overwritten, as ever.
+/// Creates the image. An existing file is overwritten, as in the C driver.
 ///
 /// # Errors
 /// No connection, no permission, no space.
@@ -84,18 +84,18 @@ fn create_now(create: &Create) -> Result<(), Error> {
         .map_err(Error::from)
         .and_then(|length| resize(&file, length, create.length, create.preallocation));
     let result = result.and(file.close().map_err(|source| failed(create, source)));
-    // DIVERGES: what could not be made as wanted is not left behind as an empty file.
+    // DIVERGES: what could not be made as requested is removed, so a failed create leaves no empty file.
     if result.is_err() && is_new {
-        // The reason for the failure is what counts; a file that can't be removed either doesn't change it.
+        // The caller gets the first error, even if the removal fails too.
         drop(connection.unlink(&create.options.path));
     }
-    // Whoever opens the image next finds it whole. On a dispersed volume with shards a client that has just set the length of a file,
-    // and writes to it before that has settled, cuts off what it writes.
+    // Wait for the client's background work, so that the next open finds the image complete. On a dispersed volume with shards, a write
+    // is cut off if the same client has just set the length of the file and that change has not settled.
     connection.settle();
     result
 }
 
-/// An empty file of that name, and whether it is a new one.
+/// Creates the file, or truncates an existing one. The flag is true if the file is new.
 fn create_file(connection: &Connection, create: &Create) -> Result<(Arc<File>, bool), Error> {
     let path = &create.options.path;
     match File::create(connection, path, libc::O_WRONLY | libc::O_EXCL) {
@@ -109,7 +109,7 @@ fn create_file(connection: &Connection, create: &Create) -> Result<(Arc<File>, b
     }
 }
 
-/// The error of a step.
+/// Adds the volume and the path to an error of libgfapi.
 fn failed(create: &Create, source: gfapi::Error) -> Error {
     Error::Create {
         volume: create.options.volume.to_string_lossy().into_owned(),

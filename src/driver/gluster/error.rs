@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What goes wrong in the gluster driver, and the number that each failure becomes.
+//! The errors of the gluster driver, and the errno of each.
 
 use super::options::OptionsError;
 use crate::backend::gfapi;
 use crate::errno::{Errno, ToErrno};
 
-/// A failure, with what its user needs to know.
+/// An error, with the details for its message.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The options are wrong.
@@ -22,7 +22,7 @@ pub enum Error {
         path: String,
         /// Which servers were asked.
         hint: String,
-        /// libgfapi's answer.
+        /// The error of libgfapi.
         source: gfapi::Error,
     },
     /// The image can't be opened.
@@ -32,7 +32,7 @@ pub enum Error {
         volume: String,
         /// The image.
         path: String,
-        /// libgfapi's answer.
+        /// The error of libgfapi.
         source: gfapi::Error,
     },
     /// The image can't be created.
@@ -42,13 +42,13 @@ pub enum Error {
         volume: String,
         /// The image.
         path: String,
-        /// libgfapi's answer.
+        /// The error of libgfapi.
         source: gfapi::Error,
     },
     /// A length that no file can have.
     #[error("the size {0} is not allowed")]
     Size(i128),
-    /// A way of preallocation that protocol drivers don't have.
+    /// A preallocation mode that protocol drivers don't have.
     #[error("preallocation mode '{0}' is not supported by gluster")]
     Preallocation(String),
     /// Preallocation when an image shrinks.
@@ -57,14 +57,14 @@ pub enum Error {
     /// The length can't be changed.
     #[error("cannot {what} to {length} bytes: {}", .source.errno)]
     Resize {
-        /// What was tried.
+        /// The action that failed, for the message.
         what: &'static str,
         /// The new length.
         length: i64,
-        /// libgfapi's answer.
+        /// The error of libgfapi.
         source: gfapi::Error,
     },
-    /// A length that the requests of a node don't fit which is open past the page caches, or is to be.
+    /// The length is no multiple of the request alignment of a node that has `cache.direct=on`, or is reopened with it.
     #[error(
         "a length of {length} bytes does not go with cache.direct=on while the image is open: it is no multiple of \
          {alignment}, the sector size of the bricks"
@@ -72,13 +72,13 @@ pub enum Error {
     Sectors {
         /// The length.
         length: i64,
-        /// What requests would have to be multiples of.
+        /// The request alignment, in bytes.
         alignment: u32,
     },
-    /// An fsync has failed while acknowledged changes were not durable: they may be lost, and the node is of no use any more.
+    /// An fsync has failed while acknowledged changes were not durable. The changes may be lost, so the node is unusable.
     #[error("the node is unusable because writing back its data failed")]
     Failed,
-    /// Anything else that a library call answered.
+    /// Any other error of libgfapi.
     #[error(transparent)]
     Gfapi(#[from] gfapi::Error),
     /// A plain error number.
@@ -93,7 +93,7 @@ impl From<Errno> for Error {
 }
 
 impl Error {
-    /// What to tell the user besides the message.
+    /// A hint that QEMU prints below the message.
     #[must_use]
     pub fn hint(&self) -> Option<&str> {
         match self {

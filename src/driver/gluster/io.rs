@@ -14,10 +14,10 @@ use crate::iov::GuestIov;
 use crate::range::ByteRange;
 
 impl Gluster {
-    /// Reads a range. What lies beyond the end of the file reads as zeroes.
+    /// Reads a range. Bytes beyond the end of the file read as zeroes.
     ///
     /// # Errors
-    /// The server's; `ENOMEDIUM` after a loss.
+    /// The server's; `ENOMEDIUM` once acknowledged writes may be lost.
     pub async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         self.check_usable()?;
         range.check_memory(iov.bytes())?;
@@ -28,7 +28,7 @@ impl Gluster {
             let skip = range.len().saturating_sub(rest.len());
             let done = checked(self.file.preadv(rq, iov, skip, rest.offset()).await?, rest)?;
             rest = rest.advance(done);
-            // With O_DIRECT there is no asking for the rest of a block that the end of the file cuts.
+            // An unaligned short read means the end of the file, and O_DIRECT allows no read of the rest of that block.
             if done == 0 || !self.is_aligned(rest.offset()) {
                 iov.zero_from(range.len().saturating_sub(rest.len()));
                 break;
@@ -40,7 +40,7 @@ impl Gluster {
     /// Writes a range; with `fua` it is durable when this returns.
     ///
     /// # Errors
-    /// The server's; `ENOMEDIUM` after a loss.
+    /// The server's; `ENOMEDIUM` once acknowledged writes may be lost.
     pub async fn write(
         &self,
         rq: &Request,
@@ -55,7 +55,7 @@ impl Gluster {
         }
         let change = self.file.begin_change();
         let mut rest = range;
-        // DIVERGES: a short write goes on and so finds out what stopped it; the C driver says EIO.
+        // DIVERGES: a short write goes on, so the next call returns the real error; the C driver returns EIO.
         while !rest.is_empty() {
             let skip = range.len().saturating_sub(rest.len());
             match checked(self.file.pwritev(rq, iov, skip, rest).await?, rest)? {
@@ -63,31 +63,32 @@ impl Gluster {
                 done => rest = rest.advance(done),
             }
         }
-        self.end_change(rq, &change, self.note_fua(fua)).await
+        self.end_change(rq, &change, self.record_fua(fua)).await
     }
 
     /// Writes zeroes; with `fua` they are durable when this returns.
     ///
     /// # Errors
-    /// The server's, `ENOTSUP` if a brick can't (the block layer then writes a buffer); `ENOMEDIUM` after a loss.
+    /// The server's; `ENOTSUP` if a brick can't write zeroes (the block layer then writes a buffer); `ENOMEDIUM` once acknowledged
+    /// writes may be lost.
     pub async fn write_zeroes(&self, rq: &Request, range: ByteRange, fua: bool) -> Result<(), Error> {
         self.check_usable()?;
         if range.is_empty() {
             return Ok(());
         }
-        // DIVERGES: one request at a time, and none during a search. Where a brick's file system can't fill a range with zeroes, the brick
-        // sets the position of its descriptor and writes there; another such request or a search moves it meanwhile.
-        let alone = self.data_after_hole.write(rq).await?;
+        // DIVERGES: one request at a time, and none during a search for data or holes. If a brick's file system can't zero a range, the
+        // brick seeks on its descriptor and then writes. A concurrent write of zeroes or a search would move the position in between.
+        let guard = self.data_after_hole.write(rq).await?;
         let change = self.file.begin_change();
         self.file.zerofill(rq, range).await?;
-        drop(alone);
-        self.end_change(rq, &change, self.note_fua(fua)).await
+        drop(guard);
+        self.end_change(rq, &change, self.record_fua(fua)).await
     }
 
-    /// Gives back the space of a range, which then reads as zeroes.
+    /// Deallocates a range, which then reads as zeroes.
     ///
     /// # Errors
-    /// The server's; `ENOMEDIUM` after a loss.
+    /// The server's; `ENOMEDIUM` once acknowledged writes may be lost.
     pub async fn discard(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
         self.check_usable()?;
         if range.is_empty() {
@@ -99,15 +100,15 @@ impl Gluster {
     }
 
     /// Records whether a write has the flag FUA, and returns whether the flag applies: `cache.no-flush` overrides it.
-    fn note_fua(&self, fua: bool) -> bool {
+    fn record_fua(&self, fua: bool) -> bool {
         let fua = fua && !self.no_flush;
         self.is_write_through.store(fua, Ordering::Relaxed);
         fua
     }
 
-    /// Ends a change whose calls have succeeded; with `is_durable` after an fsync.
-    // DIVERGES: the driver implements FUA. QEMU's emulation is a write and then a flush, and a driver can't tell that the failure of that
-    // flush concerns only a write that the guest will repeat.
+    /// Ends a change whose calls have succeeded. With `is_durable`, waits for an fsync first.
+    // DIVERGES: the driver implements FUA. QEMU emulates FUA with a write and a flush. If that flush fails, a driver can't tell that
+    // the failure concerns only a write that the guest will repeat.
     pub(super) async fn end_change(
         &self,
         rq: &Request,
@@ -122,14 +123,15 @@ impl Gluster {
 
     /// Makes everything that was acknowledged durable.
     ///
-    /// If that fails while acknowledged changes are not durable yet, they may be lost: no later flush of this node succeeds, and no other
-    /// request is taken. Any other failure concerns only this flush and the changes in flight.
+    /// If the fsync fails while acknowledged changes are not durable yet, those changes may be lost: the node then fails all later
+    /// flushes and other requests. Any other failure concerns only this flush and the changes in flight.
     ///
     /// # Errors
-    /// The server's; after a loss always its reason. `ENOMEM` if the client could not be asked; then nothing is lost.
+    /// The server's. Once acknowledged writes may be lost, always the error that caused the loss. `ENOMEM` if memory ran out before
+    /// libgfapi was called; then nothing is lost.
     pub async fn flush(&self, rq: &Request, name: impl FnOnce() -> String) -> Result<(), Error> {
-        // DIVERGES: the C driver takes the node away, whose flushes then succeed, and closes the file under requests in
-        // flight. Here the file stays open until the node is closed, when nothing is in flight any more.
+        // DIVERGES: the C driver takes the node away after a failed fsync, so later flushes succeed, and it closes the file under
+        // requests in flight. Here the file stays open until the node is closed, when nothing is in flight any more.
         self.file.fsync(rq).await.map_err(|errno| {
             if self.file.lost().is_some() {
                 self.report_loss(name, "fsync of", errno);
@@ -138,12 +140,12 @@ impl Gluster {
         })
     }
 
-    /// Whether nothing that was acknowledged is lost. Asks nobody.
+    /// Fails if acknowledged writes may be lost. Does not contact a server.
     ///
     /// # Errors
-    /// The reason why something is lost.
-    // DIVERGES: QEMU leaves out the flushes of a node with cache.no-flush, and those after which nothing was written. It asks this
-    // first, so a flush fails after a loss even then.
+    /// The error that caused the loss.
+    // DIVERGES: QEMU leaves out the flushes of a node with cache.no-flush, and flushes with no write since the previous flush. QEMU
+    // calls this function first, so even those flushes fail after a loss.
     pub fn check_writes(&self, name: impl FnOnce() -> String) -> Result<(), Error> {
         let Some(errno) = self.file.lost() else { return Ok(()) };
         self.report_loss(name, "writing back", errno);
@@ -151,7 +153,7 @@ impl Gluster {
     }
 }
 
-/// How many bytes an operation has moved. A library can't have moved more than it was asked to.
+/// Checks the byte count of a transfer: `EIO` if the library reports more bytes than were requested.
 fn checked(done: i64, rest: ByteRange) -> Result<i64, Error> {
     if done > rest.bytes() {
         return Err(Errno::EIO.into());

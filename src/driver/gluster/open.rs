@@ -13,14 +13,14 @@ use crate::backend::gfapi::{self, Connection, File, VolumeSpec};
 use crate::errno::{Errno, ToErrno};
 use crate::options::OptionMap;
 
-/// How a node wants its file.
+/// The mode in which a node opens its file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Access {
-    /// For writing too.
+    /// Open for writing, too.
     pub writable: bool,
-    /// Past the page caches (`cache.direct=on`).
+    /// Bypass the page caches (`cache.direct=on`).
     pub direct: bool,
-    /// Without any fsync (`cache.no-flush=on`).
+    /// Never call fsync (`cache.no-flush=on`).
     pub no_flush: bool,
 }
 
@@ -36,9 +36,9 @@ impl Access {
     }
 }
 
-/// Opens a node. Options that it doesn't know stay in the dictionary for the block layer to refuse.
+/// Opens a node. Unknown options stay in the dictionary, and the block layer refuses them.
 ///
-/// `allow_read_only` is asked when the file can only be read; it fails if the user insists on writing.
+/// If the file can only be read, this calls `allow_read_only`, which fails if the user insists on writing.
 ///
 /// # Errors
 /// Wrong options, no connection, no such file, no permission.
@@ -61,11 +61,11 @@ pub fn open(
     node(file, options, access)
 }
 
-/// Makes the node that takes `old`'s place, with other access to the same file.
+/// Opens the file of `old` again with another access mode, and returns the node that replaces `old`.
 ///
 /// # Errors
-/// The server's; `ENOMEDIUM` after a loss.
-// DIVERGES: options can't be changed by a reopen, so it needs no second connection, and nothing is left behind when it fails.
+/// The server's; `ENOMEDIUM` once acknowledged writes may be lost.
+// DIVERGES: options can't be changed by a reopen, so the reopen needs no second connection, and leaks none when it fails.
 pub fn reopen(old: &Gluster, access: Access) -> Result<Gluster, Error> {
     old.check_usable()?;
     let file = open_file(old.file.connection(), &old.options, access)?;
@@ -75,22 +75,23 @@ pub fn reopen(old: &Gluster, access: Access) -> Result<Gluster, Error> {
     Ok(new)
 }
 
-/// Whether a node may get a larger alignment while it is open.
+/// Refuses a reopen for writing that raises the alignment to a value of which the length is no multiple.
 ///
-/// The block layer compares the length with the alignment before the reopen is committed, when it still has the old one; a write
-/// of the last sector would then be beyond the end that it knows.
+/// The block layer checks the length before the reopen is committed, and so against the old alignment. A write of the last sector would
+/// then reach beyond the end of the image.
 fn check_sectors(old: u32, new: u32, length: i64, writable: bool) -> Result<(), Error> {
-    // DIVERGES: with an end that is no multiple the reopen fails, rather than the process when the last sector is written.
+    // DIVERGES: with an end that is no multiple of the new alignment the reopen fails. Otherwise a write of the last sector would end
+    // the process.
     if writable && new > old && !is_whole(length, new) {
         return Err(Error::Sectors { length, alignment: new });
     }
     Ok(())
 }
 
-/// How to get a connection.
+/// [`Connection::acquire`] or [`Connection::acquire_private`].
 type Acquire = fn(&VolumeSpec) -> Result<Connection, gfapi::Error>;
 
-/// A connection for those options.
+/// Gets a connection to the volume that `options` names.
 fn connect(options: &Options, acquire: Acquire) -> Result<Connection, Error> {
     let spec = spec(options);
     acquire(&spec).map_err(|source| {
@@ -109,7 +110,7 @@ fn connect(options: &Options, acquire: Acquire) -> Result<Connection, Error> {
     })
 }
 
-/// What makes two nodes share a connection.
+/// The options that two nodes must have in common to share a connection.
 fn spec(options: &Options) -> VolumeSpec {
     VolumeSpec {
         volume: options.volume.clone(),
@@ -119,7 +120,8 @@ fn spec(options: &Options) -> VolumeSpec {
     }
 }
 
-/// Does something through a connection; if that had been idle and has gone stale meanwhile, through a new one.
+/// Gets a connection and calls `work` with it. If the connection was idle and turns out to be stale, retries once with a new
+/// connection.
 pub(super) fn through_connection<T>(
     options: &Options,
     acquire: Acquire,
@@ -145,36 +147,36 @@ fn open_file(connection: &Connection, options: &Options, access: Access) -> Resu
     })
 }
 
-/// The node of an open file: asks what the file can do.
+/// Makes the node for an open file, and probes the alignment for `cache.direct=on`.
 fn node(file: Arc<File>, options: Options, access: Access) -> Result<Gluster, Error> {
-    // From here on the file knows its size on disk.
+    // This call also caches the size on disk, for `File::allocated`.
     file.length()?;
     let alignment = if access.direct { direct_alignment(&file) } else { 1 };
     Ok(Gluster::new(file, options, alignment, access.no_flush))
 }
 
-/// What requests must be multiples of when the bricks bypass their page cache, in bytes.
+/// Probes the request alignment, in bytes, that the bricks need when they bypass their page cache.
 // DIVERGES: the C driver takes 512 for granted, and can't read from disks with larger sectors.
 fn direct_alignment(file: &File) -> u32 {
-    /// The sector sizes that there are.
+    /// The sector sizes that disks have.
     const SECTORS: [u32; 2] = [512, 4096];
     for sector in SECTORS {
         let bytes = usize::try_from(sector).unwrap_or(usize::MAX);
         match file.try_read(bytes) {
             Err(error) if error.errno() == Errno::EINVAL => {}
-            // Another error has another cause and will come back with the first request.
+            // Other errors are not about alignment, and the first request will report them.
             Ok(()) | Err(_) => return sector,
         }
     }
     4096
 }
 
-/// Whether the file can't be written but might be read.
+/// Whether `errno` means that the file can't be written, but may be readable.
 fn is_read_only(errno: Errno) -> bool {
     errno == Errno::EACCES || errno == Errno::EROFS
 }
 
-/// Whether the trouble may be with the connection and not with the file.
+/// Whether `errno` may come from a stale connection rather than from the file.
 fn is_stale(errno: Errno) -> bool {
     [libc::ENOTCONN, libc::ESTALE, libc::EIO].contains(&errno.code())
 }
@@ -188,7 +190,7 @@ mod tests {
         assert_eq!(check_sectors(1, 4096, 4096 + 512, true).unwrap_err().errno(), Errno::EINVAL);
         for (old, new, length, writable) in [
             (1, 4096, 8192, true),
-            // What the block layer takes for 8192.
+            // The block layer rounds this length up to 8192.
             (1, 4096, 8191, true),
             (1, 512, 1001, true),
             (4096, 4096, 4608, true),

@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Runtime options: from the flat options of a node to the connection and the file it wants.
+//! Runtime options: parses the flat options of a node into servers, volume, path and log settings.
 //!
-//! Spellings, defaults and precedence are those of `block/gluster.c`: with `filename` it is a URI; without, `volume`, `path` and a
-//! list of `server`s. What is left over is refused by the block layer.
+//! Spellings, defaults and precedence are those of `block/gluster.c`. A node has either a URI in `filename`, or `volume`, `path` and a
+//! list of `server`s. The block layer refuses the options that are left over.
 
 use std::ffi::CString;
 
@@ -13,9 +13,9 @@ use crate::backend::gfapi::Server;
 use crate::errno::{Errno, ToErrno};
 use crate::options::{parse_number, OptionMap};
 
-/// How talkative the library is by default (errors only).
+/// The library's default log level: errors only.
 const DEFAULT_DEBUG: i32 = 4;
-/// The most talkative level there is.
+/// The most verbose log level.
 const MAX_DEBUG: i32 = 9;
 /// Where the library logs by default: standard error.
 const DEFAULT_LOGFILE: &[u8] = b"-";
@@ -26,7 +26,7 @@ pub const USAGE: &str = "Usage: file=gluster[+tcp]://host[:port]/volume/path, \
     driver=gluster,volume=VOLUME,path=PATH,server.0.type=inet,server.0.host=HOST,server.0.port=PORT\
     [,server.1.type=unix,server.1.path=SOCKET][,debug=N][,logfile=FILE]";
 
-/// What a node wants, as plain data.
+/// The parsed options of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
     /// Name of the volume.
@@ -44,10 +44,10 @@ pub struct Options {
 /// What is wrong with the options. All are `EINVAL`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OptionsError {
-    /// Not a URI of ours.
+    /// `filename` is not a valid Gluster URI.
     #[error("invalid URI {uri}: {source}")]
     Uri {
-        /// As given.
+        /// The URI as the user gave it.
         uri: String,
         /// What is wrong with it.
         source: UriError,
@@ -55,7 +55,7 @@ pub enum OptionsError {
     /// A mandatory option is not there.
     #[error("parameter '{0}' is missing")]
     Missing(String),
-    /// An option that cannot be combined with what else is given.
+    /// An option that can't be combined with the other options.
     #[error("parameter '{0}' is not supported here")]
     Unsupported(String),
     /// Two spellings of one option.
@@ -89,7 +89,7 @@ impl Options {
     /// Parses a node's options.
     ///
     /// # Errors
-    /// The first thing that is wrong.
+    /// The first invalid or missing option.
     pub fn parse(source: &mut OptionMap) -> Result<Self, OptionsError> {
         let debug = parse_debug(source.take("debug"))?;
         let logfile = source.take("logfile");
@@ -99,7 +99,7 @@ impl Options {
         }
     }
 
-    /// Options that a URI gives, with the log options beside it.
+    /// Combines a URI with the log options.
     ///
     /// # Errors
     /// What is wrong with the URI.
@@ -120,10 +120,10 @@ impl Options {
         })
     }
 
-    /// Options that stand under separate keys, all of them beginning with `prefix`.
+    /// Parses `volume`, `path` and the servers from separate keys, which all begin with `prefix`.
     ///
     /// # Errors
-    /// The first thing that is wrong.
+    /// The first invalid or missing option.
     pub fn from_members(
         source: &mut OptionMap,
         prefix: &str,
@@ -167,7 +167,7 @@ fn parse_servers(source: &mut OptionMap, prefix: &str) -> Result<Vec<Server>, Op
             break;
         }
         servers.push(parse_server(source, &server)?);
-        // What else stands there, keep-alive settings for example, is not for us.
+        // Other members of a server, such as keep-alive settings, are ignored.
         source.remove_prefix(&server);
     }
     if servers.is_empty() || source.has_prefix(&list) {
@@ -232,7 +232,7 @@ fn not_empty(key: &str, value: Vec<u8>) -> Result<CString, OptionsError> {
     c_value(key, value)
 }
 
-/// A value in the form that C takes.
+/// Converts a value to a C string.
 fn c_value(key: &str, value: Vec<u8>) -> Result<CString, OptionsError> {
     CString::new(value).map_err(|error| OptionsError::Value {
         key: key.to_owned(),
@@ -241,7 +241,7 @@ fn c_value(key: &str, value: Vec<u8>) -> Result<CString, OptionsError> {
     })
 }
 
-/// For messages.
+/// Converts a value to text for a message.
 fn lossy(value: &[u8]) -> String {
     String::from_utf8_lossy(value).into_owned()
 }

@@ -15,11 +15,11 @@ use crate::range::ByteRange;
 /// How the new part of a file that grows gets its space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Preallocation {
-    /// When it is written.
+    /// The bricks allocate space at the first write.
     Off,
-    /// It is reserved.
+    /// The bricks reserve the space without writing it.
     Falloc,
-    /// Zeroes are written to it.
+    /// The new part is filled with zeroes.
     Full,
 }
 
@@ -41,14 +41,14 @@ impl Preallocation {
 /// Zeroes are written in pieces of this many bytes, so that no single call runs into a server's time-out.
 const ZERO_PIECE: i64 = 64 << 20;
 
-/// A length in bytes, and how to reach it.
+/// The arguments of a resize.
 #[derive(Debug, Clone, Copy)]
 pub struct Truncate {
-    /// The length.
+    /// The new length, in bytes.
     pub length: i64,
-    /// Whether the image may not be longer than that.
+    /// Whether the image must not become longer than `length`.
     pub exact: bool,
-    /// What a part that is new gets.
+    /// How the added part is allocated.
     pub preallocation: Preallocation,
 }
 
@@ -56,12 +56,12 @@ impl Gluster {
     /// Sets the length of the image.
     ///
     /// # Errors
-    /// The server's; `ENOTSUP` for preallocation when it shrinks; `EINVAL` for a length that requests don't fit; `ENOMEDIUM` after a
-    /// loss.
+    /// The server's; `ENOTSUP` for preallocation when the image shrinks; `EINVAL` for an exact length that is no multiple of the
+    /// request alignment; `ENOMEDIUM` once acknowledged writes may be lost.
     pub async fn truncate(&self, rq: &Request, truncate: Truncate) -> Result<(), Error> {
         self.check_usable()?;
-        // DIVERGES: the event loop goes on meanwhile; the C driver stops it. So it is with every other call that waits for a server
-        // while the node is open.
+        // DIVERGES: the event loop goes on meanwhile; the C driver blocks it. This holds for every call that waits for a server while
+        // the node is open.
         let (file, alignment) = (Arc::clone(&self.file), self.alignment);
         let change = self.file.begin_change();
         spawn_blocking(rq, move || {
@@ -74,24 +74,24 @@ impl Gluster {
     }
 }
 
-/// The block layer counts lengths in these, rounded up.
+/// The block layer rounds lengths up to a multiple of this many bytes.
 const SECTOR: u32 = 512;
 
-/// The next multiple of a power of two.
+/// Rounds `length` up to a multiple of `multiple`, which is a power of two.
 fn round_up(length: i64, multiple: u32) -> i64 {
     let last = i64::from(multiple.max(1).saturating_sub(1));
     length.saturating_add(last) & !last
 }
 
-/// Whether requests that are multiples of `alignment` end where the block layer sees the end of an image of that length.
+/// Whether `length`, rounded up to sectors as the block layer does, is a multiple of `alignment`.
 pub(super) fn is_whole(length: i64, alignment: u32) -> bool {
     let seen = round_up(length, SECTOR);
     seen == round_up(seen, alignment)
 }
 
-/// The length to give to an open image for the one that was asked for: its last request must not reach beyond the end.
+/// The length that an open image gets when the caller asks for `length`. The last aligned request must not reach beyond the end.
 fn fitting(old: i64, length: i64, alignment: u32, exact: bool) -> Result<i64, Error> {
-    // An image may have been opened with such an end; the block layer knows then, and has seen to it.
+    // The image may have had an unaligned end when it was opened. The block layer has allowed for that end.
     let stays = round_up(length, SECTOR) == round_up(old, SECTOR);
     if stays || is_whole(length, alignment) {
         return Ok(length);
@@ -103,7 +103,7 @@ fn fitting(old: i64, length: i64, alignment: u32, exact: bool) -> Result<i64, Er
     Ok(round_up(length, alignment))
 }
 
-/// Gives the file, which has the length `old`, a new one. If that fails half-way it gets its old one back.
+/// Changes the length of the file from `old` to `length`. If growing fails half-way, restores the old length.
 pub(super) fn resize(file: &File, old: i64, length: i64, mode: Preallocation) -> Result<(), Error> {
     if length == old {
         return Ok(());
@@ -129,7 +129,7 @@ pub(super) fn resize(file: &File, old: i64, length: i64, mode: Preallocation) ->
     };
     if grown.is_err() {
         // DIVERGES: an image that can't grow keeps its length; the C driver leaves it at the new one.
-        // Nobody was told of the new length yet. If this fails too, the first error is the one that matters.
+        // No caller has seen the new length yet. If this truncate fails too, the caller gets the first error.
         drop(file.truncate(old));
     }
     grown
@@ -146,7 +146,7 @@ fn zero(file: &File, range: ByteRange) -> Result<(), gfapi::Error> {
     Ok(())
 }
 
-/// The error of a step.
+/// Adds the action and the new length to an error of libgfapi.
 fn failed(what: &'static str, length: i64, source: gfapi::Error) -> Error {
     Error::Resize { what, length, source }
 }
@@ -186,11 +186,11 @@ mod tests {
         for (old, length, alignment) in [
             (4096, 8192, 4096),
             (8192, 0, 4096),
-            // What the block layer takes for 8192.
+            // The block layer rounds this length up to 8192.
             (4096, 8191, 4096),
             (4096, 1001, 512),
             (4096, 1001, 1),
-            // No other end than before.
+            // The length in sectors does not change.
             (4608, 4608, 4096),
             (4600, 4608, 4096),
         ] {

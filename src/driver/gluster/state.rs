@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What an open gluster node keeps.
+//! The state of an open gluster node.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
@@ -12,26 +12,28 @@ use crate::backend::gfapi::File;
 use crate::errno::{Errno, ToErrno};
 use crate::host::{qemu, RwLock};
 
-/// An open node. Shared by all requests, on whatever thread; a reopen makes a new one.
+/// An open node. Requests on all threads share it; a reopen replaces it.
 #[derive(Debug)]
 pub struct Gluster {
     pub(super) file: Arc<File>,
     pub(super) options: Options,
-    /// Bytes; requests must be multiples of it.
+    /// The request alignment, in bytes.
     pub(super) alignment: u32,
-    /// `cache.no-flush`: FUA is ignored. QEMU 7.2 leaves that to the driver, and so do later versions for writes of zeroes.
+    /// `cache.no-flush`: the driver ignores FUA. QEMU 7.2 leaves this to the driver, and so do later versions for writes of zeroes.
     pub(super) no_flush: bool,
-    /// Whether the last write had FUA. Discards and resizes have no such flag, and a guest without a write cache never flushes them. So
-    /// the node syncs them while this is set.
+    /// Whether the last write had FUA. Discards and resizes have no FUA flag, and a guest without a write cache never flushes them. So
+    /// the node syncs each discard and resize while this is set.
     pub(super) is_write_through: AtomicBool,
-    /// Who searches is alone here, so that a silent server keeps one thread per node; and so is who writes zeroes. Where the last hole
-    /// that was found ended, and data began, in bytes; a hint, which may have become wrong.
+    /// The offset, in bytes, at which the last hole found ended and data began. Only a hint: it may be out of date.
+    ///
+    /// The write lock also serialises block status queries and writes of zeroes, so a server that doesn't answer ties up only one
+    /// thread per node.
     pub(super) data_after_hole: RwLock<i64>,
     /// Whether a loss of acknowledged writes was reported.
     is_loss_reported: AtomicBool,
 }
 
-/// What a node does after a loss, to be added to the report of it.
+/// The end of the message about lost writes, if the node stays open.
 const NO_MORE_REQUESTS: &str = "; the node takes no more requests";
 
 /// Reports that acknowledged writes may be lost.
@@ -57,13 +59,13 @@ impl Gluster {
         }
     }
 
-    /// Closes the file, and waits for what the client still had to write. Blocks. Where some of it got lost that is reported.
+    /// Closes the file, and blocks until the client has written what it held back. Reports an error if acknowledged writes may be lost.
     pub fn close(self, name: impl FnOnce() -> String) {
         self.end(name, "");
     }
 
-    /// As [`Gluster::close`], for a node whose place `new` has taken: where something got lost that is of no use either, as after a
-    /// failed fsync.
+    /// As [`Gluster::close`], for a node that a reopen has replaced with `new`. If acknowledged writes may be lost, `new` becomes
+    /// unusable, as after a failed fsync.
     pub fn close_for(self, new: &Self, name: impl FnOnce() -> String) {
         new.file.inherit(&self.file);
         if let Some(errno) = self.end(name, NO_MORE_REQUESTS) {
@@ -72,14 +74,15 @@ impl Gluster {
         }
     }
 
-    /// Closes the file; the error if something got lost, by now or before.
+    /// Closes the file. Returns the error if acknowledged writes may have been lost, now or earlier.
     ///
-    /// A question for the size on disk may still wait for its answer, and has the file open. Where all acknowledged changes
-    /// are durable the file is left to it: nothing can get lost, and while a brick is away the answer may take long.
+    /// A thread that refreshes the size on disk may still hold the file open. If all acknowledged changes are durable, that thread
+    /// closes the file later: nothing can be lost, and its call may take long while a brick is down.
     fn end(self, name: impl FnOnce() -> String, consequence: &str) -> Option<Errno> {
         let Self { file, options, is_loss_reported, .. } = self;
         let lost = file.lost();
-        // DIVERGES: an error of closing counts, as writes that the client held back failed; the C driver ignores it.
+        // DIVERGES: an error of closing counts as a loss, because it means that writes which the client held back have failed. The C
+        // driver ignores the error.
         let closed = if file.is_at_risk() { file.close() } else { Ok(()) };
         let errno = lost.or_else(|| Some(closed.err()?.errno()))?;
         if !is_loss_reported.into_inner() {
@@ -95,7 +98,7 @@ impl Gluster {
         }
     }
 
-    /// What requests have to be multiples of, in bytes.
+    /// The request alignment, in bytes.
     #[must_use]
     pub fn alignment(&self) -> u32 {
         self.alignment
@@ -106,7 +109,7 @@ impl Gluster {
         offset.checked_rem(self.alignment.into()) == Some(0)
     }
 
-    /// Refuses to go on after a loss.
+    /// Fails once acknowledged writes may be lost.
     pub(super) fn check_usable(&self) -> Result<(), Error> {
         match self.file.lost() {
             None => Ok(()),

@@ -12,12 +12,12 @@ use crate::errno::{Errno, ToErrno};
 use crate::host::{spawn_blocking, spawn_waiting, Request};
 use crate::range::ByteRange;
 
-/// What a range is.
+/// Whether the start of a range is data or zeroes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BlockStatus {
-    /// How many bytes from the start of the range on are alike. May go beyond the range.
+    /// How many bytes from the start of the range have this status. May exceed the range.
     pub bytes: i64,
-    /// Whether they read as zeroes; else they are data.
+    /// True for zeroes, false for data.
     pub zero: bool,
 }
 
@@ -25,7 +25,7 @@ impl Gluster {
     /// Length of the file in bytes. QEMU remembers it for its queries, and asks only when it opens, resizes or activates the node.
     ///
     /// # Errors
-    /// The server's; `ENOMEDIUM` after a loss.
+    /// The server's; `ENOMEDIUM` once acknowledged writes may be lost.
     pub async fn length(&self, rq: &Request) -> Result<i64, Error> {
         self.check_usable()?;
         let file = Arc::clone(&self.file);
@@ -33,7 +33,7 @@ impl Gluster {
     }
 
     /// Bytes that the file was last known to occupy on its bricks. An old value is refreshed in the background.
-    // DIVERGES: the C driver waits for the server for as long as it takes, in the middle of query-block and with the monitor.
+    // DIVERGES: the C driver waits for the server without a time limit, which blocks query-block and the monitor.
     #[must_use]
     pub fn allocated(&self) -> i64 {
         self.file.allocated()
@@ -41,10 +41,10 @@ impl Gluster {
 
     /// Whether a range is data or zeroes.
     ///
-    /// Without `want_zero`, and where the library can't tell, everything is data; so is what may not have been written back yet.
+    /// Reports data without `want_zero`, where the library can't tell, and where the client may still hold back writes.
     ///
     /// # Errors
-    /// `ENOMEDIUM` after a loss; `ENOMEM`. What a server can't tell is data.
+    /// `ENOMEDIUM` once acknowledged writes may be lost; `ENOMEM`. A failed search is no error: the range counts as data.
     pub async fn block_status(
         &self,
         rq: &Request,
@@ -57,11 +57,11 @@ impl Gluster {
             return Ok(data);
         }
         let file = Arc::clone(&self.file);
-        // Before a thread is taken: one that waited for its turn would keep others from theirs.
+        // Take the lock before the thread: a thread that waited for the lock would be unavailable to other requests.
         let mut data_after_hole = self.data_after_hole.write(rq).await?;
-        // Whoever walks through an image comes here next, and has been told half of the answer.
+        // A caller that walks through the image asks next about the end of the last hole, where data is known to begin.
         let known_data = *data_after_hole == range.offset();
-        // Before the search: what a flush writes back meanwhile may come too late for it.
+        // Read this before the search: a concurrent flush may write data back too late for the search to find it.
         let unflushed = self.file.unflushed_by_all();
         let extent = spawn_waiting(rq, move || find_extent(&file, range.offset(), known_data)).await?;
         Ok(match extent {
@@ -77,18 +77,19 @@ impl Gluster {
     }
 }
 
-/// What begins at an offset, and where it ends.
+/// The data or the hole that begins at an offset, with its end offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Extent {
     Data(i64),
-    /// Without an end it reaches to the end of the file, or lies beyond it.
+    /// `None` if the hole reaches to the end of the file, or the offset is beyond the end.
     Hole(Option<i64>),
     Unknown,
 }
 
 /// Asks the server what begins at `offset`. Blocks.
 ///
-/// With `known_data` there was data a moment ago, which saves a question; if it has gone meanwhile the answer shows it.
+/// `known_data` says that there was data at `offset` a moment ago, which saves one seek. If the data is gone, the seek for a hole shows
+/// it.
 fn find_extent(file: &File, offset: i64, known_data: bool) -> Extent {
     if known_data {
         if let Ok(hole) = file.seek(offset, Target::Hole) {
@@ -102,7 +103,7 @@ fn find_extent(file: &File, offset: i64, known_data: bool) -> Extent {
         Ok(data) if data > offset => Extent::Hole(Some(data)),
         Ok(data) if data == offset => match file.seek(offset, Target::Hole) {
             Ok(hole) if hole > offset => Extent::Data(hole),
-            // A server that finds both a hole and data in one place, or nothing at all.
+            // The server reports both data and a hole at `offset`, or the seek has failed.
             Ok(_) | Err(_) => Extent::Unknown,
         },
         // Old servers can answer with an offset before the one asked for.
@@ -111,8 +112,8 @@ fn find_extent(file: &File, offset: i64, known_data: bool) -> Extent {
 }
 
 /// The status of a hole that reaches from the start of `range` to `end`, or to the end of the file.
-// DIVERGES: what was written since the last flush is data. The search overtakes writes that the client has acknowledged and holds
-// back, and the C driver believes it.
+// DIVERGES: what was written since the last flush counts as data. A search misses writes that the client has acknowledged but still
+// holds back, and the C driver reports them as a hole.
 fn hole(end: Option<i64>, range: ByteRange, alignment: u32, unflushed: Span) -> BlockStatus {
     let last = end.unwrap_or_else(|| range.end());
     if unflushed.meets(range.offset(), last) {
@@ -127,8 +128,8 @@ fn hole(end: Option<i64>, range: ByteRange, alignment: u32, unflushed: Span) -> 
     }
 }
 
-/// The status of what reaches from the start of `range` to `end`, in whole requests: data is rounded up, as at the end of a file, and
-/// zeroes are rounded down; what is then left of them is data.
+/// The status of the extent from the start of `range` to `end`, in multiples of `alignment`. Data is rounded up, for example at the end
+/// of the file. Zeroes are rounded down, and count as data if they are shorter than `alignment`.
 fn aligned(end: i64, range: ByteRange, alignment: u32, zero: bool) -> BlockStatus {
     let alignment = i64::from(alignment.max(1));
     let bytes = end.saturating_sub(range.offset());

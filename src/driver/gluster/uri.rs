@@ -3,15 +3,15 @@
 
 //! Gluster URIs: `gluster[+tcp|+unix]://[host[:port]]/volume/path[?socket=path]`.
 //!
-//! Pure text work. The same rules hold on every QEMU version, whichever URI library that version has
+//! Only parses text. The rules are the same with every QEMU version, whichever URI library that version uses
 //! (`block/gluster.c: qemu_gluster_parse_uri`).
 
 /// The port of glusterd.
 pub const DEFAULT_PORT: u16 = 24007;
-/// Who is asked when the URI names no host.
+/// The host of a URI that names none.
 const DEFAULT_HOST: &[u8] = b"localhost";
 
-/// Where to find a volume's description.
+/// The server that provides the volume's description (the volfile).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Server {
     /// Host name or address (IPv6 without brackets) and TCP port.
@@ -20,7 +20,7 @@ pub enum Server {
     Unix(Vec<u8>),
 }
 
-/// A URI, taken apart. All parts are decoded, not empty, and free of NULs.
+/// A parsed URI. All parts are decoded, not empty, and free of NULs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Uri {
     /// The server to ask.
@@ -34,16 +34,16 @@ pub struct Uri {
 /// Why a text is not a Gluster URI.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UriError {
-    /// The part before the first colon.
+    /// The scheme, which is the part before the first colon, is missing or unknown.
     #[error("the scheme must be gluster, gluster+tcp or gluster+unix")]
     Scheme,
     /// A percent sign without two hexadecimal digits, or an encoded NUL.
     #[error("a percent-encoded character is malformed")]
     Encoding,
-    /// The part after the host.
+    /// The port is not a number up to 65535.
     #[error("the port must be a number up to 65535")]
     Port,
-    /// Brackets that don't match or have something behind them.
+    /// The brackets of the host don't match, or something other than a port follows them.
     #[error("the host is malformed")]
     Host,
     /// No volume.
@@ -52,7 +52,7 @@ pub enum UriError {
     /// No path behind the volume.
     #[error("the path of the image within the volume is missing")]
     NoPath,
-    /// A query where there must be none.
+    /// A TCP URI has a query.
     #[error("parameters are allowed with gluster+unix only")]
     Query,
     /// gluster+unix needs `?socket=`, and nothing else, exactly once.
@@ -64,10 +64,10 @@ pub enum UriError {
 }
 
 impl Uri {
-    /// Takes a URI apart.
+    /// Parses a URI.
     ///
     /// # Errors
-    /// The first thing that is wrong with it.
+    /// The first fault in the URI.
     pub fn parse(text: &[u8]) -> Result<Self, UriError> {
         let (scheme, rest) = split_once(text, b':').ok_or(UriError::Scheme)?;
         let unix = match scheme {
@@ -76,7 +76,7 @@ impl Uri {
             // DIVERGES: gluster+rdma, in QEMU 7.2 another name of gluster+tcp, is unknown in every version.
             _ => return Err(UriError::Scheme),
         };
-        // The fragment, like user information, says nothing to us.
+        // The fragment is ignored, and so is user information.
         let rest = split_once(rest, b'#').map_or(rest, |(before, _)| before);
         let (rest, query) = split_once(rest, b'?').map_or((rest, None), |(rest, query)| (rest, Some(query)));
         let (authority, path) = match rest.strip_prefix(b"//") {
@@ -135,7 +135,7 @@ fn decode(text: &[u8]) -> Result<Vec<u8>, UriError> {
     Ok(decoded)
 }
 
-/// The first component, and what follows it without leading slashes.
+/// Splits a path into the volume (the first component) and the rest, without leading slashes.
 fn volume_and_path(path: &[u8]) -> Result<(Vec<u8>, Vec<u8>), UriError> {
     let path = strip_slashes(path);
     if path.is_empty() {
@@ -174,7 +174,7 @@ fn host_and_port(authority: &[u8]) -> Result<(Vec<u8>, u16), UriError> {
     };
     let port = match port {
         b"" => DEFAULT_PORT,
-        // As ever, 0 means that no port is given.
+        // As in the C driver, 0 means that no port is given.
         port => match parse_port(port).ok_or(UriError::Port)? {
             0 => DEFAULT_PORT,
             port => port,
@@ -194,7 +194,7 @@ pub fn parse_port(text: &[u8]) -> Option<u16> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// The value of the only parameter that there may be.
+/// The value of `socket`, which must be the only parameter of the query.
 fn socket(query: Option<&[u8]>) -> Result<Vec<u8>, UriError> {
     let mut socket = None;
     for parameter in query.unwrap_or_default().split(|&b| b == b'&').filter(|p| !p.is_empty()) {
