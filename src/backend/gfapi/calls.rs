@@ -5,17 +5,17 @@
 
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
-/// The calls of one file that are in flight, in two groups: when the older one is empty the other takes its place, so what is in the
-/// older one was there at the last tick.
+/// Counts the calls of one file that are in flight, in two groups. New calls join the newer group. A tick that finds the older group
+/// empty swaps the two, so every call in the older group was already in flight at the last tick.
 #[derive(Debug, Default)]
 pub(super) struct Calls {
     newer: AtomicUsize,
     in_flight: [AtomicUsize; 2],
-    /// For how many ticks there has been the same older group.
+    /// The number of ticks since the groups were last swapped.
     ticks: AtomicU32,
 }
 
-/// A call in flight.
+/// A guard that counts a call as in flight.
 #[derive(Debug)]
 pub(super) struct Call<'a>(&'a AtomicUsize);
 
@@ -35,7 +35,7 @@ impl Calls {
         }
     }
 
-    /// Says that a call begins; it has ended when the answer is dropped.
+    /// Counts a call as in flight until the guard is dropped.
     pub(super) fn begin(&self) -> Call<'_> {
         let group = self.group(self.newer.load(Ordering::Relaxed));
         group.fetch_add(1, Ordering::SeqCst);
@@ -47,7 +47,7 @@ impl Calls {
         self.in_flight.iter().any(|group| group.load(Ordering::SeqCst) > 0)
     }
 
-    /// For how many ticks the oldest call has been in flight, at least; 0 if there was none at the last one.
+    /// Counts a tick, and returns a lower bound of the oldest call's age in ticks; 0 if no call was in flight at the last tick.
     pub(super) fn tick(&self) -> u32 {
         let newer = self.newer.load(Ordering::Relaxed);
         let older = newer ^ 1;
@@ -73,7 +73,7 @@ mod tests {
         let newer = calls.begin();
         assert_eq!((calls.tick(), calls.tick()), (1, 2));
         drop(old);
-        // The other one was there at the last tick, but nobody has counted since when.
+        // The newer call was in flight at the last tick, but its age only counts from the swap of the groups.
         assert_eq!((calls.tick(), calls.tick()), (0, 1));
         drop(newer);
         assert_eq!((calls.tick(), calls.any()), (0, false));

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Connections shared between nodes: the last user leaves one idle, and the next node with the same specification takes it over.
+//! Connections shared between nodes. A connection stays idle after its last user, and the next node with the same specification reuses
+//! it.
 
 use std::ffi::CStr;
 use std::sync::Arc;
@@ -16,10 +17,10 @@ use super::registry::registry;
 use super::volume::{settle_deadline, Volume, VolumeSpec};
 use crate::errno::Errno;
 
-/// A share in a live connection.
+/// A counted reference to a live connection.
 ///
 /// # Invariants
-/// The cell is initialised, and its entry, while it is in the registry, counts this share.
+/// The cell is initialised. While the registry has an entry for the cell, the entry's `users` counts this reference.
 #[derive(Debug)]
 pub struct Connection {
     volume: Arc<OnceCell<Volume>>,
@@ -27,9 +28,9 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// A connection to that volume: a live one with the same specification, or a new one.
+    /// Returns a live connection that matches `spec`, or makes a new one.
     ///
-    /// Blocks on the network for a new one.
+    /// Blocks on the network for a new connection.
     ///
     /// # Errors
     /// What libgfapi gives for a server that can't be reached (`ENOTCONN`, `ETIMEDOUT`, ...) or a volume that is not there.
@@ -37,7 +38,7 @@ impl Connection {
         Self::acquire_as(spec, false)
     }
 
-    /// The same, but nobody else uses it until it is given back: for [`Connection::settle`].
+    /// As [`Connection::acquire`], but the caller has the connection exclusively until it drops it. [`Connection::settle`] needs this.
     ///
     /// # Errors
     /// As for [`Connection::acquire`].
@@ -53,12 +54,12 @@ impl Connection {
                 share
             }
             Err(error) => {
-                // Clients that wait for their end are in the way, and perhaps there was no thread for it before.
+                // Too many clients wait to be ended, perhaps because a reaper could not be started earlier.
                 need_reaper(registry);
                 return Err(error);
             }
         };
-        // Another node may be connecting with the same specification; then this waits for its outcome.
+        // If another node is connecting with the same specification, this call waits for that attempt.
         let connected = volume.get_or_try_init(|| {
             let volume = Volume::new(spec)?;
             match volume.init(spec) {
@@ -69,7 +70,7 @@ impl Connection {
                 }
             }
         });
-        // INVARIANT: `share` counted this one, and the cell is initialised from here on, or the share goes back below.
+        // INVARIANT: `share` has counted this reference. On success the cell is initialised; on failure `leave` undoes the count.
         match connected.map(drop) {
             Ok(()) => Ok(Self { volume, was_idle }),
             Err(error) => {
@@ -84,12 +85,12 @@ impl Connection {
     /// # Errors
     /// The server's.
     pub fn unlink(&self, path: &CStr) -> Result<(), Error> {
-        self.note_change()?;
+        self.mark_changed()?;
         self.volume()?.unlink(path)
     }
 
-    /// Waits until the client has done what follows from changes, after the files are closed (see `exit.rs`); for a private
-    /// connection. Gives up after a minute, when what hangs is nothing that the next user of a file could run into.
+    /// Waits until the client has finished the background work for changes of closed files (see `exit.rs`). Only for a private
+    /// connection. Gives up after a minute: a call that still hangs by then can't affect the next user of a file.
     pub fn settle(&self) {
         if let Some(volume) = self.volume.get() {
             volume.settle(settle_deadline());
@@ -101,24 +102,24 @@ impl Connection {
         Arc::as_ptr(&self.volume).addr()
     }
 
-    /// Whether nobody used the connection when this share was taken: it may have gone stale meanwhile.
+    /// Whether the connection was idle when it was acquired, and so may be stale.
     #[must_use]
     pub fn was_idle(&self) -> bool {
         self.was_idle
     }
 
-    /// Takes the connection out of the registry, so that the next one to ask gets a new one.
+    /// Stops the reuse of this connection: the next `acquire` makes a new one.
     pub fn retire(&self) {
         let mut registry = registry();
         if let Some(entry) =
             registry.entries.iter_mut().find(|entry| Arc::ptr_eq(&entry.volume, &self.volume))
         {
-            // A specification without servers equals nobody's; the entry goes when its users have gone.
+            // A specification without servers matches no node. A reaper removes the entry once it has no users.
             entry.spec.servers.clear();
         }
     }
 
-    /// One more share.
+    /// Another counted reference to this connection.
     pub(super) fn share(&self) -> Self {
         let mut registry = registry();
         if let Some(entry) =
@@ -127,13 +128,13 @@ impl Connection {
             entry.users = entry.users.saturating_add(1);
         }
         drop(registry);
-        // INVARIANT: counted above; this share's own cell is initialised.
+        // INVARIANT: the reference was counted above, and the cell of `self` is initialised.
         Self { volume: Arc::clone(&self.volume), was_idle: false }
     }
 
-    /// Says that something may be changed through the connection: what follows from it is not lost when the process exits.
-    pub(super) fn note_change(&self) -> Result<(), Error> {
-        if self.volume()?.note_change() {
+    /// Records that a file may be changed through the connection, so that the process waits at exit for the client's background work.
+    pub(super) fn mark_changed(&self) -> Result<(), Error> {
+        if self.volume()?.mark_changed() {
             wait_at_exit();
         }
         Ok(())
@@ -151,13 +152,13 @@ impl Drop for Connection {
     }
 }
 
-/// A user of the connection leaves.
+/// Releases one reference to a connection.
 fn leave(volume: Arc<OnceCell<Volume>>) {
     let mut registry = registry();
     let Some(index) = registry.entries.iter().position(|entry| Arc::ptr_eq(&entry.volume, &volume)) else {
         return;
     };
-    // Under the lock: whoever finds an entry without users must hold the only reference to its client, to end it.
+    // Drop the reference under the mutex: a reaper that finds an entry without users needs the only reference to end the client.
     drop(volume);
     let Some(entry) = registry.entries.get_mut(index) else { return };
     entry.users = entry.users.saturating_sub(1);
@@ -166,7 +167,7 @@ fn leave(volume: Arc<OnceCell<Volume>>) {
         return;
     }
     if entry.volume.get().is_none() {
-        // It never came to life.
+        // The client never connected.
         registry.entries.swap_remove(index);
         return;
     }

@@ -23,7 +23,7 @@ pub struct Change {
     failures: u64,
 }
 
-/// The place of a change in the order in which the client has completed changes, from 1.
+/// The sequence number of a change, from 1, in the order in which the client has completed the changes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Sequence(u64);
 
@@ -35,9 +35,9 @@ struct Counts {
     acknowledged: Sequence,
     /// The last change that was complete when a successful fsync began.
     synced: Sequence,
-    /// How many failures have lost nothing that was acknowledged.
+    /// How many fsyncs and closes have failed while all acknowledged changes were durable.
     failures: u64,
-    /// The error of the last one.
+    /// The error of the last such failure.
     last_failure: Option<Errno>,
 }
 
@@ -110,7 +110,7 @@ impl Durability {
         counts.synced = counts.synced.max(sequence);
     }
 
-    /// Whether a successful fsync has covered that change.
+    /// Whether a successful fsync has covered the change `sequence`.
     pub(super) fn is_synced(&self, sequence: Sequence) -> bool {
         self.lock().synced >= sequence
     }
@@ -132,7 +132,7 @@ impl Durability {
         }
     }
 
-    /// Why acknowledged changes may be lost, if they may.
+    /// The error because of which acknowledged changes may be lost, if any.
     pub(super) fn lost(&self) -> Option<Errno> {
         self.lost.get().copied()
     }

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What a libgfapi call fails with.
+//! The error of a libgfapi call.
 
 use crate::errno::{Errno, ToErrno};
 
@@ -11,7 +11,7 @@ use crate::errno::{Errno, ToErrno};
 pub struct Error {
     /// The function that failed.
     pub op: &'static str,
-    /// Why.
+    /// The errno of the call.
     pub errno: Errno,
 }
 

@@ -1,11 +1,12 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What a process waits for when it exits.
+//! The exit handler, which waits for the background work of Gluster's client.
 //!
-//! Gluster's client goes on after `glfs_close`. Up to a second after the last write, or later, it writes the size of a file on a
-//! dispersed volume, and takes back the marks for healing on every volume with copies. Without that the image may end too early, for
-//! every client. `glfs_fini` waits for it, and then takes 5 to 10 seconds that are of no use to a process that exits.
+//! The client keeps working after `glfs_close`. A second after the last write, or even later, it writes the size of a file on a
+//! dispersed volume, and clears the marks for healing on every volume with copies. If the process exits first, all clients may see an
+//! image that is too short. `glfs_fini` waits for this work, but then takes another 5 to 10 seconds that an exiting process doesn't
+//! need.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, PoisonError};
@@ -15,29 +16,29 @@ use super::registry::{registry, CHANGED};
 use super::volume::{settle_deadline, SETTLE_TIMEOUT};
 use crate::host::{qemu, unwind};
 
-/// The process that waits when it exits; 0 for none. A child that was forked has none of the library's threads.
+/// The id of the process that registered the handler; 0 for none. A forked child must not wait: it has none of the library's threads.
 static PROCESS: AtomicU32 = AtomicU32::new(0);
 
-/// Has the process wait when it exits. For the first connection that something is changed through, when it is there: exit handlers run
-/// in reverse order, and this one needs what the library's own ones take down.
+/// Registers the exit handler, once per process. Called before the first change through a connection, when the connection is up: exit
+/// handlers run in reverse order, and this handler must run before the library's own handlers take the library down.
 pub(super) fn wait_at_exit() {
     let process = std::process::id();
     if PROCESS.swap(process, Ordering::Relaxed) != process {
-        // SAFETY: the handler can be called at any time, and lives as long as the process. It can only fail for want of memory.
+        // SAFETY: the handler can be called at any time, and lives as long as the process. `atexit` fails only if memory is short.
         unsafe { libc::atexit(at_exit) };
     }
 }
 
-/// The exit handler. On the thread that called `exit`, with all others still running.
+/// The exit handler. Runs on the thread that called `exit`, while all other threads still run.
 extern "C" fn at_exit() {
     if PROCESS.load(Ordering::Relaxed) != std::process::id() {
         return;
     }
-    // Nobody is left to hear of a panic, which has printed its message.
+    // A panic has printed its message, and there is no caller to report it to.
     drop(unwind::catch(wait));
 }
 
-/// Waits until every connection has done what its files have left it.
+/// Waits until every client has finished its background work, or until the deadline.
 fn wait() {
     let deadline = settle_deadline();
     let volumes: Vec<_> = registry().entries.iter().map(|entry| Arc::clone(&entry.volume)).collect();
@@ -45,7 +46,7 @@ fn wait() {
     for volume in &volumes {
         is_done &= volume.get().is_none_or(|volume| volume.settle(deadline));
     }
-    // Those that a thread is about to end.
+    // Also wait for the clients that a reaper has already taken out of the registry.
     let left = deadline.saturating_duration_since(Instant::now());
     let (registry, _) = CHANGED
         .wait_timeout_while(registry(), left, |registry| registry.settling > 0)

@@ -23,7 +23,7 @@ use super::error::Error;
 use super::last_hole::{LastHole, Moment};
 use super::state::{State, Unblock};
 use super::unflushed::Span;
-use super::watch::{begin_call, help};
+use super::watch::{begin_call, spawn_helper};
 use crate::errno::Errno;
 use crate::host::{block_on, Completion, Request, RwLock, Token};
 use crate::iov::GuestIov;
@@ -34,10 +34,10 @@ use crate::sys::gfapi::{
     glfs_zerofill, glfs_zerofill_async,
 };
 
-/// How errors name a search.
+/// The name of the seek call in errors.
 const LSEEK: &str = "glfs_lseek";
 
-/// What is looked for.
+/// What [`File::seek`] looks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
     /// The next data.
@@ -53,10 +53,10 @@ pub enum Target {
 #[derive(Debug)]
 pub struct File {
     fd: NonNull<glfs_fd>,
-    /// A second descriptor of the file, for searches alone. `glfs_lseek` answers with the descriptor's position, which every read
-    /// and write moves when it ends.
+    /// A second descriptor of the file, used only for seeks. `glfs_lseek` returns the descriptor's position, which every read and write
+    /// moves when it completes.
     seeker: Option<Mutex<NonNull<glfs_fd>>>,
-    /// Bytes that the bricks have known of since the last time that they told the length; it may have grown.
+    /// A lower bound of the length, in bytes: the last length that the bricks reported, lowered by truncates since then.
     known_length: AtomicI64,
     /// Bytes that the file occupied on its bricks at the last [`File::length`], and when that call began.
     allocated: Mutex<Option<(i64, Moment)>>,
@@ -65,7 +65,7 @@ pub struct File {
     /// Held during the fsync of [`File::commit`], so that the changes which complete meanwhile share the next one.
     committing: RwLock<()>,
     state: Arc<State>,
-    /// How closing it went.
+    /// The result of closing the file. `Drop` sets it, and [`File::close`] waits for it.
     closed: Arc<OnceCell<Result<(), Error>>>,
     /// Dropped after the file is closed, because `Drop` runs before the fields go.
     connection: Connection,
@@ -83,28 +83,28 @@ impl File {
     /// The server's; `ENOMEM`.
     pub fn open(connection: &Connection, path: &CStr, flags: i32) -> Result<Arc<Self>, Error> {
         if flags & libc::O_ACCMODE != libc::O_RDONLY {
-            connection.note_change()?;
+            connection.mark_changed()?;
         }
         let mut file = Self::new(connection.volume()?.open(path, flags)?, connection, path);
         // SAFETY: `fd` is valid (type invariant).
         let seeker = unsafe { glfs_dup(file.fd.as_ptr()) };
-        // INVARIANT: it is new, and nobody else has it.
+        // INVARIANT: the descriptor is new, and only this file has it.
         file.seeker = Some(Mutex::new(NonNull::new(seeker).ok_or_else(|| Error::last("glfs_dup"))?));
         Ok(file.listed())
     }
 
-    /// Creates a file with the flags of `open(2)`, for its owner alone. [`File::seek`] doesn't work with it. Blocks on the network.
+    /// Creates a file with the flags of `open(2)` and mode 0600. [`File::seek`] doesn't work on it. Blocks on the network.
     ///
     /// # Errors
     /// The server's.
     pub fn create(connection: &Connection, path: &CStr, flags: i32) -> Result<Arc<Self>, Error> {
-        connection.note_change()?;
+        connection.mark_changed()?;
         Ok(Self::new(connection.volume()?.create(path, flags)?, connection, path).listed())
     }
 
     /// Wraps a new descriptor of `connection`'s.
     fn new(fd: NonNull<glfs_fd>, connection: &Connection, path: &CStr) -> Self {
-        // INVARIANT: the caller has just opened it.
+        // INVARIANT: the caller has just opened `fd`.
         Self {
             fd,
             seeker: None,
@@ -118,7 +118,7 @@ impl File {
         }
     }
 
-    /// The same file, for everybody, and in the list of open ones.
+    /// Puts the file into an `Arc`, and adds it to the list of open files.
     fn listed(self) -> Arc<Self> {
         let file = Arc::new(self);
         let listed: Arc<dyn Unblock> = Arc::<Self>::clone(&file);
@@ -132,7 +132,7 @@ impl File {
         &self.connection
     }
 
-    /// What was written by whatever node of the same image, but may not be on the bricks yet, or more.
+    /// A span that covers all writes which may not be on the bricks yet, from every node of the same image.
     #[must_use]
     pub fn unflushed_by_all(&self) -> Span {
         self.state.unflushed_by_all()
@@ -144,7 +144,7 @@ impl File {
         self.state.durability.is_at_risk()
     }
 
-    /// Takes over the changes that are at risk in `old`, the same image before a reopen. Closing a file makes nothing durable.
+    /// Takes over the unsynced changes of `old`, the file of the same image before a reopen. Closing `old` does not make them durable.
     pub fn inherit(&self, old: &Self) {
         if old.is_at_risk() {
             self.state.durability.inherit();
@@ -159,7 +159,7 @@ impl File {
     /// Ends a change whose calls have succeeded. The change is at risk until the next fsync.
     ///
     /// # Errors
-    /// That of an fsync or a close that has failed since the change began: the client may have dropped the change.
+    /// The error of an fsync or a close that has failed since the change began: the client may have dropped the change.
     pub fn acknowledge(&self, change: &Change) -> Result<(), Errno> {
         self.state.durability.acknowledge(change)
     }
@@ -180,27 +180,27 @@ impl File {
         durability.check(change)
     }
 
-    /// Why acknowledged writes are lost, if they are.
+    /// The error because of which acknowledged writes may be lost, if any.
     #[must_use]
     pub fn lost(&self) -> Option<Errno> {
         self.state.durability.lost()
     }
 
-    /// Notes that acknowledged writes are lost.
+    /// Records that acknowledged writes may be lost.
     pub fn lose(&self, errno: Errno) {
         self.state.durability.lose(errno);
     }
 
-    /// Looks for data or a hole from `offset` on; the result is in bytes from the beginning of the file. One search at a time.
+    /// Searches for data or a hole from `offset` on, and returns its offset in bytes. Searches of one file are serialised.
     ///
     /// # Errors
-    /// `ENXIO` if there is no data from `offset` on, else the server's; `ESTALE` if the client searches a copy that is no longer the
-    /// file; `ENOTSUP` for a file that was just created.
-    // DIVERGES: on a descriptor of its own. The C driver searches on the one that it reads and writes with, and a request that ends
-    // meanwhile puts its own end in the place of the answer.
+    /// `ENXIO` if there is no data from `offset` on; `ESTALE` if the client searches the old copy of a file that a rebalance has moved;
+    /// `ENOTSUP` for a file from [`File::create`]; else the server's.
+    // DIVERGES: on a descriptor of its own. The C driver seeks on the descriptor that it reads and writes with, so a request that
+    // completes meanwhile replaces the result with its own end offset.
     pub fn seek(&self, offset: i64, target: Target) -> Result<i64, Error> {
-        // DIVERGES: no search begins at the end of a file. On a dispersed volume it makes the client forget which bricks are good, and a
-        // write that comes at the same moment is lost.
+        // DIVERGES: no search begins at the end of a file. On a dispersed volume such a search makes the client forget which bricks are
+        // good, and a concurrent write is lost.
         if offset >= self.known_length.load(Ordering::Relaxed) && offset >= self.length()? {
             return Err(Error { op: LSEEK, errno: Errno::ENXIO });
         }
@@ -210,45 +210,46 @@ impl File {
         }
     }
 
-    /// Looks for data from `offset` on, which is before the end of the file. That there is none has to be confirmed.
+    /// Searches for data from `offset` on, which is before the end of the file. The result "no data" is confirmed by a second search.
     fn search_data(&self, offset: i64) -> Result<i64, Error> {
         let is_hole =
             |result: &Result<i64, Error>| result.as_ref().is_err_and(|error| error.errno == Errno::ENXIO);
-        // Both before the search, and in this order: a write that is counted is also in the span.
+        // Read both before the search, and in this order: then every write that `now` counts is also in `unflushed`.
         let now = self.now();
         let unflushed = self.unflushed_by_all();
         let first = self.search(offset, Target::Data);
         let last_hole = || self.last_hole.lock().unwrap_or_else(PoisonError::into_inner);
-        // A move alone doesn't change what is data.
+        // A recently confirmed hole needs no second search: a rebalance doesn't turn a hole into data.
         if !is_hole(&first) || last_hole().is_some_and(|hole| hole.reaches(offset, now)) {
             return first;
         }
         let result = self.search_again(offset);
-        // What the client holds back becomes data without another change.
+        // Don't cache a hole that has unflushed writes: they become data later, and the count of changes would not show it.
         if is_hole(&result) && !unflushed.meets(offset, i64::MAX) {
             *last_hole() = Some(LastHole { start: offset, found: now });
         }
         result
     }
 
-    /// Looks for data where a search has found none from `offset` on, which is before the end of the file.
+    /// Repeats a search that has found no data from `offset` on, which is before the end of the file.
     ///
-    /// A rebalance moves a file to another brick, and empties the old copy. The client goes on to search the old one until another call
-    /// tells it of the move. Each search may be the first one that looks at the new copy, as requests go on meanwhile.
-    // DIVERGES: data is looked for again once the file is known to have a byte at the offset. The C driver takes the emptied copy for the
-    // file, and so data for a hole.
+    /// A rebalance moves a file to another brick, and empties the old copy. The client keeps searching the old copy until another call
+    /// reveals the move. Requests run concurrently, so any of the searches may be the first to reach the new copy.
+    // DIVERGES: data is looked for again once the file is known to have a byte at the offset. The C driver searches the emptied copy,
+    // and so reports data as a hole.
     fn search_again(&self, offset: i64) -> Result<i64, Error> {
         if self.search(offset, Target::Hole).is_err() {
-            // This tells the client of the move, unless it remembers the answer to an earlier call.
+            // The fstat reveals the move to the client, unless the client answers it from its cache.
             self.length()?;
             let stale = |_| Error { op: LSEEK, errno: Errno::from_code(libc::ESTALE) };
             self.search(offset, Target::Hole).map_err(stale)?;
         }
-        // If that was still the old copy, it was not empty yet, and the first answer was right. Else this one is.
+        // If the search for a hole still reached the old copy, that copy was not empty yet, and the first result was right. Otherwise
+        // this search reaches the new copy.
         self.search(offset, Target::Data)
     }
 
-    /// Has the client search.
+    /// Calls `glfs_lseek` on the descriptor for seeks.
     fn search(&self, offset: i64, target: Target) -> Result<i64, Error> {
         let whence = match target {
             Target::Data => libc::SEEK_DATA,
@@ -256,14 +257,14 @@ impl File {
         };
         let seeker = self.seeker.as_ref().ok_or(Error { op: LSEEK, errno: Errno::ENOTSUP })?;
         let fd = seeker.lock().unwrap_or_else(PoisonError::into_inner);
-        // SAFETY: the descriptor is valid (type invariant). Its position is nobody else's while the lock is held.
+        // SAFETY: the descriptor is valid (type invariant). No other thread moves its position while the mutex is held.
         let ret = unsafe { glfs_lseek(fd.as_ptr(), offset, whence) };
         let result = Error::check(LSEEK, ret);
         drop(fd);
         result
     }
 
-    /// The present moment.
+    /// The current time and count of changes.
     fn now(&self) -> Moment {
         Moment { time: Instant::now(), changes: self.state.changes_by_all() }
     }
@@ -273,9 +274,14 @@ impl File {
     #[must_use]
     pub fn allocated(self: &Arc<Self>) -> i64 {
         let last = *self.allocated.lock().unwrap_or_else(PoisonError::into_inner);
-        if !last.is_some_and(|(_, asked)| asked.is_recent(self.now())) {
+        if !last.is_some_and(|(_, began)| began.is_recent(self.now())) {
             // After an error the old value stays, and the next call tries again.
-            help(&self.state, &Arc::downgrade(self), |state| &state.is_refreshed, |file| drop(file.length()));
+            spawn_helper(
+                &self.state,
+                &Arc::downgrade(self),
+                |state| &state.is_refreshed,
+                |file| drop(file.length()),
+            );
         }
         last.map_or(0, |(bytes, _)| bytes)
     }
@@ -285,10 +291,10 @@ impl File {
     /// # Errors
     /// The server's.
     pub fn length(&self) -> Result<i64, Error> {
-        /// `st_blocks` counts in these.
+        /// The unit of `st_blocks`, in bytes.
         const BLOCK: i64 = 512;
         let _call = begin_call(&self.state);
-        let asked = self.now();
+        let began = self.now();
         let mut stat = MaybeUninit::<libc::stat>::zeroed();
         // SAFETY: `fd` is valid (type invariant), and `stat` is a writable struct stat.
         let ret = unsafe { glfs_fstat(self.fd.as_ptr(), stat.as_mut_ptr()) };
@@ -298,12 +304,11 @@ impl File {
         self.known_length.store(stat.st_size, Ordering::Relaxed);
         self.state.number.store(stat.st_ino, Ordering::Relaxed);
         let allocated = stat.st_blocks.saturating_mul(BLOCK);
-        *self.allocated.lock().unwrap_or_else(PoisonError::into_inner) = Some((allocated, asked));
+        *self.allocated.lock().unwrap_or_else(PoisonError::into_inner) = Some((allocated, began));
         Ok(stat.st_size)
     }
 
-    /// Reads `bytes` bytes from the beginning of the file into memory of its own, which is thrown away: whether a request of that
-    /// size is allowed.
+    /// Tests whether the bricks accept a request of `bytes` bytes, by reading the start of the file into a scratch buffer.
     ///
     /// # Errors
     /// `EINVAL` if the bricks demand a larger alignment (`O_DIRECT`), else the server's; `ENOMEM`.
@@ -317,9 +322,9 @@ impl File {
         Error::check(OP, i64::try_from(ret).unwrap_or(-1)).map(drop)
     }
 
-    /// Says that a call begins that changes the file, but is no write; it has ended when the answer is dropped.
+    /// Registers a call that changes the file but is not a write. The call counts as in flight until the guard is dropped.
     fn begin_changing_call(&self) -> Call<'_> {
-        self.state.note_change();
+        self.state.count_change();
         begin_call(&self.state)
     }
 
@@ -346,7 +351,7 @@ impl File {
         Error::check("glfs_fallocate", ret.into()).map(drop)
     }
 
-    /// Writes zeroes to a range, waiting for it.
+    /// Writes zeroes to a range. Blocks.
     ///
     /// # Errors
     /// The server's.
@@ -357,29 +362,30 @@ impl File {
         Error::check("glfs_zerofill", ret.into()).map(drop)
     }
 
-    /// Closes the file when nobody else uses it any more, and waits for that and for what the client still had to write.
+    /// Drops this reference, and blocks until the last reference is gone and the file is closed. Closing writes what the client held
+    /// back.
     ///
     /// # Errors
-    /// What went wrong with it. The file is closed all the same.
+    /// The error of closing. The file is closed in any case.
     pub fn close(self: Arc<Self>) -> Result<(), Error> {
         let closed = Arc::clone(&self.closed);
         drop(self);
         closed.wait().clone()
     }
 
-    /// Does something whose answer may tell of lost writes.
-    fn ask_by(&self, call: impl FnOnce() -> Result<(), Error>) -> Result<(), Error> {
+    /// Runs `call`, which closes descriptors, as a sync call (see `state.rs`): its error may report lost writes.
+    fn run_sync_call(&self, call: impl FnOnce() -> Result<(), Error>) -> Result<(), Error> {
         let id = Arc::as_ptr(&self.state).addr();
-        State::ask(&self.state, id);
+        State::begin_sync(&self.state, id);
         let result = call();
-        State::answer(id, result.as_ref().err().map(|error| error.errno));
+        State::end_sync(id, result.as_ref().err().map(|error| error.errno));
         result
     }
 
-    /// Closes both descriptors, whatever becomes of each; the first error.
+    /// Closes both descriptors, even if one close fails. Returns the first error.
     ///
     /// # Safety
-    /// They are not used again.
+    /// The descriptors are not used again.
     unsafe fn close_descriptors(&self) -> Result<(), Error> {
         let seeker =
             self.seeker.as_ref().map(|seeker| *seeker.lock().unwrap_or_else(PoisonError::into_inner));
@@ -389,7 +395,7 @@ impl File {
         first.and(unsafe { close(self.fd) })
     }
 
-    /// Reads into a request's memory, without the memory's first `skip` bytes, from `offset` on; the number of bytes.
+    /// Reads from `offset` on into `iov`, skipping the first `skip` bytes of `iov`. Returns the number of bytes read.
     ///
     /// # Errors
     /// The server's.
@@ -409,7 +415,7 @@ impl File {
         Errno::check(read.await?)
     }
 
-    /// Writes a request's memory, without the memory's first `skip` bytes, to `range`, which is not empty; the number of bytes.
+    /// Writes `iov`, without its first `skip` bytes, to `range`, which is not empty. Returns the number of bytes written.
     ///
     /// # Errors
     /// The server's.
@@ -422,7 +428,7 @@ impl File {
     ) -> Result<i64, Errno> {
         let _call = begin_call(&self.state);
         let _writing = self.state.unflushed.write(range);
-        self.state.note_change();
+        self.state.count_change();
         let written = self.vectored(request, iov, skip, |fd, elements, count, data| {
             // SAFETY: as in `preadv`; the library copies the data before it returns.
             unsafe { glfs_pwritev_async(fd, elements, count, range.offset(), 0, COMPLETED, data) }
@@ -433,15 +439,16 @@ impl File {
     /// Makes everything durable that was acknowledged.
     ///
     /// # Errors
-    /// The server's; `ENOMEM` if nobody could be asked. Once acknowledged changes may be lost ([`File::lost`]), always the reason for that.
+    /// The server's; `ENOMEM` if memory ran out before libgfapi was called. Once acknowledged changes may be lost, always the error
+    /// of [`File::lost`].
     pub async fn fsync(&self, request: &Request) -> Result<(), Errno> {
         self.check_lost()?;
         let _call = begin_call(&self.state);
         let flush = self.state.unflushed.begin_flush();
         let covered = self.state.durability.completed();
-        // DIVERGES: an fsync that overlaps an earlier one is repeated. Gluster skips the shards that the earlier one is syncing, even if
-        // they were written since it began. When the repetition begins, every fsync under way began after the changes in `covered`.
-        let overlaps = self.state.is_answer_missing();
+        // DIVERGES: an fsync that overlaps an earlier one is repeated. Gluster skips the shards that the earlier fsync is syncing, even
+        // if they were written since it began. When the second call begins, every fsync in flight began after the changes in `covered`.
+        let overlaps = self.state.is_sync_in_flight();
         let mut synced = self.sync_once(request).await;
         if overlaps && synced.is_ok() && self.lost().is_none() {
             synced = self.sync_once(request).await;
@@ -458,28 +465,28 @@ impl File {
         self.lost().map_or(Ok(()), Err)
     }
 
-    /// Calls fsync, and waits for the answers to all other calls that may tell of lost writes.
+    /// Calls fsync once, and then waits for the other sync calls of the same image that are in flight.
     async fn sync_once(&self, request: &Request) -> Result<(), Errno> {
         let synced = request.submit(|token| {
             let data = token.as_raw();
-            State::ask(&self.state, data.addr());
+            State::begin_sync(&self.state, data.addr());
             // SAFETY: `fd` is valid (type invariant).
             let result = submitted(unsafe { glfs_fsync_async(self.fd.as_ptr(), SYNCED, data) });
             if let Err(errno) = result {
-                State::answer(data.addr(), Some(errno));
+                State::end_sync(data.addr(), Some(errno));
             }
             result
         });
         Errno::check(synced.await?)?;
-        // The error may be in the answer to another flush, or to somebody who closes the file.
-        let answered = request.submit(|token| {
-            State::when_answered(&self.state, token.signal());
+        // The client may have reported a lost write to another fsync, or to a close.
+        let others_ended = request.submit(|token| {
+            State::wake_after_syncs(&self.state, token.signal());
             Ok(())
         });
-        answered.await.map(drop)
+        others_ended.await.map(drop)
     }
 
-    /// Gives back the space of a range.
+    /// Deallocates a range.
     ///
     /// # Errors
     /// The server's.
@@ -505,7 +512,7 @@ impl File {
         Errno::check(zeroed.await?).map(drop)
     }
 
-    /// Submits a call that takes an element array.
+    /// Submits a call that takes an array of `iovec`: `iov` without its first `skip` bytes.
     fn vectored(
         &self,
         request: &Request,
@@ -523,7 +530,7 @@ impl File {
         })
     }
 
-    /// Submits any other call.
+    /// Submits a call that transfers no data.
     fn submit(&self, request: &Request, call: impl FnOnce(*mut glfs_fd, *mut c_void) -> c_int) -> Completion {
         request.submit(|token| submitted(call(self.fd.as_ptr(), token.as_raw())))
     }
@@ -531,8 +538,8 @@ impl File {
 
 impl Unblock for File {
     fn retry_writes(&self) {
-        // Any call would do, and nobody wants the answer. If it gets none either, it counts as one that has to be helped: who closes the
-        // file waits for it.
+        // Any call makes the client retry, and the result is not needed. If this call hangs too, the watchdog has to unblock it like
+        // any other, because `File::close` waits for it.
         drop(self.length());
     }
 
@@ -540,12 +547,12 @@ impl Unblock for File {
         if let Ok(Ok(())) = block_on(async |rq| self.fsync(rq).await) {
             return;
         }
-        // What waits behind the writes that are lost ends when a descriptor is closed.
+        // Closing a descriptor ends the calls that are queued behind the lost writes.
         // SAFETY: `fd` is valid (type invariant).
         let fd = unsafe { glfs_dup(self.fd.as_ptr()) };
         if let Some(fd) = NonNull::new(fd) {
-            // SAFETY: it is new, and nobody else has it.
-            drop(self.ask_by(|| unsafe { close(fd) }));
+            // SAFETY: the descriptor is new, and only this function has it.
+            drop(self.run_sync_call(|| unsafe { close(fd) }));
         }
     }
 }
@@ -553,15 +560,15 @@ impl Unblock for File {
 impl Drop for File {
     fn drop(&mut self) {
         // SAFETY: no descriptor is used again.
-        let mut closed = self.ask_by(|| unsafe { self.close_descriptors() });
+        let mut closed = self.run_sync_call(|| unsafe { self.close_descriptors() });
         if self.is_at_risk() {
-            State::wait_for_answers(&self.state);
+            State::wait_for_syncs(&self.state);
             if let (Ok(()), Some(errno)) = (&closed, self.lost()) {
                 closed = Err(Error { op: "glfs_close", errno });
             }
         }
         self.state.unlist();
-        // Nobody has set it before.
+        // `set` can't fail: only this line sets the cell.
         drop(self.closed.set(closed));
     }
 }
@@ -569,14 +576,14 @@ impl Drop for File {
 /// Closes a descriptor.
 ///
 /// # Safety
-/// It is valid, and not used again.
+/// `fd` is valid, and not used again.
 unsafe fn close(fd: NonNull<glfs_fd>) -> Result<(), Error> {
     // SAFETY: the caller's promise.
     let ret = unsafe { glfs_close(fd.as_ptr()) };
     Error::check("glfs_close", ret.into()).map(drop)
 }
 
-/// What a submit call returned; must come directly after it.
+/// Converts the return value of an asynchronous call. Reads `errno`, so it must directly follow the call.
 fn submitted(ret: c_int) -> Result<(), Errno> {
     if ret < 0 {
         return Err(Errno::last());
@@ -584,7 +591,7 @@ fn submitted(ret: c_int) -> Result<(), Errno> {
     Ok(())
 }
 
-/// How every asynchronous call reports back.
+/// The completion callback of every asynchronous call except fsync.
 const COMPLETED: glfs_io_cbk = Some(completed);
 
 /// Called by libgfapi on one of its threads.
@@ -599,7 +606,7 @@ unsafe extern "C" fn completed(
     unsafe { Token::complete(data, result(ret)) }
 }
 
-/// How syncing reports back: the answer counts from now on, whenever the request runs on.
+/// The completion callback of fsync. It records the result at once, without waiting for the request to resume.
 const SYNCED: glfs_io_cbk = Some(synced);
 
 /// Called by libgfapi on one of its threads.
@@ -611,12 +618,12 @@ unsafe extern "C" fn synced(
     data: *mut c_void,
 ) {
     let result = result(ret);
-    State::answer(data.addr(), Errno::check(result).err());
+    State::end_sync(data.addr(), Errno::check(result).err());
     // SAFETY: as above.
     unsafe { Token::complete(data, result) }
 }
 
-/// The result of an asynchronous call; must come first in its callback.
+/// The result of an asynchronous call: a count, or `-errno`. Reads `errno`, so the callback must call it first.
 fn result(ret: ssize_t) -> i64 {
     if ret < 0 {
         return Errno::last().to_ret().into();

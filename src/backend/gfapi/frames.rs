@@ -1,26 +1,26 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What Gluster's client says of the calls that it has under way.
+//! Parses the list of calls in flight that Gluster's client provides.
 
 use std::ffi::CStr;
 
-/// A file that every client has, on no brick: a JSON text of its calls, and at its end how many those are.
+/// A virtual file of every client, on no brick. It lists the client's calls in JSON, and ends with their count.
 pub(super) const FILE: &CStr = c"/.meta/frames";
 
-/// How many calls such a text speaks of; many if its end is missing.
+/// The number of calls in flight according to `text`, the content of [`FILE`]; `u64::MAX` if the text is cut off.
 ///
-/// The translator open-behind puts off opening a file until something needs that. It keeps the call for ever if nothing does, so a call that
-/// is with this translator alone is under way to nobody, and does not count.
-pub(super) fn under_way(text: &str) -> u64 {
+/// The translator open-behind defers an open until another call needs the file, possibly for ever. So a call that only this translator
+/// holds does not count.
+pub(super) fn in_flight(text: &str) -> u64 {
     let Some((calls, end)) = text.rsplit_once("\"Call_Count\":") else { return u64::MAX };
     let Ok(count) = end.trim_matches([' ', '\n', '}']).parse::<u64>() else { return u64::MAX };
-    let put_off = calls.split("\"Frame\":").skip(1).filter(|call| is_put_off(call)).count();
-    count.saturating_sub(u64::try_from(put_off).unwrap_or(0))
+    let deferred = calls.split("\"Frame\":").skip(1).filter(|call| is_deferred(call)).count();
+    count.saturating_sub(u64::try_from(deferred).unwrap_or(0))
 }
 
-/// Whether a call is with open-behind, which has passed it on to nobody.
-fn is_put_off(call: &str) -> bool {
+/// Whether open-behind holds the call, and has not passed it to another translator.
+fn is_deferred(call: &str) -> bool {
     let mut translators =
         call.split("\"Xlator\":").skip(1).map(|rest| rest.split('"').nth(1).unwrap_or_default());
     translators.next().is_some_and(|name| name.ends_with("-open-behind")) && translators.next().is_none()
@@ -44,18 +44,18 @@ mod tests {
 
     #[test]
     fn number_of_calls_is_at_the_end_of_the_text() {
-        assert_eq!(under_way(&text(&[], "\t\"Call_Count\": 12\n}")), 12);
+        assert_eq!(in_flight(&text(&[], "\t\"Call_Count\": 12\n}")), 12);
         for cut in ["", "\t\"Call_Cou", "\t\"Call_Count\":"] {
-            assert_eq!(under_way(&text(&[], cut)), u64::MAX, "{cut}");
+            assert_eq!(in_flight(&text(&[], cut)), u64::MAX, "{cut}");
         }
     }
 
     #[test]
     fn open_that_is_put_off_is_not_under_way() {
         let read = call(&["meta-autoload", "gfapi"]);
-        let put_off = call(&["vol-open-behind"]);
+        let deferred = call(&["vol-open-behind"]);
         let opening = call(&["vol-client-0", "vol-open-behind"]);
-        let text = text(&[read, put_off.clone(), opening, put_off], "\t\"Call_Count\": 4\n}");
-        assert_eq!(under_way(&text), 2);
+        let text = text(&[read, deferred.clone(), opening, deferred], "\t\"Call_Count\": 4\n}");
+        assert_eq!(in_flight(&text), 2);
     }
 }

@@ -1,14 +1,14 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The last hole of a file, for those who ask for it piece by piece: it need not be confirmed for every piece.
+//! A cache of the hole at the end of a file. A caller that queries the hole piece by piece needs no confirmation for every piece.
 
 use std::time::{Duration, Instant};
 
-/// For so long an answer of the bricks holds without being confirmed again. Other clients may write to the file.
-const TRUSTED: Duration = Duration::from_secs(1);
+/// How long a result from the bricks is used without confirmation. The limit exists because other clients may write to the file.
+const MAX_AGE: Duration = Duration::from_secs(1);
 
-/// When a question to the bricks began.
+/// The time and the count of changes at which a call to the bricks began.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Moment {
     /// The time.
@@ -18,18 +18,18 @@ pub(super) struct Moment {
 }
 
 impl Moment {
-    /// Whether the answer to a question of this moment still holds.
+    /// Whether the result of a call that began at this moment is still valid at `now`.
     pub(super) fn is_recent(self, now: Self) -> bool {
-        now.changes == self.changes && now.time.saturating_duration_since(self.time) < TRUSTED
+        now.changes == self.changes && now.time.saturating_duration_since(self.time) < MAX_AGE
     }
 }
 
 /// A hole that reaches to the end of the file.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LastHole {
-    /// No data lies from there on.
+    /// The offset from which on the file has no data.
     pub(super) start: i64,
-    /// When the search began that has found it.
+    /// When the search that found the hole began.
     pub(super) found: Moment,
 }
 

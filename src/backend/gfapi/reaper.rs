@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The end of connections in the background.
+//! Reaper threads, which end connections in the background.
 //!
-//! `glfs_fini` takes 5 to 10 seconds whatever the client did, so closing a node never calls it: a connection that stays idle is ended
-//! by a thread of its own. A process may exit while that thread is in it.
+//! `glfs_fini` always takes 5 to 10 seconds, so closing a node never calls it. A reaper thread ends a connection that stays idle. The
+//! process may exit while a reaper is in `glfs_fini`.
 
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -16,21 +16,21 @@ use super::volume::{settle_deadline, Volume};
 use crate::host::{run_behind, spawn_thread};
 
 /// How long an idle connection waits for its next user.
-// DIVERGES: the C driver ends the connection when its last node closes, and every command waits the 5 to 10 seconds for it.
+// DIVERGES: the C driver ends the connection when its last node closes, so every command waits 5 to 10 seconds for `glfs_fini`.
 const LINGER: Duration = Duration::from_secs(10);
-/// How long a client that could not connect waits for its end. A command that failed because of it has exited by then: the
-/// library can crash when a process exits while such a client ends.
+/// The delay before a client that could not connect is ended. The library can crash if the process exits during `glfs_fini` of such a
+/// client, and a command that failed to connect has exited before this delay is over.
 const FAILED_LINGER: Duration = Duration::from_secs(1);
-/// How many connections end at the same time.
+/// The maximum number of connections that are ended concurrently.
 const MAX_REAPERS: usize = 8;
-/// With more idle connections than this the oldest one doesn't linger: a program that goes through many volumes must not
-/// collect clients.
+/// With more idle connections than this, the oldest is ended at once: a program that goes through many volumes must not accumulate
+/// clients.
 const MAX_IDLE: usize = 16;
 /// The name of the threads that end connections.
 const THREAD: &str = "qbr-gluster-end";
 
 impl Registry {
-    /// Removes and returns a client to be ended, if there is one; else says when there may be.
+    /// Removes and returns a client that is due to be ended. If none is due, the error has the next deadline, if any.
     fn next_to_end(&mut self) -> Result<Volume, Option<Instant>> {
         let now = Instant::now();
         if let Some(index) = self.ending.iter().position(|(due, _)| *due <= now) {
@@ -65,7 +65,7 @@ impl Registry {
     }
 }
 
-/// Has a client ended in the background.
+/// Queues a client that could not connect, for a reaper to end after [`FAILED_LINGER`].
 pub(super) fn end(volume: Volume) {
     let mut registry = registry();
     let now = Instant::now();
@@ -73,10 +73,10 @@ pub(super) fn end(volume: Volume) {
     need_reaper(registry);
 }
 
-/// Sees to it that a thread ends what is to be ended.
+/// Wakes the idle reaper, or starts a reaper if none is idle and fewer than [`MAX_REAPERS`] run.
 pub(super) fn need_reaper(mut registry: MutexGuard<'static, Registry>) {
     if registry.idle_reapers == 0 && registry.reapers < MAX_REAPERS {
-        // Without a thread the connection lives on until the next one comes; that costs memory, not data.
+        // If the thread can't start, the connection lives until a later call starts a reaper. That costs memory, not data.
         if spawn_thread(THREAD, reap).is_ok() {
             registry.reapers = registry.reapers.saturating_add(1);
         }
@@ -85,7 +85,7 @@ pub(super) fn need_reaper(mut registry: MutexGuard<'static, Registry>) {
     CHANGED.notify_all();
 }
 
-/// As [`need_reaper`], if there is anything left.
+/// As [`need_reaper`], but starts a reaper only if a connection is idle or queued to be ended.
 fn need_reaper_for_the_rest(registry: MutexGuard<'static, Registry>) {
     if registry.ending.is_empty() && registry.entries.iter().all(|entry| entry.users > 0) {
         drop(registry);
@@ -95,24 +95,25 @@ fn need_reaper_for_the_rest(registry: MutexGuard<'static, Registry>) {
     }
 }
 
-/// The life of a thread that ends a connection: it goes after that, or when there is none to wait for.
+/// The body of a reaper thread. It returns after ending one connection, or when it has no deadline to wait for.
 fn reap() {
     let mut guard = registry();
     loop {
         match guard.next_to_end() {
             Ok(volume) => {
                 guard.settling = guard.settling.saturating_add(1);
-                // The others, also those that only become due later, need not wait for this one.
+                // Other connections, including those that become due later, must not wait for this reaper.
                 need_reaper_for_the_rest(guard);
-                // `glfs_fini` would wait too, but a process that exits needn't wait for the rest of it.
+                // `glfs_fini` would wait for the client's background work too, but the exit handler should wait only for this part.
                 volume.settle(settle_deadline());
                 let mut guard = registry();
                 guard.settling = guard.settling.saturating_sub(1);
                 drop(guard);
                 CHANGED.notify_all();
-                // `glfs_fini` does not wait for all threads of the library's that wait for the network. One that was kept from the
-                // processor in its last lines would find its memory gone, and the process would crash: so they go first. Not before
-                // this thread, which takes the lock again that the main loop may wait for, and starts others like it.
+                // `glfs_fini` does not wait for all of the library's network threads. If one of them is preempted just before it ends,
+                // it finds its memory freed, and the process crashes. So `glfs_fini` runs at idle priority, on a separate thread. The
+                // reaper keeps its own priority: it takes the registry's mutex again, for which the main loop may wait, and the reapers
+                // that it starts inherit its priority.
                 let mut volume = Some(volume);
                 run_behind(THREAD, || {
                     if let Some(volume) = volume.take() {

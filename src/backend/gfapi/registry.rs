@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The connections of the process: who uses them, and which are to end.
+//! The registry of the process's connections: their user counts, and the clients that wait to be ended.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -12,18 +12,18 @@ use super::error::Error;
 use super::volume::{Volume, VolumeSpec};
 use crate::errno::Errno;
 
-/// With more connections than this waiting for their end, a new one is refused with `EAGAIN`: a program that fails to
-/// connect again and again must not pile up clients.
+/// With this many clients waiting to be ended, a new connection is refused with `EAGAIN`: a program that fails to connect again and
+/// again must not pile up clients.
 const MAX_ENDING: usize = 32;
 
-/// A connection and those who know it.
+/// A connection and its user count.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) spec: VolumeSpec,
     pub(super) volume: Arc<OnceCell<Volume>>,
-    /// Nodes and files that use it.
+    /// The number of nodes and files that use the connection.
     pub(super) users: usize,
-    /// Whether they are one user with its files, who shares it with nobody.
+    /// Whether one user and its files have the connection exclusively.
     pub(super) is_private: bool,
     /// When the last user left.
     pub(super) idle_since: Instant,
@@ -33,9 +33,9 @@ pub(super) struct Entry {
 #[derive(Debug)]
 pub(super) struct Registry {
     pub(super) entries: Vec<Entry>,
-    /// Clients that nobody will use again, and when they may end.
+    /// Clients that could not connect, each with the time from which a reaper may end it.
     pub(super) ending: Vec<(Instant, Volume)>,
-    /// How many others are about to end, but may have changes to finish.
+    /// How many clients the reapers have taken that may still have background work to finish.
     pub(super) settling: usize,
     pub(super) reapers: usize,
     pub(super) idle_reapers: usize,
@@ -48,17 +48,17 @@ static REGISTRY: Mutex<Registry> = Mutex::new(Registry {
     reapers: 0,
     idle_reapers: 0,
 });
-/// Something became idle or waits for its end, or there is room again.
+/// Signalled when a connection becomes idle, a client is queued to be ended, or a reaper has made progress.
 pub(super) static CHANGED: Condvar = Condvar::new();
 
-/// The registry, whatever happened to whoever held it before.
+/// Locks the registry. Ignores poisoning of the mutex.
 pub(super) fn registry() -> MutexGuard<'static, Registry> {
     REGISTRY.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Registry {
-    /// Counts a new user of the connection with that specification; makes an entry if there is none. Who wants a private one gets one
-    /// that is idle, or new.
+    /// Counts a new user of a connection that matches `spec`, and adds an entry if there is none. With `is_private` the connection is
+    /// an idle or a new one. Also returns whether the connection was idle.
     pub(super) fn share(
         &mut self,
         spec: &VolumeSpec,

@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What becomes of the calls and the writes of an open file, and the list of all open files.
+//! The state of the calls and writes of an open file, and the list of all open files.
 //!
-//! The client acknowledges writes before they are on the bricks. Of a lost one it tells once, in the answer to whoever syncs or closes
-//! the file next: maybe another node, or an earlier flush of the same node, which has not run on yet. So nobody may say that all is
-//! written while an answer to somebody else is missing.
+//! The client acknowledges writes before they are on the bricks. It reports a lost write only once, in the result of the next *sync
+//! call*: an fsync or a close of the file. That call may belong to another node, or to an earlier flush of the same node that has not
+//! resumed yet. So a flush must not succeed while an earlier sync call of the same image is in flight.
 
 use std::ffi::{CStr, CString};
 use std::fmt::Debug;
@@ -18,11 +18,11 @@ use super::unflushed::{Span, Unflushed};
 use crate::errno::Errno;
 use crate::host::Signal;
 
-/// What helps the calls of a file that get no answer. Both block, and may get no answer either.
+/// The watchdog's two ways to unblock calls that hang. Both block, and may hang too.
 pub(super) trait Unblock: Send + Sync {
-    /// Has the client try once more to write what it has acknowledged.
+    /// Makes the client retry the writes that it has acknowledged and holds back.
     fn retry_writes(&self);
-    /// Has the client write that or forget it; then it is lost.
+    /// Makes the client either write or drop the writes that it holds back. Dropped writes are lost.
     fn give_up_writes(&self);
 }
 
@@ -30,17 +30,17 @@ pub(super) trait Unblock: Send + Sync {
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) calls: Calls,
-    /// What the client may still hold back.
+    /// The writes that the client may still hold back.
     pub(super) unflushed: Unflushed,
     /// How many calls have begun that change the file.
     changes: AtomicU64,
-    /// Names the connection.
+    /// The [`Connection::name`](super::Connection::name) of the file's connection.
     connection: usize,
-    /// The name that it was opened by.
+    /// The path by which the file was opened.
     path: CString,
-    /// Its number in the volume; 0 until its size is asked for.
+    /// The inode number; 0 until the first `File::length`.
     pub(super) number: AtomicU64,
-    /// Which changes a failure loses.
+    /// Which changes are not durable yet.
     pub(super) durability: Durability,
     /// Whether a thread is in [`Unblock::retry_writes`].
     pub(super) is_retried: AtomicBool,
@@ -50,25 +50,25 @@ pub(super) struct State {
     pub(super) is_given_up: AtomicBool,
 }
 
-/// An open file. Whoever turns the `Weak` into an `Arc` may have to close it.
+/// An entry of the list of open files. A thread that upgrades the `Weak` may end up with the last reference, and so close the file.
 type Open = (Arc<State>, Weak<dyn Unblock>);
 
-/// A call that the client may tell of lost writes: a sync or a close.
+/// An fsync or a close in flight. Its result may report lost writes.
 #[derive(Debug)]
-struct Question {
-    /// An address that is the caller's own as long as the call lasts.
+struct SyncCall {
+    /// Identifies the call: an address that the caller owns until the call ends.
     id: usize,
-    /// Later ones have larger numbers.
+    /// The sequence number of the call.
     number: u64,
     state: Arc<State>,
 }
 
-/// What wakes somebody when it is dropped.
+/// A value that wakes a waiting request or thread when it is dropped.
 pub(super) trait Wake: Debug + Send {}
 impl Wake for Signal {}
 impl Wake for mpsc::Sender<()> {}
 
-/// Somebody who waits for the answers to the questions before this number that others have asked about the same file.
+/// Waits for the sync calls of the same image whose sequence numbers are below `number`.
 #[derive(Debug)]
 struct Waiter {
     state: Arc<State>,
@@ -81,19 +81,19 @@ struct Waiter {
 #[derive(Debug)]
 struct Files {
     open: Vec<Open>,
-    /// How many changes those had seen that are closed.
+    /// The sum of [`State::changes`] over all files that were closed.
     changes_of_closed: u64,
-    questions: Vec<Question>,
-    /// How many there have been.
-    asked: u64,
+    syncs: Vec<SyncCall>,
+    /// The sequence number of the next sync call.
+    next_number: u64,
     waiters: Vec<Waiter>,
 }
 
 static FILES: Mutex<Files> = Mutex::new(Files {
     open: Vec::new(),
     changes_of_closed: 0,
-    questions: Vec::new(),
-    asked: 0,
+    syncs: Vec::new(),
+    next_number: 0,
     waiters: Vec::new(),
 });
 
@@ -101,20 +101,20 @@ fn files() -> MutexGuard<'static, Files> {
     FILES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The open files by now.
+/// A copy of the list of open files.
 pub(super) fn open_files() -> Vec<Open> {
     files().open.clone()
 }
 
 impl Files {
-    /// Whether an answer about that file is missing, to a question before that number.
-    fn is_asked(&self, state: &State, number: u64) -> bool {
-        self.questions.iter().any(|question| question.number < number && question.state.is_same_file(state))
+    /// Whether a sync call of the same image as `state`, with a sequence number below `number`, is in flight.
+    fn has_sync_before(&self, state: &State, number: u64) -> bool {
+        self.syncs.iter().any(|sync| sync.number < number && sync.state.is_same_file(state))
     }
 }
 
 impl State {
-    /// For a file that was just opened through the connection of that name.
+    /// The state of a file that was just opened through `connection`.
     pub(super) fn new(connection: usize, path: &CStr) -> Self {
         Self {
             calls: Calls::default(),
@@ -130,24 +130,24 @@ impl State {
         }
     }
 
-    /// Adds it to the list.
+    /// Adds the file to the list of open files.
     pub(super) fn list(this: &Arc<Self>, file: Weak<dyn Unblock>) {
         files().open.push((Arc::clone(this), file));
     }
 
-    /// Takes it from the list.
+    /// Removes the file from the list of open files.
     pub(super) fn unlist(&self) {
         let mut files = files();
         files.open.retain(|(state, _)| !std::ptr::eq(&raw const **state, self));
         files.changes_of_closed = files.changes_of_closed.wrapping_add(self.changes.load(Ordering::Acquire));
     }
 
-    /// Says that a call begins that changes the file. A write has to be in `unflushed` before.
-    pub(super) fn note_change(&self) {
+    /// Counts a call that changes the file, before the call begins. A write must already be recorded in `unflushed`.
+    pub(super) fn count_change(&self) {
         self.changes.fetch_add(1, Ordering::Release);
     }
 
-    /// A number that grows with each such call, whichever node of the same image makes it; maybe also when a file is closed.
+    /// A counter that grows with every change by any node of the same image. It may also grow when any file is closed.
     pub(super) fn changes_by_all(&self) -> u64 {
         let files = files();
         let own = files.changes_of_closed.wrapping_add(self.changes.load(Ordering::Acquire));
@@ -155,45 +155,45 @@ impl State {
             .fold(own, |sum, other| sum.wrapping_add(other.changes.load(Ordering::Acquire)))
     }
 
-    /// Says that a call begins whose answer may tell of lost writes. `id` is an address of the caller's own.
-    pub(super) fn ask(this: &Arc<Self>, id: usize) {
+    /// Registers a sync call before it begins. `id` is an address that the caller owns until the call ends.
+    pub(super) fn begin_sync(this: &Arc<Self>, id: usize) {
         let mut files = files();
-        let number = files.asked;
-        files.asked = number.saturating_add(1);
-        files.questions.push(Question { id, number, state: Arc::clone(this) });
+        let number = files.next_number;
+        files.next_number = number.saturating_add(1);
+        files.syncs.push(SyncCall { id, number, state: Arc::clone(this) });
     }
 
-    /// Says how such a call has ended. An error counts for all open files of the same image. Any thread; never blocks for long. An
-    /// answer that nobody waits for is ignored.
-    pub(super) fn answer(id: usize, error: Option<Errno>) {
+    /// Records the result of the sync call `id`; an unknown `id` is ignored. An error applies to all open files of the same image. Any
+    /// thread; never blocks for long.
+    pub(super) fn end_sync(id: usize, error: Option<Errno>) {
         let mut files = files();
-        let Some(index) = files.questions.iter().position(|question| question.id == id) else { return };
-        let question = files.questions.swap_remove(index);
+        let Some(index) = files.syncs.iter().position(|sync| sync.id == id) else { return };
+        let sync = files.syncs.swap_remove(index);
         if let Some(errno) = error {
-            question.state.durability.fail(errno);
-            for other in question.state.others(&files.open) {
+            sync.state.durability.fail(errno);
+            for other in sync.state.others(&files.open) {
                 other.durability.fail(errno);
             }
         }
         let waiters = std::mem::take(&mut files.waiters);
         let (waiting, done): (Vec<_>, Vec<_>) =
-            waiters.into_iter().partition(|waiter| files.is_asked(&waiter.state, waiter.number));
+            waiters.into_iter().partition(|waiter| files.has_sync_before(&waiter.state, waiter.number));
         files.waiters = waiting;
         drop(files);
-        // Without the lock, as this runs the host's code.
+        // Drop the waiters outside the mutex, because waking runs the host's code.
         drop(done);
     }
 
-    /// Whether an answer about the file is missing.
-    pub(super) fn is_answer_missing(&self) -> bool {
-        files().is_asked(self, u64::MAX)
+    /// Whether a sync call of the same image is in flight.
+    pub(super) fn is_sync_in_flight(&self) -> bool {
+        files().has_sync_before(self, u64::MAX)
     }
 
-    /// Has somebody woken when all answers about the file have come that are missing now; at once if there are none.
-    pub(super) fn when_answered(this: &Arc<Self>, wake: impl Wake + 'static) {
+    /// Drops `wake` once the sync calls of the same image that are in flight now have ended; at once if there are none.
+    pub(super) fn wake_after_syncs(this: &Arc<Self>, wake: impl Wake + 'static) {
         let mut files = files();
-        let number = files.asked;
-        if files.is_asked(this, number) {
+        let number = files.next_number;
+        if files.has_sync_before(this, number) {
             files.waiters.push(Waiter { state: Arc::clone(this), number, wake: Box::new(wake) });
         } else {
             drop(files);
@@ -201,11 +201,11 @@ impl State {
         }
     }
 
-    /// Waits for the same. Blocks.
-    pub(super) fn wait_for_answers(this: &Arc<Self>) {
+    /// Blocks until the sync calls of the same image that are in flight now have ended.
+    pub(super) fn wait_for_syncs(this: &Arc<Self>) {
         let (wake, woken) = mpsc::channel();
-        Self::when_answered(this, wake);
-        // Nobody sends anything: this ends when the sender is dropped.
+        Self::wake_after_syncs(this, wake);
+        // Nothing is ever sent: the loop ends when the sender is dropped.
         for () in woken {}
     }
 
@@ -216,13 +216,13 @@ impl State {
             && (self.path == other.path || (number(self) != 0 && number(self) == number(other)))
     }
 
-    /// Where the client may still hold back writes to the file, whoever has sent them.
+    /// A span that covers the writes which the client may still hold back, from every node of the same image.
     pub(super) fn unflushed_by_all(&self) -> Span {
         let own = self.unflushed.span();
         self.others(&files().open).fold(own, |span, other| span.join(other.unflushed.span()))
     }
 
-    /// Whoever else has the same file open.
+    /// The states of the other open files of the same image.
     fn others<'a>(&'a self, files: &'a [Open]) -> impl Iterator<Item = &'a Self> {
         let states = files.iter().map(|(other, _)| &**other);
         states.filter(|other| self.is_same_file(other) && !std::ptr::eq(*other, self))

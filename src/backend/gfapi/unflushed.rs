@@ -1,44 +1,44 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Where the client may still hold back acknowledged writes: a search for data asks the bricks, which don't know of them.
+//! Tracks where the client may still hold back acknowledged writes. A search for data asks the bricks, and so misses these writes.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::range::ByteRange;
 
-/// The bytes from `start` to `end`; none if that is not after `start`.
+/// The bytes from `start` up to `end`. Empty if `end <= start`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
     /// First byte.
     pub start: i64,
-    /// First byte after it.
+    /// First byte after the span.
     pub end: i64,
 }
 
 impl Span {
-    /// Nothing.
+    /// The empty span.
     const EMPTY: Self = Self { start: i64::MAX, end: 0 };
 
-    /// Whether it is nothing.
+    /// Whether the span is empty.
     #[must_use]
     pub fn is_empty(self) -> bool {
         self.start >= self.end
     }
 
-    /// What reaches over both.
+    /// The smallest span that covers both spans.
     pub(super) fn join(self, other: Self) -> Self {
         Self { start: self.start.min(other.start), end: self.end.max(other.end) }
     }
 
-    /// Whether something of it lies between two offsets.
+    /// Whether the span overlaps the bytes from `start` up to `end`.
     #[must_use]
     pub fn meets(self, start: i64, end: i64) -> bool {
         self.start.max(start) < self.end.min(end)
     }
 }
 
-/// Writes that one flush takes care of.
+/// Writes that one flush covers.
 #[derive(Debug)]
 struct Batch {
     span: Span,
@@ -49,9 +49,9 @@ impl Batch {
     const EMPTY: Self = Self { span: Span::EMPTY, in_flight: 0 };
 }
 
-/// Two batches: the one that writes go to, and an older one that takes no more, until a flush that began when all of its writes
-/// had ended has succeeded. So a guest that never stops to write gets rid of what it wrote, too. While nothing is in flight a flush
-/// takes both.
+/// New writes join the open batch. The closed batch takes no more writes, and is cleared by a successful flush that began after all of
+/// its writes had completed. So old writes are forgotten even if the guest never stops writing. A flush that begins while no write is
+/// in flight covers both batches.
 ///
 /// # Invariants
 /// A batch with writes in flight has a span, so it is not replaced.
@@ -63,7 +63,7 @@ struct Batches {
     number: u64,
 }
 
-/// What was written since the last flush, or more.
+/// Covers at least the writes since the last flush.
 #[derive(Debug)]
 pub(super) struct Unflushed(Mutex<Batches>);
 
@@ -77,7 +77,7 @@ impl Unflushed {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Says that a range, which is not empty, will be written, until the answer is dropped.
+    /// Records a write to `range`, which is not empty. The write counts as in flight until the guard is dropped.
     pub(super) fn write(&self, range: ByteRange) -> Writing<'_> {
         let mut batches = self.lock();
         // INVARIANT: the span is not empty from here on.
@@ -86,13 +86,13 @@ impl Unflushed {
         Writing { unflushed: self, number: batches.number }
     }
 
-    /// Says that a flush begins.
+    /// Records that a flush begins.
     pub(super) fn begin_flush(&self) -> Flush {
         let mut batches = self.lock();
         let Batches { open, closed, .. } = &*batches;
         let is_quiet = open.in_flight == 0 && closed.in_flight == 0;
         if !open.span.is_empty() && (closed.span.is_empty() || is_quiet) {
-            // INVARIANT: without a span nothing of the closed batch is in flight.
+            // INVARIANT: the closed batch has no writes in flight: either its span is empty, or no write is in flight at all.
             batches.closed = Batch { span: closed.span.join(open.span), in_flight: open.in_flight };
             batches.open = Batch::EMPTY;
             batches.number = batches.number.saturating_add(1);
@@ -100,27 +100,27 @@ impl Unflushed {
         Flush((batches.closed.in_flight == 0).then_some(batches.number))
     }
 
-    /// Says that a flush has succeeded.
+    /// Records that a flush has succeeded.
     pub(super) fn end_flush(&self, flush: Flush) {
         let mut batches = self.lock();
-        // Another flush may have ended before, and another batch be closed.
+        // Meanwhile another flush may have closed a newer batch, which this flush does not cover.
         if flush.0 == Some(batches.number) {
             batches.closed = Batch::EMPTY;
         }
     }
 
-    /// What may not be on the bricks.
+    /// A span that covers all writes which may not be on the bricks yet.
     pub(super) fn span(&self) -> Span {
         let batches = self.lock();
         batches.open.span.join(batches.closed.span)
     }
 }
 
-/// A flush that has begun: the number of the batch that it takes care of.
+/// A flush in flight, with the number of the batch that it covers, if any.
 #[derive(Debug)]
 pub(super) struct Flush(Option<u64>);
 
-/// A write in flight.
+/// A guard that counts a write as in flight.
 #[derive(Debug)]
 pub(super) struct Writing<'a> {
     unflushed: &'a Unflushed,

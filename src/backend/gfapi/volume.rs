@@ -56,17 +56,17 @@ pub struct VolumeSpec {
     pub debug: i32,
 }
 
-/// How long anybody waits for a client to finish its work. It gives up a brick that is silent for 42 seconds
-/// (`network.ping-timeout`), and then does the rest without it.
+/// The longest wait for a client to finish its background work. The client gives up a brick that is silent for 42 seconds
+/// (`network.ping-timeout`), and then finishes without that brick.
 pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// When somebody who begins to wait now has waited that long.
+/// The deadline that is [`SETTLE_TIMEOUT`] from now.
 pub(super) fn settle_deadline() -> Instant {
     let now = Instant::now();
     now.checked_add(SETTLE_TIMEOUT).unwrap_or(now)
 }
 
-/// The library's name of a log level (`glusterfs/logging.h`), the nearest one that an option can name.
+/// The library's name of a log level (`glusterfs/logging.h`). A level that the option `log-level` can't name gets the nearest name.
 fn level_name(level: i32) -> &'static CStr {
     match level {
         ..=0 => c"NONE",
@@ -86,7 +86,7 @@ fn level_name(level: i32) -> &'static CStr {
 #[derive(Debug)]
 pub(super) struct Volume {
     fs: NonNull<glfs>,
-    /// Whether something may have been changed through it.
+    /// Whether a file may have been changed through this client.
     is_changed: AtomicBool,
 }
 
@@ -123,16 +123,16 @@ impl Volume {
         // SAFETY: as above.
         let ret = unsafe { glfs_set_logging(fs, spec.logfile.as_ptr(), spec.debug) };
         Error::check("glfs_set_logging", ret.into())?;
-        // DIVERGES: `debug` holds: the volume's own setting (INFO by default) would override it from glfs_init() on, and fill
-        // standard error with what went well. The translator that applies it has the name of the volume.
+        // DIVERGES: `debug` holds. Without this option the volume's own level (INFO by default) would override `debug` from glfs_init()
+        // on, and fill standard error with messages of success. The translator that applies the level has the name of the volume.
         self.set_option(&spec.volume, c"log-level", level_name(spec.debug))?;
-        // DIVERGES: requests skip the client's io-threads, which would hand each one to another thread of the library: a
-        // submission never waits, and the hop costs more processor time than all that it is meant to spread.
+        // DIVERGES: requests skip the client's io-threads, which would hand each request to another thread of the library. A submission
+        // never waits, and the hand-over costs more processor time than the work that it would spread.
         self.set_option(c"*-io-threads", c"pass-through", c"true")?;
         // SAFETY: as above.
         let ret = unsafe { glfs_init(fs) };
         if ret < 0 {
-            // The library can fail without a reason, for example when a server doesn't know the volume.
+            // The library can fail without setting errno, for example when a server doesn't know the volume.
             let errno = Errno::last_or(Errno::EINVAL);
             return Err(Error { op: "glfs_init", errno });
         }
@@ -157,7 +157,7 @@ impl Volume {
 
     /// Creates a file that only its owner may use. The caller closes it. Blocks on the network.
     pub(super) fn create(&self, path: &CStr, flags: i32) -> Result<NonNull<glfs_fd>, Error> {
-        /// Images are nobody else's business.
+        /// Only the owner may read or write an image.
         const MODE: libc::mode_t = 0o600;
         // SAFETY: as in `open`.
         let fd = unsafe { glfs_creat(self.fs.as_ptr(), path.as_ptr(), flags | libc::O_CREAT, MODE) };
@@ -171,14 +171,14 @@ impl Volume {
         Error::check("glfs_unlink", ret.into()).map(drop)
     }
 
-    /// Notes that something will be changed. True for the first time.
-    pub(super) fn note_change(&self) -> bool {
+    /// Records that a file is about to be changed through this client. Returns true for the first call.
+    pub(super) fn mark_changed(&self) -> bool {
         !self.is_changed.swap(true, Ordering::Relaxed)
     }
 
-    /// Waits until the client has done all that follows from changes, after the files are closed. False if it hasn't by then.
+    /// Waits until the client has finished the background work for changes of closed files. Returns false if `deadline` passes first.
     pub(super) fn settle(&self, deadline: Instant) -> bool {
-        const LONGEST: Duration = Duration::from_millis(16);
+        const MAX_PAUSE: Duration = Duration::from_millis(16);
         let mut pause = Duration::from_millis(1);
         while self.is_changed.load(Ordering::Relaxed) && self.calls() != Ok(0) {
             if Instant::now() >= deadline {
@@ -186,25 +186,25 @@ impl Volume {
             }
             #[expect(clippy::disallowed_methods, reason = "the client tells nobody when it has done")]
             std::thread::sleep(pause);
-            pause = pause.saturating_mul(2).min(LONGEST);
+            pause = pause.saturating_mul(2).min(MAX_PAUSE);
         }
         true
     }
 
-    /// How many calls the client has under way, those on its own behalf too. No brick is asked.
+    /// The number of calls that the client has in flight, including its internal calls. Does not contact a brick.
     fn calls(&self) -> Result<u64, Error> {
         let fd = self.open(frames::FILE, libc::O_RDONLY)?;
         let text = read_all(fd);
         // SAFETY: `fd` was opened above, and is not used again.
         unsafe { glfs_close(fd.as_ptr()) };
-        // The read itself is one of them.
-        Ok(frames::under_way(&String::from_utf8_lossy(&text?)).saturating_sub(1))
+        // The list includes the read that fetched it.
+        Ok(frames::in_flight(&String::from_utf8_lossy(&text?)).saturating_sub(1))
     }
 
-    /// Ends the client. Takes 5 to 10 seconds, so nobody should wait for it.
+    /// Ends the client. Takes 5 to 10 seconds, so only a reaper should call it.
     pub(super) fn fini(self) {
-        // A client that goes away loses its bricks and logs that as an error, which it is not. The level concerns this client
-        // alone.
+        // During `glfs_fini` the client would log the disconnection of its bricks as an error. The log level applies only to this
+        // client.
         // SAFETY: `fs` is valid (type invariant).
         unsafe { glfs_set_logging(self.fs.as_ptr(), ptr::null(), 0) };
         // SAFETY: as above; `self` is consumed, so nobody uses the handle again.

@@ -1,11 +1,12 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Calls that get no answer, though the bricks are there.
+//! The watchdog thread, which unblocks calls that hang although the bricks are up.
 //!
-//! Gluster's client acknowledges writes before they are on the bricks (write-behind). One that has failed goes back into a queue, and
-//! later calls that overlap with it wait behind it. The client only looks at the queue when another call comes. A guest that waits for
-//! the answer sends none, and QEMU's monitor waits with it. So a thread looks once a second for calls that are old, and sends one.
+//! Gluster's client acknowledges writes before they are on the bricks (write-behind). A failed write goes back into a queue, and later
+//! calls that overlap it wait behind it. The client only processes the queue when another call arrives. A guest that waits for a
+//! blocked call sends no other, and QEMU's monitor hangs too. So the watchdog checks once a second for old calls, and sends an extra
+//! call.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -15,19 +16,20 @@ use super::calls::Call;
 use super::state::{open_files, State};
 use crate::host::spawn_thread;
 
-/// How often the thread looks.
+/// The interval between two checks.
 const TICK: Duration = Duration::from_secs(1);
-/// After so many ticks without anything in flight it goes.
+/// The watchdog exits after this many ticks with no call in flight.
 const IDLE_TICKS: u32 = 5;
-/// A call that is in flight for so many ticks may wait for a write that fails again and again; and so after as many more.
-const HOPELESS_TICKS: u32 = 10;
+/// A call in flight for this many ticks may be waiting for a write that keeps failing. The watchdog then gives up the writes that the
+/// client holds back, and does so again at every multiple.
+const GIVE_UP_TICKS: u32 = 10;
 
-/// Whether the thread runs.
+/// Whether the watchdog runs.
 static WATCHING: AtomicBool = AtomicBool::new(false);
 
-/// Says that a call begins; it has ended when the answer is dropped.
+/// Counts a call as in flight until the guard is dropped, and starts the watchdog if needed.
 pub(super) fn begin_call(state: &State) -> Call<'_> {
-    // Either this sees that the thread is gone, or the thread sees this call before it goes.
+    // The call is counted first: either this function sees that the watchdog has exited, or the watchdog sees the call before it exits.
     let call = state.calls.begin();
     if !WATCHING.load(Ordering::SeqCst) {
         start_watching();
@@ -35,7 +37,7 @@ pub(super) fn begin_call(state: &State) -> Call<'_> {
     call
 }
 
-/// Starts the thread. Without one nobody is helped; the next call tries again.
+/// Starts the watchdog. If the thread can't start, calls are not unblocked, and the next call tries again.
 #[cold]
 fn start_watching() {
     if !WATCHING.swap(true, Ordering::SeqCst) && spawn_thread("qbr-gluster-watch", watch).is_err() {
@@ -43,8 +45,8 @@ fn start_watching() {
     }
 }
 
-/// The life of the thread.
-// DIVERGES: a call without an answer is helped. With the C driver it stays for ever, and QEMU's monitor with it.
+/// The body of the watchdog thread.
+// DIVERGES: a call without an answer is helped by an extra call. With the C driver the call hangs for ever, and so does QEMU's monitor.
 fn watch() {
     let mut idle_ticks: u32 = 0;
     loop {
@@ -54,12 +56,12 @@ fn watch() {
         idle_ticks = if is_any_in_flight() { 0 } else { idle_ticks.saturating_add(1) };
         for (waiting, _) in &files {
             let ticks = waiting.calls.tick();
-            // It may wait for writes of another node.
+            // The call may be waiting for the writes of another node of the same image.
             for (state, file) in files.iter().filter(|(state, _)| ticks > 0 && state.is_same_file(waiting)) {
-                // If the bricks are back all goes on.
-                help(state, file, |state| &state.is_retried, |file| file.retry_writes());
-                if ticks % HOPELESS_TICKS == 0 && !state.unflushed.span().is_empty() {
-                    help(state, file, |state| &state.is_given_up, |file| file.give_up_writes());
+                // If the bricks are back, a retry unblocks the call.
+                spawn_helper(state, file, |state| &state.is_retried, |file| file.retry_writes());
+                if ticks % GIVE_UP_TICKS == 0 && !state.unflushed.span().is_empty() {
+                    spawn_helper(state, file, |state| &state.is_given_up, |file| file.give_up_writes());
                 }
             }
         }
@@ -78,8 +80,9 @@ fn is_any_in_flight() -> bool {
     open_files().iter().any(|(state, _)| state.calls.any())
 }
 
-/// Does something for a file on a thread of its own, as that may get no answer either; unless one is still at it.
-pub(super) fn help<F: Send + Sync + ?Sized + 'static>(
+/// Runs `work` for a file on a new thread, because `work` may hang too. Does nothing if the flag `is_running` shows that an earlier
+/// thread has not finished.
+pub(super) fn spawn_helper<F: Send + Sync + ?Sized + 'static>(
     state: &Arc<State>,
     file: &Weak<F>,
     is_running: fn(&State) -> &AtomicBool,
