@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The cipher of the data: AES-XTS, each sector with its number.
+//! The cipher of the data: AES-XTS, with the sector number as the tweak.
 
 use std::ffi::c_int;
 use std::ptr::{self, NonNull};
@@ -13,8 +13,8 @@ use super::secret::Secret;
 use crate::errno::Errno;
 use crate::sys::crypto::{Crypto, EVP_CIPHER_CTX};
 
-/// Sector numbers count sectors of this size, in bytes, whatever size the sectors have that are encrypted.
-const COUNTED: u64 = 512;
+/// The tweak counts in units of this many bytes, whatever the size of the encrypted sectors.
+const TWEAK_UNIT: u64 = 512;
 
 /// A key, ready for use on any thread.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub struct Cipher {
 }
 
 impl Cipher {
-    /// A cipher for sectors of that size in bytes.
+    /// A cipher for sectors of `sector_size` bytes.
     ///
     /// # Errors
     /// [`CryptoError::Unsupported`] for keys and sectors of a size that LUKS doesn't have.
@@ -39,13 +39,13 @@ impl Cipher {
         Ok(Self { sector_size, encrypt: direction(true)?, decrypt: direction(false)? })
     }
 
-    /// The size of the sectors in bytes: what is encrypted as one piece.
+    /// The size of a sector, which is the unit of encryption, in bytes.
     #[must_use]
     pub fn sector_size(&self) -> usize {
         self.sector_size
     }
 
-    /// Encrypts whole sectors where they are. `offset` is that of the first one in the data, in bytes.
+    /// Encrypts whole sectors in place. `offset` is the position of the first sector in the data, in bytes.
     ///
     /// # Errors
     /// `EINVAL` for a part of a sector; `ENOMEM`.
@@ -53,7 +53,7 @@ impl Cipher {
         self.run(&self.encrypt, offset, bytes)
     }
 
-    /// Decrypts whole sectors where they are; see [`Cipher::encrypt`].
+    /// Decrypts whole sectors in place; see [`Cipher::encrypt`].
     ///
     /// # Errors
     /// As [`Cipher::encrypt`].
@@ -62,19 +62,19 @@ impl Cipher {
     }
 
     fn run(&self, contexts: &Contexts, offset: u64, bytes: &mut [u8]) -> Result<(), Errno> {
-        let size = u64::try_from(self.sector_size).unwrap_or(COUNTED);
+        let size = u64::try_from(self.sector_size).unwrap_or(TWEAK_UNIT);
         let mut sectors = bytes.chunks_exact_mut(self.sector_size);
         if offset.checked_rem(size) != Some(0) {
             return Err(Errno::EINVAL);
         }
         let context = contexts.take()?;
-        let mut number = offset / COUNTED;
+        let mut number = offset / TWEAK_UNIT;
         let mut done = Ok(());
         for sector in sectors.by_ref() {
             done = done.and_then(|()| context.run(number, sector));
-            number = number.saturating_add(size / COUNTED);
+            number = number.saturating_add(size / TWEAK_UNIT);
         }
-        contexts.give_back(context);
+        contexts.put(context);
         if !sectors.into_remainder().is_empty() {
             return Err(Errno::EINVAL);
         }
@@ -85,7 +85,7 @@ impl Cipher {
 /// Contexts of one key and direction; each is used by one thread at a time.
 #[derive(Debug)]
 struct Contexts {
-    /// Is never used but to be copied.
+    /// The template from which the other contexts are copied. It never encrypts or decrypts.
     first: Context,
     idle: Mutex<Vec<Context>>,
 }
@@ -96,12 +96,12 @@ impl Contexts {
         idle.map_or_else(|| self.first.copy(), Ok)
     }
 
-    fn give_back(&self, context: Context) {
+    fn put(&self, context: Context) {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(context);
     }
 }
 
-/// A context of the library, which has the key and wipes it.
+/// An OpenSSL cipher context. It holds the key, and wipes the key when it is freed.
 ///
 /// # Invariants
 /// `raw` is valid until drop.
@@ -113,7 +113,7 @@ struct Context {
 
 // SAFETY: a context may be used on any thread, by one at a time.
 unsafe impl Send for Context {}
-// SAFETY: what is shared is only copied, which doesn't change it.
+// SAFETY: threads share only `Contexts::first`, and only copy it, which doesn't change it.
 unsafe impl Sync for Context {}
 
 impl Context {
@@ -121,7 +121,7 @@ impl Context {
         let library = crypto()?;
         // SAFETY: no precondition.
         let raw = NonNull::new(unsafe { library.EVP_CIPHER_CTX_new() }).ok_or(Errno::ENOMEM)?;
-        // INVARIANT: the library has just made it.
+        // INVARIANT: the library has just allocated the context.
         Ok(Self { raw, library })
     }
 
@@ -162,7 +162,7 @@ impl Context {
         check(ret)?;
         let length = c_int::try_from(sector.len()).map_err(|_| Errno::EINVAL)?;
         let (place, mut written) = (sector.as_mut_ptr(), 0);
-        // SAFETY: as above; the cipher may write where it reads, and writes as many bytes as it reads.
+        // SAFETY: as above; the cipher can work in place, and writes as many bytes as it reads.
         let ret = unsafe { self.library.EVP_CipherUpdate(raw, place, &raw mut written, place, length) };
         check(ret)
     }
@@ -175,7 +175,8 @@ impl Drop for Context {
     }
 }
 
-/// What the library returns: 1 for success. It says why only in a queue of its own, and only memory can be missing.
+/// Converts OpenSSL's return value, where 1 is success. The reason of a failure is only in OpenSSL's error queue, and can only be a
+/// lack of memory.
 fn check(ret: c_int) -> Result<(), Errno> {
     if ret == 1 {
         Ok(())

@@ -20,10 +20,10 @@ pub enum CryptoError {
     /// The header can't be read.
     #[error("the LUKS header is damaged")]
     Damaged,
-    /// Something that LUKS has and this driver has not.
+    /// A feature of LUKS that this driver doesn't support.
     #[error("{0} is not supported")]
     Unsupported(String),
-    /// A number says everything.
+    /// A plain error number.
     #[error("{0}")]
     Errno(Errno),
 }

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! LUKS headers. libcryptsetup works on files, so a header is in an anonymous one in memory.
+//! LUKS headers. libcryptsetup works on files, so the header is kept in an anonymous file in memory (a memfd).
 
 use std::ffi::{c_char, c_int, c_void, CStr, CString};
 use std::fs::File;
@@ -20,15 +20,16 @@ use crate::sys::cryptsetup::{
     CRYPT_FLAGS_REQUIREMENTS, CRYPT_SLOT_INACTIVE,
 };
 
-/// As large as a file must be for the library to believe that the largest header is whole, in bytes: twice 4 MiB, and 128 MiB of key slots.
-const MOST: u64 = 136 << 20;
+/// The size of the largest header, in bytes: twice 4 MiB, and 128 MiB of key slots. The library refuses a file that is shorter than its
+/// header.
+const MAX_HEADER_SIZE: u64 = 136 << 20;
 /// The size of the sectors in which the library counts, in bytes.
 const SECTOR: u64 = 512;
 
 /// A LUKS header.
 ///
 /// # Invariants
-/// `device` is valid until drop, and used by one thread at a time, as it needs `&mut`.
+/// `device` is valid until drop. One thread at a time uses it, because `Luks` is not `Sync`.
 #[derive(Debug)]
 pub struct Luks {
     device: NonNull<crypt_device>,
@@ -40,7 +41,7 @@ pub struct Luks {
 unsafe impl Send for Luks {}
 
 impl LuksVersion {
-    /// The library's name for it.
+    /// The library's name for the version.
     fn name(self) -> &'static CStr {
         match self {
             Self::One => c"LUKS1",
@@ -50,15 +51,15 @@ impl LuksVersion {
 }
 
 impl Luks {
-    /// A context of the library for an anonymous file of that size.
+    /// A libcryptsetup context for a new anonymous file of `size` bytes.
     fn new(version: LuksVersion, size: u64) -> Result<Self, CryptoError> {
         let library = cryptsetup()?;
-        // SAFETY: the name is a string.
+        // SAFETY: the name is a C string.
         let fd = unsafe { libc::memfd_create(c"luks".as_ptr(), libc::MFD_CLOEXEC) };
         if fd < 0 {
             return Err(last_error());
         }
-        // SAFETY: the descriptor is new, and nobody else's.
+        // SAFETY: the descriptor is new, and has no other owner.
         let file = File::from(unsafe { OwnedFd::from_raw_fd(fd) });
         file.set_len(size).map_err(|_| last_error())?;
         let path = CString::new(format!("/proc/self/fd/{}", file.as_raw_fd())).unwrap_or_default();
@@ -66,21 +67,21 @@ impl Luks {
         // SAFETY: the library copies the path.
         check(unsafe { library.crypt_init(&raw mut device, path.as_ptr()) })?;
         let device = NonNull::new(device).ok_or(Errno::ENOMEM)?;
-        // SAFETY: the context is valid, and the function takes anything.
+        // SAFETY: the context is valid, and the callback ignores its arguments.
         unsafe { library.crypt_set_log_callback(device.as_ptr(), Some(ignore_message), ptr::null_mut()) }
-        // INVARIANT: the library has just made it.
+        // INVARIANT: the library has just allocated `device`.
         Ok(Self { device, version, file })
     }
 
-    /// Reads a header of that version out of the first bytes of an image. The key slots may come later, with [`Luks::add`].
+    /// Parses a header from `start`, the first bytes of an image. The caller can supply the key slots later, with [`Luks::add`].
     ///
     /// # Errors
     /// [`CryptoError::Damaged`]; [`CryptoError::Unsupported`] for another cipher than AES-XTS, or an image that is being encrypted anew.
     pub fn load(version: LuksVersion, start: &[u8]) -> Result<Self, CryptoError> {
         let library = cryptsetup()?;
-        let luks = Self::new(version, MOST)?;
+        let luks = Self::new(version, MAX_HEADER_SIZE)?;
         luks.add(0, start)?;
-        // SAFETY: the device is valid (type invariant), and a header has no parameters.
+        // SAFETY: the device is valid (type invariant), and loading a LUKS header needs no parameters.
         let loaded = unsafe { library.crypt_load(luks.raw(), version.name().as_ptr(), ptr::null_mut()) };
         check(loaded).map_err(|error| match error {
             CryptoError::Errno(errno) if errno == Errno::ENOMEM => error,
@@ -94,7 +95,7 @@ impl Luks {
         self.device.as_ptr()
     }
 
-    /// Refuses what would be decrypted to garbage.
+    /// Refuses a header whose data this driver would decrypt to garbage.
     fn check_supported(&self, library: &Cryptsetup) -> Result<(), CryptoError> {
         // SAFETY: the device is valid (type invariant).
         let cipher = text(unsafe { library.crypt_get_cipher(self.raw()) });
@@ -105,7 +106,7 @@ impl Luks {
         }
         if self.version == LuksVersion::Two {
             let mut flags: u32 = 0;
-            // SAFETY: as above; the place is a local variable.
+            // SAFETY: as above; the out-pointer is to a local variable.
             let got = unsafe {
                 library.crypt_persistent_flags_get(self.raw(), CRYPT_FLAGS_REQUIREMENTS, &raw mut flags)
             };
@@ -119,7 +120,7 @@ impl Luks {
         Ok(())
     }
 
-    /// Adds bytes of the image from `offset` on, which are key slots.
+    /// Supplies more of the header: the bytes of the image from `offset` on, which hold key slots.
     ///
     /// # Errors
     /// `ENOMEM`.
@@ -127,11 +128,11 @@ impl Luks {
         self.file.write_all_at(bytes, offset).map_err(|_| Errno::ENOMEM.into())
     }
 
-    /// Where in the image the last key slot ends that is in use, in bytes.
+    /// The offset in the image at which the last used key slot ends, in bytes.
     #[must_use]
     pub fn key_slots_end(&self) -> u64 {
         let Ok(library) = cryptsetup() else { return 0 };
-        // SAFETY: the name is a string.
+        // SAFETY: the name is a C string.
         let count = unsafe { library.crypt_keyslot_max(self.version.name().as_ptr()) };
         let end = |slot: c_int| {
             // SAFETY: the device is valid (type invariant).
@@ -139,7 +140,7 @@ impl Luks {
                 return None;
             }
             let (mut offset, mut length): (u64, u64) = (0, 0);
-            // SAFETY: as above; the places are local variables.
+            // SAFETY: as above; the out-pointers are to local variables.
             let found =
                 unsafe { library.crypt_keyslot_area(self.raw(), slot, &raw mut offset, &raw mut length) };
             (found == 0).then(|| offset.saturating_add(length))
@@ -155,7 +156,8 @@ impl Luks {
             .map_or(0, |library| unsafe { library.crypt_get_data_offset(self.raw()) }.saturating_mul(SECTOR))
     }
 
-    /// The cipher of the data. Takes a processor, and up to 1 GiB of memory, for some seconds.
+    /// Decrypts the volume key with the passphrase, and returns the cipher of the data. Needs some seconds of processor time, and up to
+    /// 1 GiB of memory.
     ///
     /// # Errors
     /// [`CryptoError::Passphrase`]; [`CryptoError::Unsupported`] for keys of another size than AES-128 and AES-256 need.
@@ -166,7 +168,7 @@ impl Luks {
         let mut key = Secret::new(vec![0; usize::try_from(size).unwrap_or(0)]);
         let (place, mut length) = (key.bytes_mut().as_mut_ptr().cast::<c_char>(), key.bytes().len());
         let words = passphrase.bytes();
-        // SAFETY: as above; the place has so many bytes, and the library copies the passphrase.
+        // SAFETY: as above; the key buffer has `length` bytes, and the library copies the passphrase.
         let opened = unsafe {
             library.crypt_volume_key_get(
                 self.raw(),
@@ -188,8 +190,8 @@ impl Luks {
         Cipher::new(&key, usize::try_from(sector).unwrap_or(0))
     }
 
-    /// Makes the header of a new image, with a new key that the passphrase opens. The data begins at a multiple of `alignment` bytes. Takes a
-    /// processor for some seconds.
+    /// Makes the header of a new image, with a new key that the passphrase unlocks. The data begins at a multiple of `alignment` bytes.
+    /// Needs some seconds of processor time.
     ///
     /// # Errors
     /// The library's.
@@ -200,7 +202,7 @@ impl Luks {
         passphrase: &Secret,
     ) -> Result<Self, CryptoError> {
         let library = cryptsetup()?;
-        // The library wants a file that isn't empty, and makes it as long as it needs.
+        // The library refuses an empty file, and extends the file as needed.
         let luks = Self::new(version, 4096)?;
         let data_alignment = usize::try_from(alignment / SECTOR).unwrap_or(usize::MAX);
         let mut one = crypt_params_luks1 { hash: ptr::null(), data_alignment, data_device: ptr::null() };
@@ -220,7 +222,8 @@ impl Luks {
         };
         // XTS has two keys.
         let key_size = usize::from(key_bits / 4);
-        // SAFETY: the device is valid (type invariant), the parameters are those of the version, and the library makes id and key.
+        // SAFETY: the device is valid (type invariant), the parameters match the version, and the library generates the UUID and the
+        // key for NULL.
         let made = unsafe {
             library.crypt_format(
                 luks.raw(),
@@ -271,10 +274,10 @@ impl Drop for Luks {
     }
 }
 
-/// The library's messages are about its file, and mean nothing to users of an image.
+/// Drops the library's log messages: they are about the anonymous file, and mean nothing to the user of an image.
 unsafe extern "C" fn ignore_message(_: c_int, _: *const c_char, _: *mut c_void) {}
 
-/// What the library returns: a negative errno, or a number.
+/// Converts the library's return value, which is `-errno` on failure.
 fn check(ret: c_int) -> Result<(), CryptoError> {
     Ok(Errno::check(ret.into()).map(drop)?)
 }
@@ -284,12 +287,12 @@ fn last_error() -> CryptoError {
     Errno::from_code(code.unwrap_or(libc::EIO)).into()
 }
 
-/// A name that the library keeps.
+/// Copies a string that the library owns; empty for NULL.
 fn text(name: *const c_char) -> String {
     if name.is_null() {
         return String::new();
     }
-    // SAFETY: a string that lives as long as the device.
+    // SAFETY: `name` is a C string that lives as long as the device.
     unsafe { CStr::from_ptr(name) }.to_string_lossy().into_owned()
 }
 

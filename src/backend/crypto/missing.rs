@@ -1,18 +1,18 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What there is of encryption if the driver was built without its libraries: nothing, and an error that says so.
+//! Stand-ins for a build without the encryption libraries. The constructors fail with [`CryptoError::NotBuilt`].
 
 use super::error::CryptoError;
 use super::secret::Secret;
 use super::version::LuksVersion;
 use crate::errno::Errno;
 
-/// A LUKS header; there is none.
+/// A LUKS header. No value of this type can exist.
 #[derive(Debug)]
 pub enum Luks {}
 
-/// A cipher; there is none.
+/// A cipher. No value of this type can exist.
 #[derive(Debug)]
 pub enum Cipher {}
 

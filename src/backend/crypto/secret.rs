@@ -12,24 +12,24 @@ use super::error::CryptoError;
 #[cfg(luks)]
 use crate::errno::Errno;
 
-/// Bytes that nobody else may see: never printed, and wiped when they are dropped. They don't move in memory.
+/// Secret bytes: never printed, never moved in memory, and wiped on drop.
 pub struct Secret(Box<[u8]>);
 
 impl Secret {
-    /// Takes the bytes over.
+    /// Copies the bytes, and wipes the vector.
     #[must_use]
     pub fn new(bytes: Vec<u8>) -> Self {
-        // A vector with room to spare would be copied, and leave the old bytes behind.
+        // `into_boxed_slice` may reallocate a vector with spare capacity, and would leave the old bytes unwiped.
         let mut bytes = bytes;
         let secret = Self(bytes.as_slice().into());
         wipe(&mut bytes);
         secret
     }
 
-    /// What a text in base64 stands for.
+    /// Decodes base64.
     ///
     /// # Errors
-    /// [`CryptoError::NotBuilt`]; `EINVAL` for another text.
+    /// [`CryptoError::NotBuilt`]; `EINVAL` if the text is not base64.
     pub fn from_base64(text: CString) -> Result<Self, CryptoError> {
         let text = Self::new(text.into_bytes());
         decode_base64(text.bytes())
@@ -41,7 +41,7 @@ impl Secret {
         &self.0
     }
 
-    /// The same, to be filled.
+    /// The bytes, for writing.
     #[cfg(luks)]
     pub(super) fn bytes_mut(&mut self) -> &mut [u8] {
         &mut self.0
@@ -60,31 +60,31 @@ impl Drop for Secret {
     }
 }
 
-/// What a text in base64 stands for.
+/// Decodes base64.
 #[cfg(luks)]
 fn decode_base64(text: &[u8]) -> Result<Secret, CryptoError> {
     let library = super::library::crypto()?;
-    // Wiped also if the text turns out to be wrong in the middle.
+    // A `Secret`, so that the bytes are also wiped if decoding fails half-way.
     let mut bytes = Secret::new(vec![0; text.len()]);
     let length = c_int::try_from(text.len()).map_err(|_| Errno::EINVAL)?;
-    // SAFETY: the decoded bytes are fewer than those of the text, for which there is room.
+    // SAFETY: the buffer is as long as the text, and decoding yields fewer bytes.
     let decoded = unsafe { library.EVP_DecodeBlock(bytes.bytes_mut().as_mut_ptr(), text.as_ptr(), length) };
-    // What pads the text is decoded, too.
+    // The library's count includes one byte for each padding character.
     let padding = text.iter().rev().take_while(|byte| **byte == b'=').count();
     let decoded = usize::try_from(decoded).ok().and_then(|length| length.checked_sub(padding));
     let decoded = decoded.and_then(|length| bytes.bytes().get(..length)).ok_or(Errno::EINVAL)?;
     Ok(Secret::new(decoded.to_vec()))
 }
 
-/// As above.
+/// Fails: decoding base64 needs OpenSSL.
 #[cfg(not(luks))]
 fn decode_base64(_: &[u8]) -> Result<Secret, CryptoError> {
     Err(CryptoError::NotBuilt)
 }
 
-/// Overwrites bytes, also if nobody reads them afterwards.
+/// Overwrites bytes with zeroes, in a way that the compiler can't optimise away.
 fn wipe(bytes: &mut [u8]) {
-    // SAFETY: the bytes are borrowed for it.
+    // SAFETY: pointer and length come from one exclusively borrowed slice.
     unsafe { libc::explicit_bzero(bytes.as_mut_ptr().cast(), bytes.len()) }
 }
 
