@@ -16,13 +16,13 @@ use crate::sys::rados::{
     rados_wait_for_latest_osdmap,
 };
 
-/// The limits at which the library blocks the thread that submits; 0 is none. It reads them once, when it connects.
+/// The settings that make the library block the submitting thread; 0 means no limit. The library reads them once, when it connects.
 const LIMITS: [&CStr; 2] = [c"objecter_inflight_ops", c"objecter_inflight_op_bytes"];
 
 /// A client of a cluster, connected or about to be.
 ///
 /// # Invariants
-/// `raw` is valid until drop, when nobody uses it any more: pools hold a share in it.
+/// `raw` is valid until drop. Nothing uses it afterwards, because every pool handle holds an `Arc` of the cluster.
 #[derive(Debug)]
 pub struct Cluster {
     raw: NonNull<std::ffi::c_void>,
@@ -31,7 +31,7 @@ pub struct Cluster {
     queue: OnceLock<SubmitQueue>,
 }
 
-// SAFETY: a rados_t may be used on any thread, says its header.
+// SAFETY: librados.h allows a rados_t to be used on any thread.
 unsafe impl Send for Cluster {}
 // SAFETY: as above; it has its own locks.
 unsafe impl Sync for Cluster {}
@@ -40,21 +40,21 @@ impl Cluster {
     /// A client that isn't connected, for the user "client.`user`", or for the default one.
     ///
     /// # Errors
-    /// `ENOMEM`, or what the library says of its environment.
+    /// `ENOMEM`, or the library's error about its environment.
     pub fn new(user: Option<&CStr>) -> Result<Self, Errno> {
         let mut raw: rados_t = ptr::null_mut();
         // SAFETY: both pointers are valid; a NULL user is allowed.
         let ret = unsafe { rados_create(&raw mut raw, user.map_or(ptr::null(), CStr::as_ptr)) };
         Errno::check(ret.into())?;
-        // INVARIANT: the library has just made it.
+        // INVARIANT: the library has just created the handle.
         let raw = NonNull::new(raw).ok_or(Errno::ENOMEM)?;
         Ok(Self { raw, blocklisted: AtomicBool::new(false), queue: OnceLock::new() })
     }
 
-    /// Reads a configuration file; without a name, those in the default places.
+    /// Reads a configuration file. With `None`, the library searches its default paths.
     ///
     /// # Errors
-    /// `ENOENT`, or `EINVAL` if it can't be understood.
+    /// `ENOENT`, or `EINVAL` if the file can't be parsed.
     pub fn read_conf(&self, file: Option<&CStr>) -> Result<(), Errno> {
         // SAFETY: the cluster is valid (type invariant); a NULL name is allowed.
         let ret = unsafe { rados_conf_read_file(self.raw.as_ptr(), file.map_or(ptr::null(), CStr::as_ptr)) };
@@ -71,11 +71,11 @@ impl Cluster {
         Errno::check(ret.into()).map(drop)
     }
 
-    /// Changes the default of a setting. Unlike [`Cluster::set`] this loses against the monitors, the configuration file and `set`. A setting
+    /// Changes the default of a setting. The monitors, the configuration file and [`Cluster::set`] all override a default. A setting
     /// that doesn't exist is ignored.
     ///
     /// # Errors
-    /// `EINVAL` for a value that it can't have.
+    /// `EINVAL` for an invalid value.
     pub fn set_default(&self, key: &CStr, value: &CStr) -> Result<(), Errno> {
         let argument = [b"--default-", key.to_bytes(), b"=", value.to_bytes()].concat();
         let argument = CString::new(argument).map_err(|_| Errno::EINVAL)?;
@@ -85,14 +85,14 @@ impl Cluster {
         Errno::check(ret.into()).map(drop)
     }
 
-    /// A setting, also one that only other clients know; `None` if there is no such setting.
+    /// The value of a setting, including those that only other clients use; `None` if there is no such setting.
     #[must_use]
     pub fn get(&self, key: &CStr) -> Option<CString> {
-        /// No setting that is asked for is longer.
+        /// Large enough for every setting that the driver reads.
         const SIZE: usize = 512;
         let mut value = [0; SIZE];
         let place: *mut c_char = value.as_mut_ptr().cast();
-        // SAFETY: the cluster is valid (type invariant), and the place has SIZE bytes.
+        // SAFETY: the cluster is valid (type invariant), and the buffer has SIZE bytes.
         let ret = unsafe { rados_conf_get(self.raw.as_ptr(), key.as_ptr(), place, SIZE) };
         Errno::check(ret.into()).ok()?;
         CStr::from_bytes_until_nul(&value).ok().map(CStr::to_owned)
@@ -105,16 +105,16 @@ impl Cluster {
         timeout.and_then(|value| value.parse().ok()) != Some(0.0)
     }
 
-    /// Connects. Blocks until there is a monitor, or until `client_mount_timeout`.
+    /// Connects. Blocks until a monitor answers, or until `client_mount_timeout`.
     ///
     /// # Errors
-    /// `ETIMEDOUT` if there is none, `EACCES` or `EPERM` if it doesn't let us in, `ENOENT` without a key or an address;
-    /// the system's if it has no threads.
+    /// `ETIMEDOUT` if no monitor answers, `EACCES` or `EPERM` if authentication fails, `ENOENT` without a key or an address; the
+    /// system's if the thread of the submit queue can't start.
     pub fn connect(&self) -> Result<(), Errno> {
         // SAFETY: the cluster is valid (type invariant).
         let ret = unsafe { rados_connect(self.raw.as_ptr()) };
         Errno::check(ret.into())?;
-        // Only now the settings of the monitors are known.
+        // The settings that the monitors provide are known only after connecting.
         if LIMITS.iter().any(|limit| self.get(limit).is_some_and(|value| value.as_c_str() != c"0")) {
             let queue = SubmitQueue::start()?;
             self.queue.get_or_init(|| queue);
@@ -134,24 +134,24 @@ impl Cluster {
         unsafe { rados_get_instance_id(self.raw.as_ptr()) }
     }
 
-    /// Notes that the cluster has shut this client out, which is final.
+    /// Records that the cluster has blocklisted this client, which is final.
     pub fn mark_blocklisted(&self) {
         self.blocklisted.store(true, Ordering::Release);
     }
 
-    /// Whether that was noted.
+    /// Whether this client is known to be blocklisted.
     #[must_use]
     pub fn is_blocklisted(&self) -> bool {
         self.blocklisted.load(Ordering::Acquire)
     }
 
-    /// Shuts a client out, by its address: from here on nothing that it has sent, or will send, has an effect, for
-    /// `rbd_blocklist_expire_seconds`. Blocks on the network.
+    /// Blocklists the client at `address` for `rbd_blocklist_expire_seconds`: the OSDs then ignore what that client has sent or will
+    /// send. Blocks on the network.
     ///
     /// # Errors
-    /// `EACCES` without the right to do that, `EINVAL` for what is no address.
+    /// `EACCES` without the permission to blocklist, `EINVAL` for an invalid address.
     pub fn blocklist(&self, address: &CStr) -> Result<(), Errno> {
-        // 0 is the monitors' own duration.
+        // 0 selects the monitors' default duration.
         let seconds = self
             .get(c"rbd_blocklist_expire_seconds")
             .and_then(|text| text.to_str().ok()?.parse::<u64>().ok());
@@ -159,13 +159,13 @@ impl Cluster {
         // SAFETY: the cluster is valid (type invariant), and the library only reads the string.
         let ret = unsafe { rados_blocklist_add(self.raw.as_ptr(), address.as_ptr().cast_mut(), seconds) };
         Errno::check(ret.into())?;
-        // What we do next must not be handled by a server that doesn't know of it yet.
+        // Wait for the new OSD map, so that no OSD handles our next operations before it knows the blocklist entry.
         // SAFETY: as above.
         let ret = unsafe { rados_wait_for_latest_osdmap(self.raw.as_ptr()) };
         Errno::check(ret.into()).map(drop)
     }
 
-    /// The client itself, for the other parts of this wrapper.
+    /// The raw handle, for the other modules of this wrapper.
     pub(super) fn as_raw(&self) -> rados_t {
         self.raw.as_ptr()
     }
@@ -176,7 +176,7 @@ impl Drop for Cluster {
         if let Some(queue) = self.queue() {
             queue.flush();
         }
-        // SAFETY: nobody else has it any more (type invariant).
+        // SAFETY: nothing uses the handle any more (type invariant).
         unsafe { rados_shutdown(self.raw.as_ptr()) }
     }
 }

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Operations on the data of one object, each one library call; and the callback in which all of them end.
+//! Operations on one object that are a single library call, and the submission and completion callbacks of all operations.
 
 use std::ffi::{c_char, c_int, c_void, CStr};
 use std::future::Future;
@@ -20,10 +20,10 @@ use crate::sys::rados::{
     rados_completion_t,
 };
 
-/// An operation under way: a future of what the library returns for it.
+/// An operation in flight: a future of the library's return value.
 ///
-/// It keeps a share of the library's completion until it goes, so that this is freed on the thread that has allocated it: with
-/// every completion freed on a thread of the library's, both would wait for each other's memory again and again.
+/// It holds a reference to the library's completion until it is dropped, so that the thread which allocated the completion also frees
+/// it. If the library's thread freed every completion, the two threads would contend in the allocator.
 #[derive(Debug)]
 #[must_use = "what the server answers is lost"]
 pub struct Operation {
@@ -45,13 +45,13 @@ impl Future for Operation {
 }
 
 impl Operation {
-    /// The version of the object, once it has completed; 0 if nothing was submitted.
+    /// The version of the object, once the operation has completed; 0 if nothing was submitted.
     #[must_use]
     pub fn version(&self) -> u64 {
         if self.completion.is_null() {
             return 0;
         }
-        // SAFETY: our share of it is given back when this goes.
+        // SAFETY: `self` holds a reference to the completion until it is dropped.
         unsafe { rados_aio_get_version(self.completion) }
     }
 }
@@ -62,10 +62,10 @@ impl Drop for Operation {
         if completion.is_null() {
             return;
         }
-        // SAFETY: our share of it, which nobody else gives back; the library keeps its own until it has called back.
+        // SAFETY: only this call releases our reference to the completion; the library keeps its own until it has called back.
         let release = move || unsafe { rados_aio_release(completion) };
         match &self.queue {
-            // SAFETY: a completion may be released on any thread, and only this call releases it, behind the submission.
+            // SAFETY: a completion may be released on any thread. Only this job releases it, after the job that submits the operation.
             Some(queue) => unsafe { queue.push(release) },
             None => release(),
         }
@@ -74,8 +74,8 @@ impl Drop for Operation {
 
 /// A call of the library that submits an operation. It gets the pool handle, the object's name and the completion, and returns 0 or `-errno`.
 ///
-/// It may run later, on the thread of a [`SubmitQueue`]. So it owns what it uses, or points to what stays valid until the operation has
-/// completed.
+/// The call may run later, on the thread of a [`SubmitQueue`]. So it must own its data, or point to memory that stays valid until the
+/// operation has completed.
 pub(super) trait Submit:
     FnOnce(*mut c_void, *const c_char, rados_completion_t) -> c_int + 'static
 {
@@ -84,9 +84,9 @@ pub(super) trait Submit:
 impl<F: FnOnce(*mut c_void, *const c_char, rados_completion_t) -> c_int + 'static> Submit for F {}
 
 impl PoolHandle {
-    /// Reads from `offset` on as many bytes as `to` has; the result is how many there were before the object's end.
+    /// Reads from `offset` on into `to`. The result is the number of bytes read, which is smaller than `to` if the object ends first.
     ///
-    /// A read of nothing is refused with `EINVAL`: the library would take it for the whole object.
+    /// An empty read is refused with `EINVAL`, because the library would read the whole object.
     pub fn read(&self, rq: &Request, object: &CStr, to: Span<'_>, offset: u64) -> Operation {
         let (place, length) = (to.as_ptr().cast::<c_char>(), to.length());
         self.submit(rq, object, move |io, object, completion| {
@@ -107,7 +107,7 @@ impl PoolHandle {
         })
     }
 
-    /// Writes the whole object, which then has this length.
+    /// Replaces the content of the object with `from`.
     pub fn write_full(&self, rq: &Request, object: &CStr, from: Span<'_>) -> Operation {
         let (place, length) = (from.as_ptr().cast_const().cast::<c_char>(), from.length());
         // SAFETY: as in `read`.
@@ -125,7 +125,7 @@ impl PoolHandle {
     /// Whether the object exists: 0, or `ENOENT`.
     pub fn exists(&self, rq: &Request, object: &CStr) -> Operation {
         self.submit(rq, object, |io, object, completion| {
-            // SAFETY: the handle is valid, the library copies the name, and it may be told nothing of size and time.
+            // SAFETY: the handle is valid, the library copies the name, and the out-pointers for size and time may be NULL.
             unsafe { rados_aio_stat(io, object, completion, ptr::null_mut(), ptr::null_mut()) }
         })
     }
@@ -143,8 +143,8 @@ impl PoolHandle {
         Operation { landing, completion, queue: self.cluster().queue().cloned().map(Box::new) }
     }
 
-    /// Submits one operation that no request waits for. If that fails `ended` is dropped, else it is called once: see
-    /// [`PoolHandle::change_detached`].
+    /// Submits one operation that no request waits for. If this returns an error, `ended` is dropped without a call; otherwise it is
+    /// called once. See [`PoolHandle::change_detached`].
     pub(super) fn submit_detached<F: FnOnce(Result<(), Errno>) + Send + 'static>(
         &self,
         object: &CStr,
@@ -152,12 +152,13 @@ impl PoolHandle {
         call: impl Submit,
     ) -> Result<(), Errno> {
         let ended = Box::into_raw(Box::new(ended));
-        // SAFETY: it was made above. This runs only if the library has refused the operation, and so does not call back.
+        // SAFETY: the pointer came from `Box::into_raw` above. This runs only if the library has refused the operation, and so does not
+        // call back.
         let take_back = move || unsafe { Box::from_raw(ended) };
         let completion =
             new_completion(ended.cast(), completed_detached::<F>).inspect_err(|_| drop(take_back()))?;
         let give_up = move || {
-            // SAFETY: our share of it, which the callback would have given back.
+            // SAFETY: this is our reference to the completion, which the callback would have released.
             unsafe { rados_aio_release(completion) };
             take_back()
         };
@@ -165,8 +166,8 @@ impl PoolHandle {
             .inspect_err(|_| drop(give_up()))
     }
 
-    /// Makes a call now, or has the client's queue make it. If the library refuses the operation, the error is returned in the first case, and
-    /// passed to `refused` in the second.
+    /// Runs `call` now, or pushes it to the client's submit queue if there is one. If the library refuses the operation, a direct call
+    /// returns the error, and a queued call passes it to `refused`.
     fn call(
         &self,
         object: &CStr,
@@ -184,24 +185,25 @@ impl PoolHandle {
                 refused(errno);
             }
         };
-        // SAFETY: handle and completion may be used on any thread, and end through the same queue; `Submit` promises the rest.
+        // SAFETY: handle and completion may be used on any thread, and later jobs of the same queue free them; `Submit` promises the
+        // rest.
         unsafe { queue.push(later) };
         Ok(())
     }
 }
 
-/// An operation has ended that no request waits for. On a thread of the library's.
+/// The completion callback of an operation that no request waits for. Runs on a thread of the library.
 unsafe extern "C" fn completed_detached<F: FnOnce(Result<(), Errno>)>(
     completion: rados_completion_t,
     ended: *mut c_void,
 ) {
     // SAFETY: the library passes a completion that is valid during the callback.
     let ret = unsafe { rados_aio_get_return_value(completion) };
-    // SAFETY: our share of it, which nobody else gives back.
+    // SAFETY: only this call releases our reference to the completion.
     unsafe { rados_aio_release(completion) }
-    // SAFETY: `submit_detached` passed it, and the library calls back once.
+    // SAFETY: the pointer came from `Box::into_raw` in `submit_detached`, and the library calls back once.
     let ended = unsafe { Box::from_raw(ended.cast::<F>()) };
-    // A panic has been printed, and there is nothing else to be done about it here.
+    // A panic has printed its message, and there is no caller to report it to.
     let _printed = unwind::catch(|| ended(Errno::check(ret.into()).map(drop)));
 }
 
@@ -211,13 +213,13 @@ fn new_completion(
     callback: unsafe extern "C" fn(rados_completion_t, *mut c_void),
 ) -> Result<rados_completion_t, Errno> {
     let mut completion: rados_completion_t = ptr::null_mut();
-    // SAFETY: the place is a local variable, and the callback takes any argument that is a token's.
+    // SAFETY: the out-pointer is to a local variable, and each caller passes the `arg` that its callback expects.
     let ret = unsafe { rados_aio_create_completion2(arg, Some(callback), &raw mut completion) };
     Errno::check(ret.into())?;
     Ok(completion)
 }
 
-/// An operation has ended. On a thread of the library's.
+/// The completion callback of an operation of a request. Runs on a thread of the library.
 unsafe extern "C" fn completed(completion: rados_completion_t, token: *mut c_void) {
     // SAFETY: the library passes a completion that is valid during the callback.
     let ret = unsafe { rados_aio_get_return_value(completion) };

@@ -3,8 +3,8 @@
 
 //! librados (`rados/librados.h`): clusters, pools, operations on objects, watches.
 //!
-//! Everything that waits for a server is submit + token, but for connecting, looking up a pool, watching and rolling back, which
-//! the library only has as calls that block; each says so.
+//! Calls that wait for a server are asynchronous: they submit an operation, whose callback completes a token. The exceptions, such as
+//! connecting, looking up a pool, watching and rolling back, exist in the library only as blocking calls; their docstrings say so.
 
 mod cluster;
 mod io;

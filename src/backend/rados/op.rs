@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Several things to do with one object at once: all of them happen, or none.
+//! Compound operations: several steps on one object, which the OSD executes atomically.
 
 use std::ffi::{c_char, c_int, c_void, CStr};
 use std::mem::ManuallyDrop;
@@ -23,30 +23,30 @@ use crate::sys::rados::{
     LIBRADOS_OPERATION_ORDER_READS_WRITES,
 };
 
-/// What one member of a read brings.
+/// The output of one step of a [`ReadOp`], or of a notify.
 #[derive(Debug)]
 struct Output {
-    /// Memory of the library's, ours to free.
+    /// A buffer that the library allocates, and that `Drop` frees.
     data: *mut c_char,
     length: usize,
     result: c_int,
-    /// Memory of our own, for a plain read.
+    /// Our own buffer, for a plain read.
     own: Vec<u8>,
 }
 
 impl Output {
-    /// Nothing yet; on its own in memory, as the library keeps its address.
+    /// An empty output. It is boxed because the library keeps its address.
     fn new(own: Vec<u8>) -> Box<Self> {
         Box::new(Self { data: ptr::null_mut(), length: 0, result: 0, own })
     }
 
-    /// What came.
+    /// The bytes that were received.
     fn bytes(&self) -> &[u8] {
         if self.data.is_null() {
             return self.own.get(..self.length.min(self.own.len())).unwrap_or_default();
         }
         #[expect(clippy::disallowed_methods, reason = "private memory")]
-        // SAFETY: the library has allocated that many bytes for us, and is done with them.
+        // SAFETY: the library has allocated `length` bytes at `data`, and no longer uses them.
         unsafe {
             std::slice::from_raw_parts(self.data.cast_const().cast(), self.length)
         }
@@ -56,24 +56,24 @@ impl Output {
 impl Drop for Output {
     fn drop(&mut self) {
         if !self.data.is_null() {
-            // SAFETY: the library has allocated it for us.
+            // SAFETY: the library has allocated `data`, and left it to us to free.
             unsafe { rados_buffer_free(self.data) }
         }
     }
 }
 
-/// Things to ask of one object.
+/// A compound operation that reads from one object.
 #[derive(Debug)]
 pub struct ReadOp {
     raw: NonNull<c_void>,
-    // On their own in memory each, as the library keeps their addresses.
+    // Each output is boxed because the library keeps its address.
     #[expect(clippy::vec_box, reason = "the library keeps their addresses")]
     outputs: Vec<Box<Output>>,
     in_order: bool,
 }
 
 impl ReadOp {
-    /// Nothing yet.
+    /// An operation without steps.
     ///
     /// # Errors
     /// `ENOMEM`.
@@ -83,8 +83,8 @@ impl ReadOp {
         NonNull::new(raw).map(|raw| Self { raw, outputs: Vec::new(), in_order: false }).ok_or(Errno::ENOMEM)
     }
 
-    /// Is answered behind all changes of the object that this client has sent before, also those that it has given up. A server answers
-    /// other reads while a change waits: for a copy that is missing, or for a scrub. Not for snapshots of objects.
+    /// Orders the read after all changes of the object that this client has sent before, including those that have timed out. Otherwise
+    /// an OSD may answer the read while a change waits for a missing replica or for a scrub. Not for reads of snapshots.
     #[must_use]
     pub fn in_order(mut self) -> Self {
         self.in_order = true;
@@ -96,20 +96,20 @@ impl ReadOp {
         if !self.in_order {
             return 0;
         }
-        // In a full pool the library holds back what is in order with changes, unless it is to be tried.
+        // In a full pool the library holds back reads that are ordered with writes, unless they have FULL_TRY.
         c_int::try_from(LIBRADOS_OPERATION_ORDER_READS_WRITES | LIBRADOS_OPERATION_FULL_TRY).unwrap_or(0)
     }
 
-    /// The call that submits the operation. The caller keeps the outputs until it has completed.
+    /// The call that submits the operation. The caller keeps the outputs until the operation has completed.
     fn into_call(self) -> impl Submit {
         move |io, object, completion| {
             let flags = self.flags();
-            // SAFETY: handle and operation are valid, the library copies the name, and the places of the operation outlive it.
+            // SAFETY: handle and operation are valid, the library copies the name, and the outputs outlive the operation.
             unsafe { rados_aio_read_op_operate(self.raw.as_ptr(), io, completion, object, flags) }
         }
     }
 
-    /// The object must exist: `ENOENT`.
+    /// Makes the operation fail with `ENOENT` if the object doesn't exist.
     #[must_use]
     pub fn assert_exists(self) -> Self {
         // SAFETY: the operation is ours.
@@ -117,12 +117,12 @@ impl ReadOp {
         self
     }
 
-    /// Adds a call of a method.
+    /// Adds a call of a method of an object class.
     #[must_use]
     pub fn exec(mut self, class: &CStr, method: &CStr, input: &[u8]) -> Self {
         let mut output = Output::new(Vec::new());
-        // SAFETY: the operation is ours, the library copies names and input, and the output stays where it is until the operation
-        // has completed, or for ever.
+        // SAFETY: the operation is ours, the library copies names and input, and the boxed output lives until the operation has
+        // completed, or is leaked.
         unsafe {
             rados_read_op_exec(
                 self.raw.as_ptr(),
@@ -139,17 +139,17 @@ impl ReadOp {
         self
     }
 
-    /// Adds a read of the object's first `most` bytes.
+    /// Adds a read of the object's first `max_bytes` bytes.
     #[must_use]
-    pub fn read(mut self, most: usize) -> Self {
-        let mut output = Output::new(vec![0; most]);
+    pub fn read(mut self, max_bytes: usize) -> Self {
+        let mut output = Output::new(vec![0; max_bytes]);
         let place: *mut c_char = output.own.as_mut_ptr().cast();
         // SAFETY: as in `exec`.
         unsafe {
             rados_read_op_read(
                 self.raw.as_ptr(),
                 0,
-                most,
+                max_bytes,
                 place,
                 &raw mut output.length,
                 &raw mut output.result,
@@ -162,7 +162,7 @@ impl ReadOp {
 
 impl Drop for ReadOp {
     fn drop(&mut self) {
-        // SAFETY: the operation is ours; once submitted, the library works with what it has taken out of it.
+        // SAFETY: the operation is ours; a submission has moved out everything that the library still needs.
         unsafe { rados_release_read_op(self.raw.as_ptr()) }
     }
 }
@@ -176,7 +176,7 @@ pub struct Replies {
 }
 
 impl Replies {
-    /// The answer to the member with that number; nothing if there is no such member.
+    /// The output of the step with the index `member`; empty if there is no such step.
     #[must_use]
     pub fn bytes(&self, member: usize) -> &[u8] {
         self.outputs.get(member).map_or(&[], |output| output.bytes())
@@ -189,24 +189,24 @@ impl Replies {
     }
 }
 
-/// What those who were notified have answered, encoded as the notify protocol says.
+/// The replies of the watchers to a notification, in the encoding of the notify protocol.
 #[derive(Debug)]
 pub struct Answers(Box<Output>);
 
 impl Answers {
-    /// The encoded answers; nothing if there were none.
+    /// The encoded replies; empty if there were none.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         self.0.bytes()
     }
 }
 
-/// Changes of one object.
+/// A compound operation that changes one object.
 #[derive(Debug)]
 pub struct WriteOp(NonNull<c_void>);
 
 impl WriteOp {
-    /// Nothing yet.
+    /// An operation without steps.
     ///
     /// # Errors
     /// `ENOMEM`.
@@ -218,14 +218,14 @@ impl WriteOp {
     /// The call that submits the operation.
     fn into_call(self) -> impl Submit {
         move |io, object, completion| {
-            // All of it, so that the operation is released after the call, and not before.
+            // Capture all of `self`, not only its pointer, so that the operation is released after the call.
             let op = self;
             // SAFETY: handle and operation are valid, and the library copies the name.
             unsafe { rados_aio_write_op_operate(op.0.as_ptr(), io, completion, object, ptr::null_mut(), 0) }
         }
     }
 
-    /// The object must not exist, and is created: `EEXIST`.
+    /// Creates the object, and makes the operation fail with `EEXIST` if the object exists.
     #[must_use]
     pub fn create_exclusive(self) -> Self {
         let exclusive = c_int::try_from(LIBRADOS_CREATE_EXCLUSIVE).unwrap_or(1);
@@ -234,7 +234,7 @@ impl WriteOp {
         self
     }
 
-    /// The object must exist: `ENOENT`.
+    /// Makes the operation fail with `ENOENT` if the object doesn't exist.
     #[must_use]
     pub fn assert_exists(self) -> Self {
         // SAFETY: the operation is ours.
@@ -242,7 +242,8 @@ impl WriteOp {
         self
     }
 
-    /// The object must have that version: `ERANGE` if it is newer, `EOVERFLOW` if it is older or missing.
+    /// Makes the operation fail unless the object has `version`: `ERANGE` if the object is newer, `EOVERFLOW` if it is older or
+    /// missing.
     #[must_use]
     pub fn assert_version(self, version: u64) -> Self {
         // SAFETY: the operation is ours.
@@ -250,7 +251,7 @@ impl WriteOp {
         self
     }
 
-    /// Adds a call of a method.
+    /// Adds a call of a method of an object class.
     #[must_use]
     pub fn exec(self, class: &CStr, method: &CStr, input: &[u8]) -> Self {
         // SAFETY: the operation is ours, and the library copies names and input; the result isn't asked for.
@@ -267,7 +268,7 @@ impl WriteOp {
         self
     }
 
-    /// Writes private bytes at `offset`.
+    /// Writes `bytes` at `offset`.
     #[must_use]
     pub fn write(self, bytes: &[u8], offset: u64) -> Self {
         // SAFETY: the operation is ours, and the library copies the bytes.
@@ -275,7 +276,7 @@ impl WriteOp {
         self
     }
 
-    /// Writes the bytes of a span at `offset`, as they are now.
+    /// Writes the bytes of a span at `offset`. They are copied now, not at submission.
     #[must_use]
     pub fn write_span(self, from: Span<'_>, offset: u64) -> Self {
         let place: *const c_char = from.as_ptr().cast_const().cast();
@@ -293,7 +294,7 @@ impl WriteOp {
         self
     }
 
-    /// Makes private bytes the whole content.
+    /// Replaces the content of the object with `bytes`.
     #[must_use]
     pub fn write_full(self, bytes: &[u8]) -> Self {
         // SAFETY: the operation is ours, and the library copies the bytes.
@@ -301,7 +302,7 @@ impl WriteOp {
         self
     }
 
-    /// Makes a hole; one that reaches the object's end shortens the object. A missing object stays missing.
+    /// Punches a hole. A hole that reaches the object's end shortens the object. A missing object stays missing.
     #[must_use]
     pub fn zero(self, offset: u64, length: u64) -> Self {
         // SAFETY: the operation is ours.
@@ -317,7 +318,7 @@ impl WriteOp {
         self
     }
 
-    /// Removes the object: `ENOENT`.
+    /// Removes the object, and makes the operation fail with `ENOENT` if the object doesn't exist.
     #[must_use]
     pub fn remove(self) -> Self {
         // SAFETY: the operation is ours.
@@ -328,38 +329,38 @@ impl WriteOp {
 
 impl Drop for WriteOp {
     fn drop(&mut self) {
-        // SAFETY: the operation is ours; once submitted, the library works with what it has taken out of it.
+        // SAFETY: the operation is ours; a submission has moved out everything that the library still needs.
         unsafe { rados_release_write_op(self.0.as_ptr()) }
     }
 }
 
-/// An operation that brings something: its places must outlive it, whatever happens to whoever waits for it.
+/// An operation in flight, with the buffers that the library writes to. They must outlive the operation, even if the future is dropped.
 struct Pending<T> {
     operation: Operation,
-    /// Dropped only after the operation has completed, and leaked if nobody waits for that.
-    places: ManuallyDrop<T>,
+    /// Dropped only after the operation has completed; leaked if the future is dropped earlier.
+    buffers: ManuallyDrop<T>,
 }
 
 impl<T> Pending<T> {
-    /// Waits; gives the places, the operation, and what the library returned.
+    /// Waits for completion. Returns the buffers, the operation, and the library's result.
     async fn complete(mut self) -> (T, Operation, Result<i64, Errno>) {
         let completed = (&mut self.operation).await;
         // Nothing is in flight any more.
-        let places = ManuallyDrop::into_inner(self.places);
-        (places, self.operation, completed.and_then(Errno::check))
+        let buffers = ManuallyDrop::into_inner(self.buffers);
+        (buffers, self.operation, completed.and_then(Errno::check))
     }
 }
 
 impl PoolHandle {
-    /// Submits an operation that writes to `places`, whose memory is on the heap.
-    fn submit_with<T>(&self, rq: &Request, object: &CStr, places: T, call: impl Submit) -> Pending<T> {
-        Pending { operation: self.submit(rq, object, call), places: ManuallyDrop::new(places) }
+    /// Submits an operation that writes to `buffers`, whose memory is on the heap.
+    fn submit_with<T>(&self, rq: &Request, object: &CStr, buffers: T, call: impl Submit) -> Pending<T> {
+        Pending { operation: self.submit(rq, object, call), buffers: ManuallyDrop::new(buffers) }
     }
 
-    /// Asks; the whole operation fails with the error of its first member that fails.
+    /// Runs a compound read. The whole operation fails with the error of its first step that fails.
     ///
     /// # Errors
-    /// The server's: `ENOENT` without the object, `EOPNOTSUPP` for a method that it doesn't have.
+    /// The server's: `ENOENT` without the object, `EOPNOTSUPP` for a method that the OSD doesn't have.
     pub async fn ask(&self, rq: &Request, object: &CStr, mut op: ReadOp) -> Result<Replies, Errno> {
         let outputs = std::mem::take(&mut op.outputs);
         let (outputs, operation, result) =
@@ -371,7 +372,8 @@ impl PoolHandle {
         Ok(Replies { outputs, version: operation.version() })
     }
 
-    /// Asks whether the object exists, 0 or `ENOENT`, behind all changes of it that this client has sent before.
+    /// Tests whether the object exists: 0 or `ENOENT`. The test is ordered after all changes of the object that this client has sent
+    /// before.
     ///
     /// # Errors
     /// `ENOMEM`.
@@ -379,13 +381,13 @@ impl PoolHandle {
         Ok(self.submit(rq, object, ReadOp::new()?.in_order().assert_exists().into_call()))
     }
 
-    /// Submits changes.
+    /// Submits a compound write.
     pub fn change(&self, rq: &Request, object: &CStr, op: WriteOp) -> Operation {
         self.submit(rq, object, op.into_call())
     }
 
-    /// Submits changes that no request waits for. `ended` is told how they have ended, on a thread of the library's: it must not block, nor
-    /// have a handle that is dropped there. If they can't be submitted it is dropped.
+    /// Submits a compound write that no request waits for. A thread of the library calls `ended` with the result, so `ended` must
+    /// neither block nor drop a handle. If the submission fails, `ended` is dropped without a call.
     ///
     /// # Errors
     /// The library's.
@@ -398,16 +400,16 @@ impl PoolHandle {
         self.submit_detached(object, ended, op.into_call())
     }
 
-    /// A new number for a snapshot of objects in this pool.
+    /// Allocates the id of a new self-managed snapshot in this pool.
     ///
     /// # Errors
     /// The monitor's.
     pub async fn create_snapshot_id(&self, rq: &Request) -> Result<u64, Errno> {
-        // A vector may be moved while there is a pointer to its memory.
+        // Moving a vector does not move its heap memory, so the pointer stays valid.
         let mut id = vec![0];
         let place = id.as_mut_ptr();
         let pending = self.submit_with(rq, c"", id, move |io, _, completion| {
-            // SAFETY: the handle is valid, and the place outlives the operation.
+            // SAFETY: the handle is valid, and `id` outlives the operation.
             unsafe { rados_aio_ioctx_selfmanaged_snap_create(io, place, completion) };
             0
         });
@@ -415,7 +417,7 @@ impl PoolHandle {
         result.and_then(|_| id.pop().ok_or(Errno::EIO))
     }
 
-    /// Gives the number of a snapshot back, and what its objects keep for it.
+    /// Releases the id of a self-managed snapshot. The OSDs then delete the data that only this snapshot kept.
     ///
     /// # Errors
     /// The monitor's.
@@ -428,15 +430,15 @@ impl PoolHandle {
         Errno::check(done.await?).map(drop)
     }
 
-    /// Tells all who watch the object, and waits for their acknowledgements or for the timeout. What those who did acknowledge it have
-    /// answered, also if somebody didn't.
+    /// Notifies all watchers of the object, and waits for their acknowledgements or for the timeout. Returns the replies that have
+    /// arrived, even if some watchers timed out.
     pub async fn notify(&self, rq: &Request, object: &CStr, message: Vec<u8>, timeout_ms: u64) -> Answers {
         let length = c_int::try_from(message.len()).unwrap_or(c_int::MAX);
         let mut reply = Output::new(Vec::new());
         let (data, data_length) = (&raw mut reply.data, &raw mut reply.length);
         let pending = self.submit_with(rq, object, reply, move |io, object, completion| {
             let message = message.as_ptr().cast();
-            // SAFETY: the handle is valid, the library copies name and message, and the places outlive the operation.
+            // SAFETY: the handle is valid, the library copies name and message, and `reply` outlives the operation.
             unsafe {
                 rados_aio_notify(io, object, completion, message, length, timeout_ms, data, data_length)
             }

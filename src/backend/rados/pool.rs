@@ -1,11 +1,10 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! A pool with a namespace, and how to read and write there: now or at a snapshot, and for which snapshots to keep what is
-//! overwritten.
+//! Pool handles (`rados_ioctx_t`). A handle fixes a pool, a namespace, the snapshot to read from, and the snapshot context of writes.
 //!
-//! The library takes namespace and snapshots from its handle at each submission, and changing them meanwhile would be a race. So
-//! a handle is made for one purpose and never changed afterwards; another one is made for another.
+//! The library reads namespace and snapshots from the handle at each submission, so changing them would race with submissions. A handle
+//! therefore never changes once it is in use; other settings need a new handle.
 
 use std::ffi::{c_int, CStr, CString};
 use std::ptr::{self, NonNull};
@@ -19,10 +18,10 @@ use crate::sys::rados::{
     rados_ioctx_set_namespace, rados_ioctx_snap_set_read, rados_ioctx_t, rados_set_pool_full_try,
 };
 
-/// A handle.
+/// A handle of a pool.
 ///
 /// # Invariants
-/// `raw` is valid until drop; its operations in flight hold their own share of it inside the library.
+/// `raw` is valid until drop. Operations in flight hold their own reference to it inside the library.
 #[derive(Debug)]
 pub struct PoolHandle {
     raw: NonNull<std::ffi::c_void>,
@@ -30,13 +29,13 @@ pub struct PoolHandle {
     cluster: Arc<Cluster>,
 }
 
-// SAFETY: a rados_ioctx_t may be used on any thread, says its header.
+// SAFETY: librados.h allows a rados_ioctx_t to be used on any thread.
 unsafe impl Send for PoolHandle {}
-// SAFETY: as above; what would be a race, changing its snapshots, needs `&mut`.
+// SAFETY: as above; changing the snapshots would be a race, and is only done before the handle is shared.
 unsafe impl Sync for PoolHandle {}
 
 impl PoolHandle {
-    /// The pool of that name. Blocks on a monitor if it isn't known.
+    /// Opens a pool by name. Blocks on a monitor if the client doesn't know the pool.
     ///
     /// # Errors
     /// `ENOENT`.
@@ -45,7 +44,7 @@ impl PoolHandle {
         Self::create(cluster, |raw| unsafe { rados_ioctx_create(cluster.as_raw(), name.as_ptr(), raw) })
     }
 
-    /// The pool with that number. Blocks on a monitor if it isn't known.
+    /// Opens a pool by id. Blocks on a monitor if the client doesn't know the pool.
     ///
     /// # Errors
     /// `ENOENT`.
@@ -54,7 +53,7 @@ impl PoolHandle {
         Self::create(cluster, |raw| unsafe { rados_ioctx_create2(cluster.as_raw(), id, raw) })
     }
 
-    /// A new handle.
+    /// Wraps the handle that the library call `create` makes.
     fn create(
         cluster: &Arc<Cluster>,
         create: impl FnOnce(*mut rados_ioctx_t) -> c_int,
@@ -62,11 +61,11 @@ impl PoolHandle {
         let mut raw: rados_ioctx_t = ptr::null_mut();
         Errno::check(create(&raw mut raw).into())?;
         let raw = NonNull::new(raw).ok_or(Errno::ENOMEM)?;
-        // INVARIANT: the library has just made it.
+        // INVARIANT: the library has just created the handle.
         Ok(Self { raw, namespace: CString::default(), cluster: Arc::clone(cluster) })
     }
 
-    /// The same pool, in that namespace; the empty name is the default one.
+    /// A new handle of this pool for the namespace `name`. The empty name is the default namespace.
     ///
     /// # Errors
     /// `ENOENT` if the pool has gone.
@@ -78,7 +77,7 @@ impl PoolHandle {
         Ok(handle)
     }
 
-    /// The same pool and namespace, reading what a snapshot keeps. Nothing can be written there.
+    /// A new handle of this pool and namespace that reads from the snapshot `id`. It can't write.
     ///
     /// # Errors
     /// `ENOENT` if the pool has gone.
@@ -89,11 +88,11 @@ impl PoolHandle {
         Ok(handle)
     }
 
-    /// The same pool and namespace, writing so that those snapshots (the newest first) keep what they have. `seq` is the newest
-    /// one that there ever was.
+    /// A new handle of this pool and namespace whose writes preserve the data of the snapshots `ids` (newest first). `seq` is the id of
+    /// the newest snapshot ever made.
     ///
     /// # Errors
-    /// `ENOENT` if the pool has gone, `EINVAL` if the numbers don't descend from `seq`.
+    /// `ENOENT` if the pool has gone, `EINVAL` if `ids` doesn't descend from `seq`.
     pub fn with_snapshots(&self, seq: u64, ids: &[u64]) -> Result<Self, Errno> {
         let handle = self.in_namespace(&self.namespace)?;
         let count = c_int::try_from(ids.len()).map_err(|_| Errno::EINVAL)?;
@@ -104,15 +103,15 @@ impl PoolHandle {
         Ok(handle)
     }
 
-    /// For what must not wait until a full pool has space: it is tried, and what takes no space succeeds.
+    /// Makes the handle's operations run in a full pool instead of waiting for space. Those that need no space succeed.
     #[must_use]
     pub fn also_when_full(self) -> Self {
-        // SAFETY: the handle is valid (type invariant), and as it was moved here nothing else is submitted with it now.
+        // SAFETY: the handle is valid (type invariant), and this function owns it, so no submission runs concurrently.
         unsafe { rados_set_pool_full_try(self.raw.as_ptr()) }
         self
     }
 
-    /// The number of the pool.
+    /// The id of the pool.
     #[must_use]
     pub fn id(&self) -> i64 {
         // SAFETY: the handle is valid (type invariant).
@@ -142,7 +141,7 @@ impl PoolHandle {
         Errno::check(ret.into()).map(drop)
     }
 
-    /// The handle itself, for the other parts of this wrapper.
+    /// The raw handle, for the other modules of this wrapper.
     pub(super) fn as_raw(&self) -> rados_ioctx_t {
         self.raw.as_ptr()
     }
@@ -154,7 +153,7 @@ impl Drop for PoolHandle {
         // SAFETY: the handle is valid (type invariant), and no call of ours uses it any more.
         let destroy = move || unsafe { rados_ioctx_destroy(raw) };
         match self.cluster.queue() {
-            // SAFETY: the handle may be used on any thread, and only this call ends it, behind those that still use it.
+            // SAFETY: the handle may be used on any thread. Only this job destroys it, after the queued jobs that use it.
             Some(queue) => unsafe { queue.push(destroy) },
             None => destroy(),
         }

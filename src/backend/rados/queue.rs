@@ -11,13 +11,13 @@ use std::sync::mpsc::{channel, Sender};
 use crate::errno::Errno;
 use crate::host::{spawn_thread, unwind};
 
-/// Calls of the library.
+/// A closure that calls the library.
 struct Job(Box<dyn FnOnce()>);
 
 // SAFETY: promised by the caller of `SubmitQueue::push`.
 unsafe impl Send for Job {}
 
-/// The way to the thread, which ends with the last clone of this.
+/// The sender of jobs to the submit thread. The thread exits when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub(super) struct SubmitQueue(Sender<Job>);
 
@@ -25,24 +25,24 @@ impl SubmitQueue {
     /// Starts the thread.
     ///
     /// # Errors
-    /// The system's if it has no threads.
+    /// The system's if the thread can't start.
     pub(super) fn start() -> Result<Self, Errno> {
         let (queue, jobs) = channel::<Job>();
         spawn_thread("qbr-rbd-submit", move || {
             for Job(call) in jobs {
-                // A panic has been printed, and there is nothing else to be done about it here.
+                // A panic has printed its message, and there is no caller to report it to.
                 let _printed = unwind::catch(call);
             }
         })?;
         Ok(Self(queue))
     }
 
-    /// Has the thread make a call, after all that were pushed before. Does not block.
+    /// Queues `call`, which the thread runs after all earlier jobs. Does not block.
     ///
     /// # Safety
     /// `call` may run on another thread, and what it points to stays valid until it has run.
     pub(super) unsafe fn push(&self, call: impl FnOnce() + 'static) {
-        // The thread receives as long as there is a sender.
+        // `send` can't fail: the thread receives as long as a sender exists.
         drop(self.0.send(Job(Box::new(call))));
     }
 

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Watching an object: hearing what other clients say about it.
+//! Watches: receiving the notifications that other clients send to an object.
 
 use std::ffi::{c_int, c_void, CStr, CString};
 use std::ptr;
@@ -12,12 +12,12 @@ use crate::errno::Errno;
 use crate::host::unwind;
 use crate::sys::rados::{rados_notify_ack, rados_unwatch2, rados_watch3, rados_watch_flush};
 
-/// Who hears. Called on threads of the library's, one call at a time for all objects of a connection: it must not block.
+/// The callbacks of a watch. They must not block: the library's threads run one callback at a time for all watches of a connection.
 pub trait Watcher: Send + Sync {
     /// The client with the instance id `client` has sent a notification, and waits for `ack`.
     fn notified(&self, client: u64, message: &[u8], ack: Ack);
 
-    /// The watch is broken: nothing is heard from here on, and something may have been missed.
+    /// The watch is broken: no more notifications arrive, and some may have been missed.
     fn broken(&self, errno: Errno);
 }
 
@@ -48,17 +48,17 @@ impl Drop for Ack {
     }
 }
 
-/// What the library calls back with.
+/// The argument of the library's callbacks.
 struct WatchContext {
     pool: Arc<PoolHandle>,
     object: CString,
     watcher: Arc<dyn Watcher>,
 }
 
-/// A watch.
+/// A watch on one object. Dropping it ends the watch.
 ///
 /// # Invariants
-/// `context` came from `Box::into_raw`, and is freed only after the library was told to forget it and no callback runs any more.
+/// `context` came from `Box::into_raw`, and is freed only after `rados_unwatch2`, when no callback runs any more.
 pub struct Watch {
     context: *mut WatchContext,
     handle: u64,
@@ -79,12 +79,12 @@ impl Watch {
     /// Watches an object. Blocks on the network.
     ///
     /// # Errors
-    /// The server's: `ENOENT` without the object, `EACCES` without the right, `ESHUTDOWN` for a client that was shut out.
+    /// The server's: `ENOENT` without the object, `EACCES` without permission, `ESHUTDOWN` for a blocklisted client.
     pub fn new(pool: &Arc<PoolHandle>, object: &CStr, watcher: Arc<dyn Watcher>) -> Result<Self, Errno> {
         let context = WatchContext { pool: Arc::clone(pool), object: object.to_owned(), watcher };
         let context = Box::into_raw(Box::new(context));
         let mut handle = 0;
-        // SAFETY: handle and name are valid, the place is a local variable, and the context lives until the watch has ended.
+        // SAFETY: handle and name are valid, the out-pointer is to a local variable, and the context lives until the watch has ended.
         let ret = unsafe {
             rados_watch3(
                 pool.as_raw(),
@@ -106,7 +106,7 @@ impl Watch {
         Ok(Self { context, handle })
     }
 
-    /// By which number the cluster knows the watch, together with the client's.
+    /// The cookie of the watch. Together with the client's instance id it identifies the watch in the cluster.
     #[must_use]
     pub fn handle(&self) -> u64 {
         self.handle
@@ -124,11 +124,11 @@ impl Drop for Watch {
     fn drop(&mut self) {
         // SAFETY: the context is valid (type invariant).
         let pool = unsafe { Arc::clone(&(*self.context).pool) };
-        // A watch that is broken fails here, which is as good.
+        // This call fails for a broken watch, which has ended anyway.
         // SAFETY: the pool's handle is valid.
         unsafe { rados_unwatch2(pool.as_raw(), self.handle) };
         flush(&pool);
-        // SAFETY: the library has forgotten it, and no callback runs any more.
+        // SAFETY: the library no longer has the context, and no callback runs any more.
         drop(unsafe { Box::from_raw(self.context) });
     }
 }
@@ -142,28 +142,28 @@ unsafe extern "C" fn notified(
     message: *mut c_void,
     length: usize,
 ) {
-    // SAFETY: `Watch::new` passed it, and it lives until no callback runs any more.
+    // SAFETY: `Watch::new` passed the context, which lives until no callback runs any more.
     let context = unsafe { &*context.cast_const().cast::<WatchContext>() };
     let message = if message.is_null() || length == 0 {
         &[]
     } else {
         #[expect(clippy::disallowed_methods, reason = "private memory")]
-        // SAFETY: the library passes that many bytes, for this call.
+        // SAFETY: the library passes `length` bytes, which are valid during this callback.
         unsafe {
             std::slice::from_raw_parts(message.cast_const().cast(), length)
         }
     };
     let (pool, object) = (Arc::clone(&context.pool), context.object.clone());
     let ack = Ack { pool, object, notify_id, handle, payload: Vec::new() };
-    // A panic has been printed, and there is nothing else to be done about it here.
+    // A panic has printed its message, and there is no caller to report it to.
     let _printed = unwind::catch(|| context.watcher.notified(client, message, ack));
 }
 
 /// The watch is broken. Called on a thread of the library's.
 unsafe extern "C" fn broken(context: *mut c_void, _handle: u64, error: c_int) {
-    // SAFETY: `Watch::new` passed it, and it lives until no callback runs any more.
+    // SAFETY: `Watch::new` passed the context, which lives until no callback runs any more.
     let context = unsafe { &*context.cast_const().cast::<WatchContext>() };
     let errno = Errno::from_code(error.saturating_neg());
-    // A panic has been printed, and there is nothing else to be done about it here.
+    // A panic has printed its message, and there is no caller to report it to.
     let _printed = unwind::catch(|| context.watcher.broken(errno));
 }
