@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Error numbers: what every failure becomes when it goes back to C.
+//! Error numbers. Every error is converted to one before it is returned to C.
 
 use std::collections::TryReserveError;
 use std::ffi::c_int;
@@ -27,7 +27,7 @@ impl Errno {
     pub const ENOENT: Self = Self(libc::ENOENT);
     /// Busy.
     pub const EBUSY: Self = Self(libc::EBUSY);
-    /// Not now.
+    /// Try again later.
     pub const EAGAIN: Self = Self(libc::EAGAIN);
     /// Permission denied.
     pub const EACCES: Self = Self(libc::EACCES);
@@ -71,10 +71,10 @@ impl Errno {
         }
     }
 
-    /// What a call of C's has returned: at least 0, or `-errno`.
+    /// Converts the return value of a C call, which is at least 0, or `-errno`.
     ///
     /// # Errors
-    /// The error that it returned.
+    /// The errno, if `ret` is negative.
     pub fn check(ret: i64) -> Result<i64, Self> {
         if ret >= 0 {
             return Ok(ret);
@@ -88,7 +88,7 @@ impl Errno {
         self.0
     }
 
-    /// Whether the user lacks the right to do something.
+    /// Whether the error is a lack of permission: `EPERM` or `EACCES`.
     #[must_use]
     pub fn is_denied(self) -> bool {
         [libc::EPERM, libc::EACCES].contains(&self.0)
@@ -121,7 +121,7 @@ impl std::fmt::Debug for Errno {
     }
 }
 
-/// Every error type says which number it becomes, variant by variant (`docs/error-map.md`).
+/// Maps an error to its errno, variant by variant (`docs/error-map.md`).
 pub trait ToErrno {
     /// The number that goes to QEMU.
     fn errno(&self) -> Errno;

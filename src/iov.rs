@@ -3,7 +3,7 @@
 
 //! Guest memory, as pointers and lengths that are only ever passed on.
 //!
-//! The guest may rewrite its memory at any moment, so there is no way from here to a slice or to a byte of it.
+//! The guest may rewrite its memory at any moment, so this module never hands out a slice of that memory or a reference into it.
 
 use std::marker::PhantomData;
 use std::ptr::NonNull;
@@ -30,7 +30,7 @@ impl GuestIov<'_> {
     /// Wraps the vector that a callback received.
     ///
     /// # Safety
-    /// `qiov` is valid, and it and the memory it names stay so for the lifetime chosen by the caller.
+    /// `qiov` and the memory that it points to stay valid for the lifetime chosen by the caller.
     #[must_use]
     pub unsafe fn from_raw(qiov: NonNull<QEMUIOVector>) -> Self {
         let (mut count, mut bytes) = (0, 0);
@@ -61,14 +61,14 @@ impl GuestIov<'_> {
         self.qiov.as_ptr()
     }
 
-    /// All of it, for the block layer.
+    /// The whole vector as a [`GuestPart`], for the block layer.
     #[must_use]
     pub fn part(&self) -> GuestPart<'_> {
-        // INVARIANT: it is not there for longer than the vector.
+        // INVARIANT: the part borrows `self`, so it can't outlive the vector.
         GuestPart { qiov: self.qiov, skip: 0, _request: PhantomData }
     }
 
-    /// Fills the vector from its start, piece by piece.
+    /// A writer that fills the vector from its start.
     #[must_use]
     pub fn writer(&self) -> IovWriter<'_> {
         IovWriter { iov: self, element: 0, skip: 0 }
@@ -89,7 +89,7 @@ impl GuestIov<'_> {
         }
     }
 
-    /// The bytes from `at` on, if they stand in one piece.
+    /// The `length` bytes from byte `at` on, if they lie within one element.
     #[must_use]
     pub fn span(&self, at: usize, length: usize) -> Option<Span<'_>> {
         let mut at = at;
@@ -106,7 +106,7 @@ impl GuestIov<'_> {
         None
     }
 
-    /// One of the elements.
+    /// The element at `index`, which is below `count`.
     fn element(&self, index: usize) -> iovec {
         debug_assert!(index < self.count);
         // SAFETY: the callers stay below `count`, and the elements are valid for 'rq (type invariant).
@@ -115,10 +115,10 @@ impl GuestIov<'_> {
         unsafe { element.read() }
     }
 
-    /// Copies `length` bytes from byte `at` on to `target`, as they are now. What the vector doesn't have is left out.
+    /// Copies `length` bytes from byte `at` on to `target`. The copy stops at the end of the vector.
     ///
     /// # Safety
-    /// `target` has room for so many bytes, and nobody else uses them.
+    /// `target` has room for `length` bytes, and nothing else accesses them during the call.
     pub unsafe fn copy_out(&self, at: usize, target: *mut u8, length: usize) {
         let mut done: usize = 0;
         for (start, bytes) in self.parts(at, length) {
@@ -129,13 +129,13 @@ impl GuestIov<'_> {
         }
     }
 
-    /// Fills private memory with the bytes from byte `at` on, as they are now.
+    /// Fills `target` with a copy of the bytes from byte `at` on.
     pub fn copy_to(&self, at: usize, target: &mut [u8]) {
-        // SAFETY: the target is borrowed for this alone.
+        // SAFETY: pointer and length come from one exclusively borrowed slice.
         unsafe { self.copy_out(at, target.as_mut_ptr(), target.len()) }
     }
 
-    /// Fills `length` bytes from byte `at` on: with `bytes`, and with zeroes behind them.
+    /// Fills `length` bytes from byte `at` on with `bytes`, padded with zeroes.
     pub fn copy_in(&self, at: usize, bytes: &[u8], length: usize) {
         let mut rest = bytes;
         for (start, part) in self.parts(at, length) {
@@ -183,7 +183,7 @@ impl GuestIov<'_> {
     }
 }
 
-/// The memory of one request from some byte of QEMU's vector on, to be handed on to the block layer, which alone looks into it.
+/// QEMU's vector of one request and an offset into it. Rust only passes both on to the block layer.
 ///
 /// # Invariants
 /// As for [`GuestIov`].
@@ -195,7 +195,7 @@ pub struct GuestPart<'rq> {
 }
 
 impl GuestPart<'_> {
-    /// Wraps the vector that a callback received, and where its request begins in it.
+    /// Wraps the vector that a callback received. The request's data begins at byte `skip` of the vector.
     ///
     /// # Safety
     /// As for [`GuestIov::from_raw`].
@@ -204,20 +204,20 @@ impl GuestPart<'_> {
         Self { qiov, skip, _request: PhantomData }
     }
 
-    /// Without the first bytes.
+    /// This part without its first `bytes` bytes.
     #[must_use]
     pub fn after(self, bytes: usize) -> Self {
         Self { skip: self.skip.saturating_add(bytes), ..self }
     }
 
-    /// The vector, and how many of its first bytes are not part of this.
+    /// The vector, and the offset in bytes at which this part begins.
     #[must_use]
     pub fn as_raw(self) -> (*mut QEMUIOVector, usize) {
         (self.qiov.as_ptr(), self.skip)
     }
 }
 
-/// Memory in one piece that may be lent to a library until the request ends.
+/// Contiguous memory that may be lent to a library until the request ends.
 #[derive(Debug, Clone, Copy)]
 pub struct Span<'rq> {
     start: *mut u8,
@@ -229,7 +229,7 @@ impl Span<'_> {
     /// Wraps memory.
     ///
     /// # Safety
-    /// It stays valid for the lifetime chosen by the caller, and until every operation that it was lent to has called back.
+    /// The memory stays valid for the lifetime chosen by the caller, and until every operation that uses it has called back.
     #[must_use]
     pub unsafe fn from_raw(start: *mut u8, length: usize) -> Self {
         Self { start, length, _request: PhantomData }
@@ -247,7 +247,7 @@ impl Span<'_> {
         self.length
     }
 
-    /// The bytes from `at` on, if there are so many.
+    /// The `length` bytes from byte `at` on; `None` if they reach beyond the span.
     #[must_use]
     pub fn part(&self, at: usize, length: usize) -> Option<Self> {
         let fits = at.checked_add(length).is_some_and(|end| end <= self.length);
@@ -260,9 +260,10 @@ impl Span<'_> {
         let mut bytes = Vec::new();
         bytes.try_reserve_exact(self.length).ok()?;
         let target: *mut u8 = bytes.as_mut_ptr();
-        // SAFETY: both have so many bytes, and the copy is new memory. The guest may race with us, as with any device.
+        // SAFETY: source and target have `length` bytes, and the target is newly allocated. The guest may race with us, as with any
+        // device.
         unsafe { target.copy_from_nonoverlapping(self.start, self.length) }
-        // SAFETY: so many bytes were just written.
+        // SAFETY: the copy above has initialised `length` bytes.
         unsafe { bytes.set_len(self.length) }
         Some(bytes)
     }
@@ -274,7 +275,7 @@ impl Span<'_> {
         (0..self.length).step_by(ZEROES.len()).all(|at| {
             let (start, length) =
                 (self.start.wrapping_add(at), self.length.saturating_sub(at).min(ZEROES.len()));
-            // SAFETY: both have so many bytes. The guest may race with us, as with any device.
+            // SAFETY: both ranges have at least `length` bytes. The guest may race with us, as with any device.
             unsafe { libc::memcmp(start.cast_const().cast(), ZEROES.as_ptr().cast(), length) == 0 }
         })
     }
@@ -282,22 +283,22 @@ impl Span<'_> {
     /// Fills everything from byte `from` on with zeroes.
     pub fn zero_from(&self, from: usize) {
         let rest = self.length.saturating_sub(from);
-        // SAFETY: within the memory, which is valid (constructor); nobody but the guest, if it is the guest's, uses it now.
+        // SAFETY: the range is within the span, which is valid (constructor). Only the guest may access the memory concurrently.
         unsafe { self.start.wrapping_add(from.min(self.length)).write_bytes(0, rest) }
     }
 }
 
-/// Memory that a read fills: a guest's vector, or one piece of memory.
+/// Memory that a read fills: a guest's vector, or a contiguous buffer.
 #[derive(Debug, Clone, Copy)]
 pub enum ReadMemory<'a> {
-    /// The guest's.
+    /// The guest's vector.
     Guest(&'a GuestIov<'a>),
-    /// A buffer of ours, or a piece of the guest's.
+    /// A buffer of the driver, or a contiguous piece of guest memory.
     Buffer(Span<'a>),
 }
 
 impl ReadMemory<'_> {
-    /// The bytes from `at` on, if they stand in one piece.
+    /// The `length` bytes from byte `at` on, if they are contiguous.
     #[must_use]
     pub fn span(&self, at: usize, length: usize) -> Option<Span<'_>> {
         match self {
@@ -306,14 +307,15 @@ impl ReadMemory<'_> {
         }
     }
 
-    /// Fills `length` bytes from byte `at` on: with `bytes`, and with zeroes behind them.
+    /// Fills `length` bytes from byte `at` on with `bytes`, padded with zeroes.
     pub fn copy_in(&self, at: usize, bytes: &[u8], length: usize) {
         match self {
             Self::Guest(iov) => iov.copy_in(at, bytes, length),
             Self::Buffer(span) => {
                 if let Some(part) = span.part(at, length) {
                     let there = bytes.get(..length).unwrap_or(bytes);
-                    // SAFETY: within the part, as it has `length` bytes, and `bytes` are other memory: a buffer on loan can't be borrowed.
+                    // SAFETY: the part has `length` bytes, and `there` has no more. They don't overlap: a buffer that is lent out as a
+                    // span can't also be borrowed as a slice.
                     unsafe { part.start.copy_from_nonoverlapping(there.as_ptr(), there.len()) }
                     part.zero_from(there.len());
                 }
@@ -322,25 +324,25 @@ impl ReadMemory<'_> {
     }
 }
 
-/// Where the next bytes of a vector go.
+/// A cursor that fills a vector sequentially.
 #[derive(Debug)]
 pub struct IovWriter<'rq> {
     iov: &'rq GuestIov<'rq>,
-    /// The element, and how many of its bytes are filled.
+    /// The index of the current element; `skip` of its bytes are filled.
     element: usize,
     skip: usize,
 }
 
 impl IovWriter<'_> {
-    /// Copies `bytes` behind what was written before; what doesn't fit is left out.
+    /// Appends `bytes`. Bytes beyond the end of the vector are dropped.
     pub fn write(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() && self.element < self.iov.count {
             let element = self.iov.element(self.element);
             let room = element.iov_len.saturating_sub(self.skip);
             let (now, later) = bytes.split_at_checked(room).unwrap_or((bytes, &[]));
             let target = element.iov_base.cast::<u8>().wrapping_add(self.skip);
-            // SAFETY: `now` fits in the rest of the element, whose memory is valid for 'rq; nobody but the guest, which may race
-            // with us as with any device, has access to it, so the two don't overlap.
+            // SAFETY: `now` fits in the rest of the element, whose memory is valid for 'rq. No slice refers to that memory, so the two
+            // don't overlap. The guest may race with us, as with any device.
             unsafe { target.copy_from_nonoverlapping(now.as_ptr(), now.len()) }
             bytes = later;
             self.skip = self.skip.saturating_add(now.len());

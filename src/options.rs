@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Options as plain text: what drivers parse, with no C type in sight.
+//! Options as plain text, so that drivers can parse them without C types.
 
 /// Flat options: keys as QEMU spells them (`server.0.host`), values as the bytes the user gave.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -63,7 +63,7 @@ impl<K: Into<String>, V: Into<Vec<u8>>> FromIterator<(K, V)> for OptionMap {
     }
 }
 
-/// A number as QEMU's options have them: decimal, 0x for hexadecimal, 0 for octal; it wraps below zero as QEMU's do.
+/// Parses a number as QEMU's options do: decimal, hexadecimal after `0x`, or octal after `0`. A negative number wraps around.
 #[must_use]
 pub fn parse_number(text: &[u8]) -> Option<u64> {
     let text = std::str::from_utf8(text).ok()?;
@@ -82,7 +82,7 @@ pub fn parse_number(text: &[u8]) -> Option<u64> {
     Some(if negative { number.wrapping_neg() } else { number })
 }
 
-/// A boolean as QEMU's options have them.
+/// Parses a boolean as QEMU's options do.
 #[must_use]
 pub fn parse_bool(text: &[u8]) -> Option<bool> {
     match text {

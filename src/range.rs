@@ -16,10 +16,10 @@ pub struct ByteRange {
 }
 
 impl ByteRange {
-    /// Nothing.
+    /// The empty range.
     pub const EMPTY: Self = Self { offset: 0, bytes: 0 };
 
-    /// Everything.
+    /// The range of all valid offsets.
     pub const ALL: Self = Self { offset: 0, bytes: i64::MAX };
 
     /// Checks what C passed.
@@ -27,7 +27,7 @@ impl ByteRange {
     /// # Errors
     /// `EINVAL` if a number is negative or the end is not representable.
     pub fn new(offset: i64, bytes: i64) -> Result<Self, Errno> {
-        // One look at three signs: a sum of two that are not negative is negative if it has overflowed.
+        // Tests three sign bits at once. The sum of two non-negative numbers is negative exactly if it has overflowed.
         if (offset | bytes | offset.wrapping_add(bytes)) < 0 {
             return Err(Errno::EINVAL);
         }
@@ -53,8 +53,8 @@ impl ByteRange {
         usize::try_from(self.bytes).unwrap_or(usize::MAX)
     }
 
-    /// Refuses a request whose memory has another size. The block layer passes a vector of exactly the size of the range; anything
-    /// else would touch memory that it does not own.
+    /// Refuses a request whose vector of `bytes` bytes differs in size from the range. The block layer always passes a vector of
+    /// exactly that size; with another size the request could touch memory that it does not own.
     ///
     /// # Errors
     /// `EINVAL`.
@@ -86,14 +86,14 @@ impl ByteRange {
         Self { offset: self.offset.saturating_add(done), bytes: self.bytes.saturating_sub(done) }
     }
 
-    /// The first `most` bytes of the range.
+    /// The first `max_bytes` bytes of the range.
     #[must_use]
-    pub fn truncate(self, most: i64) -> Self {
+    pub fn truncate(self, max_bytes: i64) -> Self {
         // INVARIANT: the end can only come closer.
-        Self { offset: self.offset, bytes: self.bytes.min(most.max(0)) }
+        Self { offset: self.offset, bytes: self.bytes.min(max_bytes.max(0)) }
     }
 
-    /// The range in pieces that end where sectors of 512 bytes do.
+    /// Splits the range at the boundaries of 512-byte sectors.
     pub fn sectors(self) -> impl Iterator<Item = Self> {
         const SECTOR: i64 = 512;
         let mut rest = self;
@@ -104,18 +104,18 @@ impl ByteRange {
         })
     }
 
-    /// The range in consecutive pieces of `most` bytes; the last one may be shorter.
-    pub fn chunks(self, most: i64) -> impl Iterator<Item = Self> {
+    /// Splits the range into consecutive pieces of `max_bytes` bytes; the last piece may be shorter.
+    pub fn chunks(self, max_bytes: i64) -> impl Iterator<Item = Self> {
         let rests =
-            std::iter::successors(Some(self), move |rest| Some(rest.advance(rest.truncate(most).bytes)));
-        rests.map(move |rest| rest.truncate(most)).take_while(|chunk| !chunk.is_empty())
+            std::iter::successors(Some(self), move |rest| Some(rest.advance(rest.truncate(max_bytes).bytes)));
+        rests.map(move |rest| rest.truncate(max_bytes)).take_while(|chunk| !chunk.is_empty())
     }
 
-    /// As many bytes, `by` bytes further on. What has no offset is left out.
+    /// The range moved by `by` bytes. The offset is clamped to 0, and bytes beyond `i64::MAX` are cut off.
     #[must_use]
     pub fn shift(self, by: i64) -> Self {
         let offset = self.offset.saturating_add(by).max(0);
-        // INVARIANT: the offset isn't negative, and the bytes are cut where no offset is left for them.
+        // INVARIANT: the offset isn't negative, and the length is cut so that the end fits in an `i64`.
         Self { offset, bytes: self.bytes.min(i64::MAX.saturating_sub(offset)) }
     }
 
@@ -124,7 +124,7 @@ impl ByteRange {
     pub fn widen_to(self, alignment: i64) -> Self {
         let mask = alignment.max(1).saturating_sub(1);
         let (start, end) = (self.offset & !mask, self.end().saturating_add(mask) & !mask);
-        // INVARIANT: neither is negative, and the end is at most the largest multiple.
+        // INVARIANT: `start` and `end` are not negative, and `end` is at most the largest multiple that fits in an `i64`.
         Self { offset: start, bytes: end.saturating_sub(start) }
     }
 
