@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Threads for library calls that block: they must not stop the event loop, and with it the monitor.
+//! A thread pool for blocking library calls, which must not stop the event loop and with it the monitor.
 //!
-//! A few threads serve all nodes; they come when there is work and go when there is none.
+//! All nodes share the pool. Threads start on demand, and exit when they are idle.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -14,31 +14,31 @@ use super::request::Request;
 use super::{thread, unwind};
 use crate::errno::Errno;
 
-/// More calls than this wait for one another. A call blocks on the network and not on the processor.
+/// Further calls wait in the queue. The limit is independent of the number of CPUs, as the calls block on the network.
 const MAX_THREADS: usize = 16;
-/// How long a thread without work stays.
+/// How long an idle thread waits for a job before it exits.
 const LINGER: Duration = Duration::from_secs(5);
 
-/// A blocking call on its way to a thread.
+/// A queued blocking call.
 type Job = Box<dyn FnOnce() + Send>;
 
-/// The threads and what they have to do.
+/// The job queue and the thread counts.
 #[derive(Default)]
 struct Pool {
     jobs: VecDeque<Job>,
     idle: usize,
     threads: usize,
-    /// How many of the jobs, those under way included, only wait for something to happen. They count for no thread.
+    /// The number of queued or running jobs of [`spawn_waiting`]. Each raises the thread limit by one.
     waits: usize,
 }
 
 static POOL: Mutex<Pool> = Mutex::new(Pool { jobs: VecDeque::new(), idle: 0, threads: 0, waits: 0 });
 static WORK: Condvar = Condvar::new();
 
-/// Runs `call` on another thread, from here on; the future waits for its value, and the coroutine sleeps meanwhile.
+/// Starts `call` on a pool thread at once, and returns a future of its value.
 ///
 /// # Errors
-/// `EIO` if `call` panicked, or the error of starting a thread if there is none to run it.
+/// `EIO` if `call` panicked. The error of the thread's creation, if the pool has no other thread.
 pub fn spawn_blocking<T, F>(
     request: &Request,
     call: F,
@@ -50,7 +50,7 @@ where
     let value = Arc::new(Mutex::new(None));
     let place = Arc::clone(&value);
     let done = request.submit(move |token| {
-        // A job that never runs ends its operation too.
+        // The signal also completes the operation if the job is dropped without having run.
         let landing = token.signal();
         enqueue(Box::new(move || {
             if let Ok(value) = unwind::catch(call) {
@@ -66,8 +66,8 @@ where
     }
 }
 
-/// As [`spawn_blocking`], for a call that only waits for something to happen, maybe for long: other calls don't wait for it. Each
-/// such call may have a thread of its own, so it is the caller who sees to it that there are not too many.
+/// Like [`spawn_blocking`], for a call that may wait for an event for a long time. Such a call doesn't count against the thread
+/// limit, so it delays no other call. The caller has to limit the number of these calls.
 ///
 /// # Errors
 /// As for [`spawn_blocking`].
@@ -84,7 +84,7 @@ where
     .await
 }
 
-/// A call that waits, from before it is in the queue until it has ended.
+/// Counts a call of [`spawn_waiting`], from before it is queued until it has returned.
 struct Wait;
 
 impl Wait {
@@ -102,13 +102,13 @@ impl Drop for Wait {
     }
 }
 
-/// Hands a job to a thread, and starts one if none is free.
+/// Queues a job, and starts a thread if none is idle.
 fn enqueue(job: Job) -> Result<(), Errno> {
     let mut pool = POOL.lock().unwrap_or_else(PoisonError::into_inner);
     if pool.idle <= pool.jobs.len() && pool.threads < MAX_THREADS.saturating_add(pool.waits) {
         match thread::spawn("qbr-blocking", work) {
             Ok(()) => pool.threads = pool.threads.saturating_add(1),
-            // The threads that are there will come to it.
+            // An existing thread will run the job.
             Err(_) if pool.threads > 0 => {}
             Err(errno) => return Err(errno),
         }
@@ -119,7 +119,7 @@ fn enqueue(job: Job) -> Result<(), Errno> {
     Ok(())
 }
 
-/// The life of one thread.
+/// The main loop of a pool thread.
 fn work() {
     let mut pool = POOL.lock().unwrap_or_else(PoisonError::into_inner);
     loop {

@@ -15,7 +15,7 @@ use crate::iov::{GuestIov, Span};
 /// Private memory for one request.
 ///
 /// # Invariants
-/// While it is lent only the library touches the memory. What was never given back stays lent, and is leaked in the end.
+/// While the buffer is lent, only the library accesses its memory. If [`Lent::returned`] is never called, the memory is leaked.
 #[derive(Debug, Default)]
 pub struct Buffer {
     memory: Memory,
@@ -65,17 +65,17 @@ impl Buffer {
         Lent(self)
     }
 
-    /// Copies what the guest has in its memory now, `length` bytes from byte `at` of the vector on, to byte `to`.
+    /// Copies `length` bytes from offset `at` of the guest's vector to offset `to` of the buffer.
     pub fn copy_from(&mut self, iov: &GuestIov<'_>, at: usize, to: usize, length: usize) {
         let fits = to.checked_add(length).is_some_and(|end| end <= self.memory.bytes());
         if fits && !self.lent.load(Ordering::Relaxed) {
             let target = self.memory.base().as_ptr().wrapping_add(to);
-            // SAFETY: within the memory, which is ours, and nobody else uses it (type invariant).
+            // SAFETY: the target is within the buffer, which is borrowed mutably and not lent (type invariant).
             unsafe { iov.copy_out(at, target, length) }
         }
     }
 
-    /// The same as [`Buffer::bytes`], to be changed.
+    /// The mutable form of [`Buffer::bytes`].
     #[must_use]
     pub fn bytes_mut(&mut self, at: usize, length: usize) -> &mut [u8] {
         let fits = at.checked_add(length).is_some_and(|end| end <= self.memory.bytes());
@@ -84,13 +84,13 @@ impl Buffer {
         }
         let start = self.memory.base().as_ptr().wrapping_add(at);
         #[expect(clippy::disallowed_methods, reason = "private memory")]
-        // SAFETY: within the mapping, which the system has initialised, not lent, and borrowed from the only owner.
+        // SAFETY: the range is within the mapping, which the kernel has zeroed. The buffer is borrowed mutably, and not lent.
         unsafe {
             std::slice::from_raw_parts_mut(start, length)
         }
     }
 
-    /// The bytes from `at` on; nothing if there are not so many, or if they are lent.
+    /// `length` bytes from offset `at`. Empty if the range exceeds the buffer, or the buffer is lent.
     #[must_use]
     pub fn bytes(&self, at: usize, length: usize) -> &[u8] {
         let fits = at.checked_add(length).is_some_and(|end| end <= self.memory.bytes());
@@ -99,7 +99,7 @@ impl Buffer {
         }
         let start = self.memory.base().as_ptr().wrapping_add(at);
         #[expect(clippy::disallowed_methods, reason = "private memory")]
-        // SAFETY: within the mapping, which the system has initialised, and not lent (type invariant).
+        // SAFETY: the range is within the mapping, which the kernel has zeroed. The buffer is not lent (type invariant).
         unsafe {
             std::slice::from_raw_parts(start, length)
         }
@@ -109,28 +109,28 @@ impl Buffer {
 impl Drop for Buffer {
     fn drop(&mut self) {
         if *self.lent.get_mut() {
-            // A library may still touch it.
+            // A library may still access the memory.
             let _leaked = ManuallyDrop::new(mem::take(&mut self.memory));
         }
     }
 }
 
-/// A buffer in the hands of a library.
+/// A buffer that a library may access.
 #[derive(Debug)]
 #[must_use = "what isn't given back is leaked"]
 pub struct Lent<'a>(&'a mut Buffer);
 
 impl Lent<'_> {
-    /// The part from `at` on; nothing if there are not so many bytes.
+    /// `length` bytes from offset `at`; `None` if the range exceeds the buffer.
     #[must_use]
     pub fn span(&self, at: usize, length: usize) -> Option<Span<'_>> {
         let end = at.checked_add(length)?;
         let start = self.0.memory.base().as_ptr().wrapping_add(at);
-        // SAFETY: within the mapping, which stays as it is until `returned` finds nothing in flight, or for ever.
+        // SAFETY: the range is within the mapping, which stays valid until `returned` finds no operation in flight, or is leaked.
         (end <= self.0.memory.bytes()).then(|| unsafe { Span::from_raw(start, length) })
     }
 
-    /// Ends the loan, once nothing of `rq` is in flight.
+    /// Waits until `rq` has no operation in flight, and makes the buffer accessible again.
     pub async fn returned(self, rq: &Request) {
         rq.settled().await;
         if !rq.in_flight() {

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Children of a node: their names and flags, and operations on one of them in the request's own coroutine.
+//! One child of a node: its properties, and operations that run in the request's own coroutine.
 
 use std::ffi::{c_char, c_int, CStr};
 use std::ptr::{self, NonNull};
@@ -13,36 +13,36 @@ use crate::range::ByteRange;
 use crate::sys::host as raw;
 use crate::sys::host::{BdrvChild, BlockDriverState, QbrChildIo, QbrFlags};
 
-/// A child, as an opaque handle. It is valid from its attachment to its removal, both of which QEMU keeps apart from requests.
+/// A child, as an opaque handle. Valid from attach to detach; QEMU does neither while a request is in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Child(NonNull<BdrvChild>);
 
-// SAFETY: it is only ever handed back to QEMU, whose functions are safe to call with it where callbacks run.
+// SAFETY: the pointer is only passed to QEMU, whose functions accept it on every thread that runs callbacks.
 unsafe impl Send for Child {}
 // SAFETY: as above.
 unsafe impl Sync for Child {}
 
-/// Tells the image of a child from the one that it had before another node took the place of its own.
+/// Identifies the image of a child. The value changes when another node replaces the child's node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Image(usize);
 
-/// The request flags (`BDRV_REQ_*`) that a node takes.
+/// The request flags (`BDRV_REQ_*`) that a node supports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Flags {
-    /// Of writes.
+    /// For writes.
     pub write: u32,
-    /// Of write-zeroes.
+    /// For write-zeroes.
     pub zero: u32,
-    /// Of truncates.
+    /// For truncates.
     pub truncate: u32,
 }
 
-/// A new length, and how to reach it.
+/// The arguments of a truncate.
 #[derive(Debug, Clone, Copy)]
 pub struct Length {
-    /// Bytes.
+    /// The new length in bytes.
     pub bytes: i64,
-    /// Whether the child has to end exactly there; else it may be longer.
+    /// Whether the child must have exactly this length; otherwise it may be longer.
     pub exact: bool,
     /// A `PreallocMode`.
     pub preallocation: u32,
@@ -53,13 +53,13 @@ pub struct Length {
 /// Permissions (`BLK_PERM_*`) on a child.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Permissions {
-    /// What the node wants to do.
+    /// The permissions that the parent takes.
     pub wanted: u64,
-    /// What others may do meanwhile.
+    /// The permissions that the parent allows other users of the child's node.
     pub shared: u64,
 }
 
-/// A time without requests, also if it ends with a panic.
+/// A drained section of a child. The drop ends the section, also during a panic.
 struct Drained(Child);
 
 impl Drained {
@@ -72,13 +72,13 @@ impl Drained {
 
 impl Drop for Drained {
     fn drop(&mut self) {
-        // SAFETY: begun above, and the child is still there.
+        // SAFETY: `begin` has started the section, and the child is still attached.
         unsafe { raw::qbr_host_child_drained_end(self.0.as_raw()) }
     }
 }
 
 impl Child {
-    /// Wraps what QEMU has attached.
+    /// Wraps a child that QEMU has attached.
     ///
     /// # Safety
     /// `child` stays attached as long as the wrapper is used.
@@ -93,7 +93,7 @@ impl Child {
         self.0.as_ptr()
     }
 
-    /// Its name within its parent, as "children.0".
+    /// The name that the parent has for the child, such as "children.0".
     #[must_use]
     pub fn name(self) -> String {
         // SAFETY: valid by the constructor's contract.
@@ -102,7 +102,7 @@ impl Child {
         unsafe { owned(name) }
     }
 
-    /// The name of its node.
+    /// The name of the child's node.
     #[must_use]
     pub fn node_name(self) -> String {
         // SAFETY: valid by the constructor's contract.
@@ -111,59 +111,59 @@ impl Child {
         unsafe { owned(name) }
     }
 
-    /// The length of its node in bytes as the block layer knows it, in whole sectors of 512 bytes. Nobody is asked for it.
+    /// The length of the child's node in bytes, as the block layer has cached it: a multiple of 512. Does no I/O.
     #[must_use]
     pub fn known_length(self) -> i64 {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_child_length(self.as_raw()) }
     }
 
-    /// What tells its image from others.
+    /// The identity of the child's current image.
     #[must_use]
     pub fn image(self) -> Image {
         // SAFETY: valid by the constructor's contract.
         Image(unsafe { raw::qbr_host_child_image(self.as_raw()) }.addr())
     }
 
-    /// The request flags that its node takes.
+    /// The request flags that the child's node supports.
     #[must_use]
     pub fn flags(self) -> Flags {
         let mut flags = QbrFlags::default();
-        // SAFETY: valid by the constructor's contract; the place is a local variable.
+        // SAFETY: valid by the constructor's contract; `flags` is a local variable.
         unsafe { raw::qbr_host_child_flags(self.as_raw(), &raw mut flags) }
         Flags { write: flags.write, zero: flags.zero, truncate: flags.truncate }
     }
 
-    /// Whether the node has permission to write to it now.
+    /// Whether the parent currently has the write permission on the child.
     #[must_use]
     pub fn may_be_written(self) -> bool {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_child_may_be_written(self.as_raw()) }
     }
 
-    /// Whether zeroes that are written with `QBR_REQ_MAY_UNMAP` give space back.
+    /// Whether write-zeroes with `QBR_REQ_MAY_UNMAP` deallocates space.
     #[must_use]
     pub fn unmaps(self) -> bool {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_child_unmaps(self.as_raw()) }
     }
 
-    /// What ranges have to be multiples of, in bytes, so that its node writes zeroes there quickly if it can.
+    /// The alignment in bytes that the child's node needs for fast write-zeroes, if it supports them.
     #[must_use]
     pub fn zero_alignment(self) -> u32 {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_child_zero_alignment(self.as_raw()) }
     }
 
-    /// Whether its node is `node`, and has no other parent than this one.
+    /// Whether this child points to `node`, and `node` has no other parent.
     #[must_use]
     pub fn is_only_parent_of(self, node: NonNull<BlockDriverState>) -> bool {
         // SAFETY: valid by the constructor's contract; the caller got the node from QEMU.
         unsafe { raw::qbr_host_child_is_only_parent_of(self.as_raw(), node.as_ptr()) }
     }
 
-    /// Does something while its node, and what is above that, has no requests but those of `work`, which leaves it attached. Main
-    /// loop, which may run meanwhile.
+    /// Runs `work` while the child's node and all nodes above it are drained. `work` must not detach the child. Call this in the
+    /// main loop, which may process events meanwhile.
     pub fn drained<T>(self, work: impl FnOnce() -> T) -> T {
         let _section = Drained::begin(self);
         work()
@@ -202,7 +202,7 @@ impl Child {
         self.run(&mut io).map(drop)
     }
 
-    /// Gives back the space of a range. The coroutine may sleep.
+    /// Discards a range. The coroutine may sleep.
     ///
     /// # Errors
     /// The child's.
@@ -211,8 +211,8 @@ impl Child {
         self.run(&mut io).map(drop)
     }
 
-    /// Whether a range begins with something that the child has, or what backs it down to, but without, `base`; and how far that
-    /// reaches. The coroutine may sleep.
+    /// Whether the start of the range is allocated in the child's backing chain above `base`, and for how many bytes the answer
+    /// holds. The coroutine may sleep.
     ///
     /// # Errors
     /// The child's.
@@ -228,7 +228,7 @@ impl Child {
         Ok((answer > 0, reach))
     }
 
-    /// Its length in bytes. The coroutine may sleep.
+    /// The child's length in bytes. The coroutine may sleep.
     ///
     /// # Errors
     /// The child's.
@@ -236,7 +236,7 @@ impl Child {
         self.run(&mut QbrChildIo { op: raw::QBR_CHILD_LENGTH, ..QbrChildIo::default() })
     }
 
-    /// `BDRV_BLOCK_*` of a range, and for how many bytes from its start on they hold. The coroutine may sleep.
+    /// The `BDRV_BLOCK_*` flags at the start of a range, and for how many bytes they hold. The coroutine may sleep.
     ///
     /// # Errors
     /// The child's.
@@ -254,10 +254,10 @@ impl Child {
         Ok((i32::try_from(status).unwrap_or(0), reach))
     }
 
-    /// Sets its length. The coroutine may sleep.
+    /// Sets the child's length. The coroutine may sleep.
     ///
     /// # Errors
-    /// The child's, with what it has to say.
+    /// The child's errno and message.
     pub fn truncate(self, length: Length) -> Result<(), (Errno, HostError)> {
         let mut error = ptr::null_mut();
         let mut io = QbrChildIo {
@@ -270,7 +270,7 @@ impl Child {
             ..QbrChildIo::default()
         };
         let result = self.run(&mut io);
-        // SAFETY: the error is ours, if there is one.
+        // SAFETY: the service passes the ownership of any error to its caller.
         let error = unsafe { HostError::from_raw(error) };
         result.map(drop).map_err(|errno| (errno, error))
     }
@@ -278,12 +278,12 @@ impl Child {
     /// Runs an operation in the calling coroutine.
     fn run(self, io: &mut QbrChildIo) -> Result<i64, Errno> {
         io.child = self.as_raw();
-        // SAFETY: the description is valid until the call returns, and so is what it points to.
+        // SAFETY: `io` and all that it points to are valid until the call returns.
         Errno::check(unsafe { raw::qbr_host_child_run(ptr::from_mut(io)) })
     }
 }
 
-/// What a transfer has returned.
+/// Converts the return value of a read or write.
 #[inline]
 fn done(ret: c_int) -> Result<(), Errno> {
     if ret >= 0 {
@@ -292,13 +292,13 @@ fn done(ret: c_int) -> Result<(), Errno> {
     Err(failed(ret))
 }
 
-/// Out of the way of the frequent case.
+/// A separate function keeps the error path out of the inlined fast path.
 #[cold]
 fn failed(ret: c_int) -> Errno {
     Errno::from_code(ret.saturating_neg())
 }
 
-/// An operation on a range.
+/// A descriptor with only the offset and length set.
 fn of_range(range: ByteRange) -> QbrChildIo {
     QbrChildIo { offset: range.offset(), bytes: range.bytes(), ..QbrChildIo::default() }
 }

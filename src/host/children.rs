@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! One operation on several children at the same time. Each child has a slot, with private memory and a place for the result.
+//! Runs one operation on several children concurrently. Each child has a slot, with a private buffer and the result.
 //!
-//! The last operation runs in the request's coroutine, the others in coroutines of their own; but one that ends without having
-//! slept hands its coroutine on to the next. The request is woken once, when all have ended.
+//! The last child's operation runs in the request's coroutine, the others in new coroutines. If an operation completes without
+//! yielding, the next operation reuses its coroutine. The request is woken once, when all operations have completed.
 
 use std::cell::UnsafeCell;
 use std::future::poll_fn;
@@ -27,7 +27,7 @@ use crate::sys::host::{
     QBR_CHILD_FLUSH, QBR_CHILD_READ, QBR_CHILD_WRITE, QBR_CHILD_WRITE_ZEROES,
 };
 
-/// What the children are to do.
+/// The operation to run on the children.
 #[derive(Debug, Clone, Copy)]
 pub enum Op<'rq> {
     /// Read into the slot's memory.
@@ -36,7 +36,7 @@ pub enum Op<'rq> {
     Write(&'rq GuestIov<'rq>, u32),
     /// Write what another slot has read.
     Copy {
-        /// The slot that has it.
+        /// The index of the source slot.
         from: usize,
     },
     /// Write zeroes, with request flags.
@@ -51,58 +51,60 @@ pub enum Op<'rq> {
 #[derive(Debug, Default)]
 #[repr(C)]
 struct Slot {
-    /// What C sees; first, so that its address is the slot's. Written only while the slot has no operation in flight.
+    /// The descriptor for C. It is the first field, so its address is the slot's. Written only while no operation is in flight.
     io: UnsafeCell<QbrChildIo>,
     result: AtomicI64,
     /// Valid while the operation is in flight.
     run: AtomicPtr<Run>,
-    /// The next one in the queue of operations to be started.
+    /// The next slot in the queue of operations that have not started.
     next: AtomicPtr<Slot>,
 }
 
-/// What the operations of one run have in common.
+/// The state that the operations of one [`ChildOperations::run`] share.
 #[derive(Debug)]
 struct Run {
     join: OperationCount,
     /// Valid while operations are in flight: `host::block_on` waits for them.
     request: AtomicPtr<Request>,
-    /// What to report if a child fails. Written only while no operation is in flight.
+    /// The event to send if a child fails. Written only while no operation is in flight.
     event: UnsafeCell<Option<QuorumEvent>>,
     /// The head of the queue of operations to be started.
     waiting: AtomicPtr<Slot>,
-    /// The slot whose operation the starter has just started: while it is this one, its coroutine has not slept.
+    /// The slot whose operation was started last, while `start` is running. If a completion finds its own slot here, its
+    /// coroutine has not yielded.
     starting: AtomicPtr<Slot>,
 }
 
-/// The memory and the state of one operation on each child, to be used again and again.
+/// Buffers and state for one operation on each child. A pool reuses them.
 #[derive(Debug, Default)]
 pub struct ChildOperations(Option<Box<Set>>);
 
-/// What the operations use.
+/// The heap allocation that operations in flight point to.
 ///
 /// # Invariants
-/// While operations are in flight `run` has the set borrowed, or it has been leaked; nothing of it moves or goes then.
+/// While operations are in flight, [`ChildOperations::run`] borrows this value or has leaked it. So it neither moves nor is
+/// freed.
 #[derive(Debug)]
 struct Set {
     run: Run,
     slots: Vec<Slot>,
     memory: Memory,
-    /// Bytes of memory of one slot.
+    /// The size of each slot's buffer in bytes.
     capacity: usize,
 }
 
-// SAFETY: between operations the pointers in the slots are never followed.
+// SAFETY: the pointers in the slots are only dereferenced while operations are in flight.
 unsafe impl Send for ChildOperations {}
-// SAFETY: a shared reference gives access to results, which are atomic, and to memory that nobody writes to then.
+// SAFETY: a shared reference only reads the atomic results and the buffers, and no operation writes to the buffers meanwhile.
 unsafe impl Sync for ChildOperations {}
 
 impl ChildOperations {
-    /// Does `op` with those of `children` that `wanted` chooses by their number, and waits for all of them. A child that fails is
-    /// reported at once, if there is an `event` for that.
+    /// Runs `op` on each child whose index `wanted` accepts, and waits for all of them. With an `event`, each failure of a child
+    /// is reported at once.
     ///
     /// # Errors
-    /// `EINVAL` if there are more children than slots, or a range needs more memory than a slot has. What children answered is in
-    /// [`ChildOperations::result`].
+    /// `EINVAL` if there are more children than slots, or the range exceeds a slot's buffer. [`ChildOperations::result`] has the
+    /// results of the children.
     pub async fn run(
         &mut self,
         rq: &Request,
@@ -112,7 +114,7 @@ impl ChildOperations {
         event: Option<QuorumEvent>,
         wanted: impl Fn(usize) -> bool,
     ) -> Result<(), Errno> {
-        // From here to the end nothing may touch the slots, not even if this future should be dropped.
+        // The slots must stay untouched until all operations have completed, even if this future is dropped.
         let guard = LeakOnDrop(self);
         let Some(set) = guard.0 .0.as_deref() else { return Err(Errno::EINVAL) };
         let private = matches!(op, Op::Read | Op::Copy { .. });
@@ -120,7 +122,7 @@ impl ChildOperations {
             guard.disarm();
             return Err(Errno::EINVAL);
         }
-        // SAFETY: with no operation in flight the set is only ours.
+        // SAFETY: no operation is in flight, so this function has exclusive access.
         unsafe { set.run.event.get().write(event) }
         let chosen = (0..children.len()).filter(|index| wanted(*index));
         if let Some(last) = chosen.clone().next_back() {
@@ -135,16 +137,16 @@ impl ChildOperations {
         Ok(())
     }
 
-    /// How the last operation of a slot ended.
+    /// The result of a slot's last operation.
     ///
     /// # Errors
-    /// What the child answered.
+    /// The child's error.
     pub fn result(&self, slot: usize) -> Result<i64, Errno> {
         let slot = self.0.as_ref().and_then(|set| set.slots.get(slot));
         Errno::check(slot.map_or(0, |slot| slot.result.load(Ordering::Relaxed)))
     }
 
-    /// The first `bytes` bytes of a slot's memory: nothing if there are not so many.
+    /// The first `bytes` bytes of a slot's buffer; empty if the buffer is shorter.
     #[must_use]
     pub fn bytes(&self, slot: usize, bytes: usize) -> &[u8] {
         let Some(set) = &self.0 else { return &[] };
@@ -152,7 +154,7 @@ impl ChildOperations {
             return &[];
         }
         let start = set.memory.base().as_ptr().wrapping_add(slot.saturating_mul(set.capacity));
-        // No guest and no child can touch it: it is ours, and nothing is in flight while the set can be borrowed.
+        // Neither the guest nor a child can write here: the memory is private, and no operation is in flight during this borrow.
         #[expect(clippy::disallowed_methods, reason = "private memory")]
         // SAFETY: within the mapping of `count * capacity` bytes, which was initialised by the system; see above.
         unsafe {
@@ -160,7 +162,7 @@ impl ChildOperations {
         }
     }
 
-    /// Copies `bytes` bytes from byte `at` on of one slot's memory to the same place in another's.
+    /// Copies `bytes` bytes at offset `at` from one slot's buffer to the same offset in another slot's buffer.
     pub fn copy(&mut self, from: usize, to: usize, at: usize, bytes: usize) {
         let Some(set) = &mut self.0 else { return };
         let fits = at.checked_add(bytes).is_some_and(|end| end <= set.capacity);
@@ -170,7 +172,7 @@ impl ChildOperations {
         let place = |slot: usize| {
             set.memory.base().as_ptr().wrapping_add(slot.saturating_mul(set.capacity).saturating_add(at))
         };
-        // SAFETY: both are within the mapping, in the parts of different slots, and nobody else uses it while the set is borrowed.
+        // SAFETY: both ranges are within the mapping, and in different slots. The mutable borrow excludes all other access.
         unsafe { place(to).copy_from_nonoverlapping(place(from), bytes) }
     }
 }
@@ -201,7 +203,7 @@ impl Pooled for ChildOperations {
 }
 
 impl Set {
-    /// Describes the operation of a slot, which has none in flight.
+    /// Fills in the descriptor of a slot, which must have no operation in flight.
     fn describe(
         &self,
         children: &[Child],
@@ -214,12 +216,12 @@ impl Set {
         let buffer = self.memory.base().as_ptr().wrapping_add(from.saturating_mul(self.capacity));
         slot.run.store(ptr::from_ref(&self.run).cast_mut(), Ordering::Relaxed);
         let io = slot.io.get();
-        // SAFETY: with no operation in flight the description is only ours.
+        // SAFETY: no operation is in flight, so this function has exclusive access to the descriptor.
         unsafe { io.write(describe(op, *child, range, buffer.cast())) }
         Some((slot, io))
     }
 
-    /// Describes operations and puts them in the queue.
+    /// Fills in the descriptors of the wanted slots, and queues the slots.
     fn queue(&self, children: &[Child], op: Op<'_>, range: ByteRange, wanted: impl Fn(usize) -> bool) {
         let mut first = ptr::null_mut();
         for index in (0..children.len()).rev().filter(|index| wanted(*index)) {
@@ -231,10 +233,10 @@ impl Set {
         self.run.waiting.store(first, Ordering::Release);
     }
 
-    /// Does one operation in this coroutine.
+    /// Runs one operation in the calling coroutine.
     fn run_here(&self, children: &[Child], op: Op<'_>, range: ByteRange, index: usize) {
         if let Some((slot, io)) = self.describe(children, op, range, index) {
-            // SAFETY: the slot stays as it is until the call returns.
+            // SAFETY: the slot is valid and unchanged until the call returns.
             let result = unsafe { qbr_host_child_run(io) };
             self.run.end(slot, result);
         }
@@ -242,24 +244,24 @@ impl Set {
 }
 
 impl Run {
-    /// Starts the operations that are in the queue, each in a coroutine of its own unless it is taken over by the one before.
+    /// Starts the queued operations. Each gets a new coroutine, unless it reuses the coroutine of the previous operation.
     fn start(&self) {
         while let Some(slot) = self.next_slot() {
             self.starting.store(slot, Ordering::Relaxed);
-            // SAFETY: the slot stays as it is until `completed` was called, or for ever (`LeakOnDrop`).
+            // SAFETY: the slot is valid and unchanged until `completed` is called, or is leaked (`LeakOnDrop`).
             unsafe { qbr_host_child_start(slot.cast()) }
         }
         self.starting.store(ptr::null_mut(), Ordering::Relaxed);
     }
 
-    /// Takes the next slot out of the queue. Each is taken once, by the starter or by an operation that has ended.
+    /// Pops the next slot from the queue. Each slot is popped once, by `start` or by `completed`.
     fn next_slot(&self) -> Option<*mut Slot> {
         let mut slot = self.waiting.load(Ordering::Acquire);
         loop {
             if slot.is_null() {
                 return None;
             }
-            // SAFETY: a slot in the queue stays until its operation has ended.
+            // SAFETY: a queued slot is valid until its operation has completed.
             let next = unsafe { (*slot).next.load(Ordering::Relaxed) };
             match self.waiting.compare_exchange(slot, next, Ordering::AcqRel, Ordering::Acquire) {
                 Ok(_) => return Some(slot),
@@ -268,7 +270,7 @@ impl Run {
         }
     }
 
-    /// Keeps the result of a slot's operation, and reports a failure.
+    /// Stores the result of a slot's operation, and reports a failure.
     fn end(&self, slot: &Slot, result: i64) {
         slot.result.store(result, Ordering::Relaxed);
         let Err(errno) = Errno::check(result) else { return };
@@ -277,12 +279,12 @@ impl Run {
         // SAFETY: written before the operation began; C has only read it.
         let child = unsafe { (*slot.io.get()).child };
         if let (Some(event), Some(child)) = (event, NonNull::new(child)) {
-            // SAFETY: a child with an operation stays attached.
+            // SAFETY: a child stays attached while it has an operation in flight.
             event.bad(unsafe { Child::from_raw(child) }, Some(errno));
         }
     }
 
-    /// Sleeps until the operations that were started have ended.
+    /// Waits until all started operations have completed.
     async fn all_ended(&self, rq: &Request) {
         // Children that answer at once, from a cache for example, are done by now.
         if self.join.only_starter_left() {
@@ -296,11 +298,11 @@ impl Run {
     }
 }
 
-/// Leaks slots whose operations nobody waits for any more: the children may still touch them.
+/// Leaks the slots if the future is dropped early: the children may still access them.
 struct LeakOnDrop<'a>(&'a mut ChildOperations);
 
 impl LeakOnDrop<'_> {
-    /// All operations have completed.
+    /// Prevents the leak. Call it when no operation is in flight.
     fn disarm(self) {
         let _nothing_to_leak = ManuallyDrop::new(self);
     }
@@ -312,7 +314,7 @@ impl Drop for LeakOnDrop<'_> {
     }
 }
 
-/// The operation in C's words.
+/// Builds the C descriptor of an operation.
 fn describe(op: Op<'_>, child: Child, range: ByteRange, buffer: *mut std::ffi::c_void) -> QbrChildIo {
     let (op, flags, qiov): (QbrChildOp, u32, *mut QEMUIOVector) = match op {
         Op::Read => (QBR_CHILD_READ, 0, ptr::null_mut()),
@@ -335,26 +337,28 @@ fn describe(op: Op<'_>, child: Child, range: ByteRange, buffer: *mut std::ffi::c
     }
 }
 
-/// A child's operation has ended. In its coroutine; returns what that is to do next.
+/// The completion callback of a child's operation. Runs in the operation's coroutine, and returns the next operation for that
+/// coroutine, or NULL.
 unsafe extern "C" fn completed(io: *mut QbrChildIo, result: i64) -> *mut QbrChildIo {
     let raw: *mut Slot = io.cast();
-    // SAFETY: `run` passed the address of a slot, which stays until this has been called; `io` is its first member.
+    // SAFETY: `start` passed the address of a slot, which is valid until this callback has run; `io` is the slot's first field.
     let slot = unsafe { &*raw };
-    // SAFETY: valid while the operation counts.
+    // SAFETY: the pointer is valid until this operation decrements the count below.
     let run = unsafe { &*slot.run.load(Ordering::Relaxed) };
     run.end(slot, result);
     let request = run.request.load(Ordering::Relaxed);
     let mut next = ptr::null_mut();
     if run.starting.load(Ordering::Relaxed) == raw {
-        // It has not slept, so its starter is still waiting for it, and another coroutine for the next one can be saved.
+        // The operation has not yielded, so `start` is still waiting for it. This coroutine can run the next operation, which
+        // saves creating another.
         if let Some(slot) = run.next_slot() {
             run.starting.store(slot, Ordering::Relaxed);
             next = slot;
         }
     }
-    // Unless this was the last one, slot and request are no longer ours after this.
+    // Unless this was the last operation, the slot and the request may be freed after the decrement.
     if run.join.end() {
-        // SAFETY: all of them still count as one in flight, so `block_on` keeps the request alive.
+        // SAFETY: the request still counts the group as one operation in flight, so `block_on` keeps the request alive.
         unsafe { (*request).complete_operation() }
     }
     next.cast()

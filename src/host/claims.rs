@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Ranges of numbers that one request has for itself; others that want a part of one wait.
+//! A lock on ranges of numbers. A request waits while another request holds an overlapping range.
 
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,18 +10,18 @@ use super::request::Request;
 use super::token::Signal;
 use crate::errno::Errno;
 
-/// The ranges that are taken.
+/// The locked ranges, and the requests that wait.
 #[derive(Debug, Default)]
 pub struct Claims(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
     taken: Vec<Range<u64>>,
-    /// Requests that wait; each looks again when its signal is dropped.
+    /// Dropping a signal wakes its request, which then tries again.
     waiting: Vec<Signal>,
 }
 
-/// A range that its request has for itself, until this is dropped.
+/// Holds a range until it is dropped.
 #[derive(Debug)]
 pub struct Claim<'a> {
     claims: &'a Claims,
@@ -33,7 +33,7 @@ impl Claims {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a range, when no other request has a part of it.
+    /// Locks a range. Waits while another request holds an overlapping range.
     ///
     /// # Errors
     /// `ENOMEM`.
@@ -60,7 +60,7 @@ impl Claims {
         }
     }
 
-    /// Takes a range, unless another request has a part of it.
+    /// Locks a range; `None` if another request holds an overlapping range.
     pub fn try_claim(&self, range: Range<u64>) -> Option<Claim<'_>> {
         let mut state = self.lock();
         if state.is_taken(&range) {

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! QEMU's own errors on their way through Rust, and ours on their way to QEMU.
+//! Passes QEMU's `Error` objects through Rust, and creates them from the drivers' errors.
 
 use std::ffi::CStr;
 use std::fmt;
@@ -11,7 +11,7 @@ use super::text::c_text;
 use crate::sys::host as raw;
 use crate::sys::host::Error;
 
-/// An error that a host service has set; nothing if it failed without one.
+/// An owned QEMU `Error` that a host service has set. Empty if the service failed without setting one.
 pub struct HostError(Option<NonNull<Error>>);
 
 // SAFETY: an error is plain memory that only its owner touches.
@@ -20,34 +20,34 @@ unsafe impl Send for HostError {}
 unsafe impl Sync for HostError {}
 
 impl HostError {
-    /// Takes what a service has put where its `errp` pointed to.
+    /// Takes ownership of the error that a service has stored in `*errp`.
     ///
     /// # Safety
-    /// `error` is NULL or the caller's own.
+    /// `error` is NULL, or the caller owns it.
     #[must_use]
     pub unsafe fn from_raw(error: *mut Error) -> Self {
         Self(NonNull::new(error))
     }
 
-    /// A failure about which nothing was said.
+    /// A failure without an `Error` object.
     #[must_use]
     pub fn none() -> Self {
         Self(None)
     }
 
-    /// Whether something was said.
+    /// Whether there is an `Error` object.
     #[must_use]
     pub fn is_some(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Gives the error to a caller. False if there is none to give.
+    /// Moves the error to `*errp`. Returns false if there is no `Error` object.
     ///
     /// # Safety
     /// `errp` is NULL or points to an error pointer that is not set yet.
     pub unsafe fn propagate(mut self, errp: *mut *mut Error) -> bool {
         let Some(error) = self.0.take() else { return false };
-        // SAFETY: the caller's promise; the error is ours to give.
+        // SAFETY: the caller's promise; this value owned the error.
         unsafe { raw::qbr_host_error_propagate(errp, error.as_ptr()) }
         true
     }
@@ -56,7 +56,7 @@ impl HostError {
 impl Drop for HostError {
     fn drop(&mut self) {
         if let Some(error) = self.0.take() {
-            // SAFETY: the error is ours, and not used again.
+            // SAFETY: this value owns the error, which is not used again.
             unsafe { raw::qbr_host_error_free(error.as_ptr()) }
         }
     }
@@ -64,7 +64,7 @@ impl Drop for HostError {
 
 impl fmt::Display for HostError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // SAFETY: the error is ours and valid.
+        // SAFETY: this value owns the error, so the pointer is valid.
         let text = self.0.map_or(ptr::null(), |error| unsafe { raw::qbr_host_error_message(error.as_ptr()) });
         if text.is_null() {
             return f.write_str("no reason given");

@@ -5,14 +5,14 @@
 
 use std::cell::UnsafeCell;
 
-/// A value that the lock of QEMU's block graph protects, so that requests read it without a lock of their own.
+/// A value that QEMU's graph lock protects, so requests read it without another lock.
 ///
-/// QEMU runs every request and every query of a node with the graph locked for reading, on whatever thread (7.2: it drains the
-/// node before a change), and a request keeps that until it ends.
+/// QEMU holds the graph lock for reading during every request and query of a node, on any thread. QEMU 7.2 has no such lock, and
+/// drains the node before a change.
 #[derive(Debug, Default)]
 pub struct GraphLocked<T>(UnsafeCell<T>);
 
-// SAFETY: shared access only reads; `update`'s caller promises that there is none meanwhile.
+// SAFETY: shared access only reads, and the caller of `update` guarantees that there is no reader meanwhile.
 unsafe impl<T: Send + Sync> Sync for GraphLocked<T> {}
 
 impl<T> GraphLocked<T> {
@@ -23,15 +23,16 @@ impl<T> GraphLocked<T> {
 
     /// The value.
     pub fn get(&self) -> &T {
-        // SAFETY: references from here live within a call from QEMU, and `update`'s caller promises that there is none.
+        // SAFETY: the reference lives within one callback, and the caller of `update` guarantees that no other callback is
+        // active.
         unsafe { &*self.0.get() }
     }
 
     /// Changes the value.
     ///
     /// # Safety
-    /// No other call of the node is running or asleep: the caller is its open or close, or was called by QEMU with the graph locked
-    /// for writing, or has drained the node. No reference from [`GraphLocked::get`] is used in `change` or after it.
+    /// No other callback of the node is running or suspended. That holds in open and close, while QEMU holds the graph lock for
+    /// writing, and while the node is drained. No reference from [`GraphLocked::get`] is used during or after `change`.
     pub unsafe fn update<R>(&self, change: impl FnOnce(&mut T) -> R) -> R {
         // SAFETY: the caller promises that nobody else has a reference.
         change(unsafe { &mut *self.0.get() })

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What drivers whose nodes are images in a store tell QEMU about them, and the secrets that open the store.
+//! Host services for drivers of images in a storage cluster: image information, snapshot lists, and secrets.
 
 use std::ffi::{CStr, CString};
 use std::ptr::{self, NonNull};
@@ -12,7 +12,7 @@ use crate::errno::Errno;
 use crate::sys::host as raw;
 use crate::sys::host::{BlockDriverInfo, ImageInfoSpecific, QEMUSnapshotInfo};
 
-/// What the secret object named `id` holds, in base64.
+/// The value of the secret object `id`, in base64.
 ///
 /// # Errors
 /// QEMU's own, if there is no such object.
@@ -20,13 +20,13 @@ pub fn secret_base64(id: &CStr) -> Result<CString, HostError> {
     let mut error = ptr::null_mut();
     // SAFETY: the string lives until the call returns.
     let text = unsafe { raw::qbr_host_secret_base64(id.as_ptr(), &raw mut error) };
-    // SAFETY: the error is ours, if there is one.
+    // SAFETY: the service passes the ownership of any error to its caller.
     let error = unsafe { HostError::from_raw(error) };
-    // SAFETY: the service returns a string of ours, or NULL.
+    // SAFETY: the service returns NULL, or a string that its caller owns.
     unsafe { take_string(text) }.ok_or(error)
 }
 
-/// Tells how large the pieces are in which an image is stored.
+/// Sets the cluster size in `info`: the unit in which the image is allocated.
 ///
 /// # Safety
 /// `info` is valid, and nobody else uses it during the call.
@@ -35,7 +35,7 @@ pub unsafe fn set_cluster_size(info: NonNull<BlockDriverInfo>, bytes: u32) {
     unsafe { raw::qbr_host_info_set_cluster_size(info.as_ptr(), bytes) }
 }
 
-/// How an rbd image is encrypted, in the words that QEMU has for it.
+/// The encryption formats of an rbd image that QEMU can report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RbdEncryption {
     /// LUKS, version 1.
@@ -44,7 +44,7 @@ pub enum RbdEncryption {
     Luks2,
 }
 
-/// What is to be said about an rbd image, for the caller of the driver to free.
+/// Allocates the `ImageInfoSpecific` of an rbd image. The driver's caller frees it.
 #[must_use]
 pub fn rbd_info(encryption: Option<RbdEncryption>) -> *mut ImageInfoSpecific {
     let encryption = match encryption {
@@ -52,23 +52,23 @@ pub fn rbd_info(encryption: Option<RbdEncryption>) -> *mut ImageInfoSpecific {
         Some(RbdEncryption::Luks) => raw::QBR_RBD_LUKS,
         Some(RbdEncryption::Luks2) => raw::QBR_RBD_LUKS2,
     };
-    // SAFETY: the service takes every one of these values.
+    // SAFETY: the service accepts each of these values.
     unsafe { raw::qbr_host_rbd_info(encryption) }
 }
 
 /// The name of a snapshot that is to be created.
 ///
 /// # Safety
-/// `info` stays valid and as it is for `'a`.
+/// `info` stays valid and unchanged for `'a`.
 #[must_use]
 pub unsafe fn snapshot_name<'a>(info: NonNull<QEMUSnapshotInfo>) -> &'a CStr {
     // SAFETY: the caller's promise.
     let name = unsafe { raw::qbr_host_snapshot_name(info.as_ptr()) };
-    // SAFETY: the service returns a string that is valid as long as what it was asked about.
+    // SAFETY: the service returns a string that is valid as long as `info`.
     unsafe { CStr::from_ptr(name) }
 }
 
-/// A table of snapshots, for the caller of the driver to free: their names and the size of the image in each. NULL for none.
+/// Allocates a snapshot table from names and image sizes; NULL if the list is empty. The driver's caller frees the table.
 ///
 /// # Errors
 /// `ENOMEM`.
@@ -76,7 +76,7 @@ pub fn snapshot_table(snapshots: &[(&CStr, u64)]) -> Result<*mut QEMUSnapshotInf
     if snapshots.is_empty() {
         return Ok(ptr::null_mut());
     }
-    // SAFETY: any number may be asked for.
+    // SAFETY: the service accepts any count.
     let table = unsafe { raw::qbr_host_snapshots_new(snapshots.len()) };
     if table.is_null() {
         return Err(Errno::ENOMEM);

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Several pieces of work that one request does side by side. A piece may take its time, as when it copies memory: the guest's other requests
-//! go on in between.
+//! Runs several futures of one request concurrently. A future may use the CPU for a while, as when it copies memory, so the
+//! request yields to the guest's other requests in between.
 
 use std::future::{poll_fn, Future};
 use std::mem::{self, ManuallyDrop};
@@ -14,19 +14,19 @@ use std::time::{Duration, Instant};
 use super::request::Request;
 use super::unwind::{self, Panicked};
 
-/// After so long the event loop does what else it has to do.
+/// After polling for this long, the request yields to the event loop.
 const SLICE: Duration = Duration::from_millis(1);
 
 impl Request {
-    /// Does `work` for all `items` side by side, and returns what came of each, in their order. Each has a request of its own: what one waits for
-    /// does not keep the others. A panic goes on when nothing is in flight any more.
+    /// Runs `work` for all `items` concurrently, and returns the results in the order of the items. Each item gets a sub-request,
+    /// so it waits only for its own operations. A panic is resumed when no operation is in flight any more.
     pub async fn join_all<I, T>(
         &self,
         items: impl Iterator<Item = I>,
         work: impl AsyncFn(&Self, I) -> T,
     ) -> Vec<T> {
         let items: Vec<I> = items.collect();
-        // Should this be dropped before it has ended they are leaked, as operations of theirs may be in flight.
+        // If this future is dropped early, the sub-requests and their futures are leaked: their operations may be in flight.
         let requests = ManuallyDrop::new(items.iter().map(|_| self.part()).collect::<Vec<_>>());
         let started = requests.iter().zip(items).map(|(request, item)| Box::pin(work(request, item)));
         let mut works = ManuallyDrop::new(started.collect::<Vec<_>>());
@@ -40,7 +40,7 @@ impl Request {
                     if begun.elapsed() > SLICE {
                         self.next_turn().await;
                         begun = Instant::now();
-                        // Those who were looked at before may have got on meanwhile.
+                        // Futures that were polled earlier in this round may have become ready during the yield.
                         may_sleep = false;
                     }
                 }
@@ -60,14 +60,14 @@ impl Request {
         results.unwrap_or_else(|panicked| resume_unwind(Box::new(panicked)))
     }
 
-    /// Waits until an operation has completed since the caller was woken.
+    /// Returns `Pending` once. The request then sleeps, unless an operation has completed since the current poll began.
     async fn news(&self) {
         let mut is_woken = false;
         poll_fn(|_| if mem::replace(&mut is_woken, true) { Poll::Ready(()) } else { Poll::Pending }).await;
     }
 }
 
-/// Polls a future. What came of it, if it has ended.
+/// Polls a future, and catches a panic. `None` if the future is pending.
 fn poll<T>(
     work: &mut Pin<Box<impl Future<Output = T>>>,
     context: &mut Context<'_>,
@@ -100,7 +100,7 @@ mod tests {
         assert_eq!(results.unwrap(), [10, 20, 30]);
     }
 
-    /// The first one waits for the second one, which waits until nothing of its own is in flight.
+    /// The first item waits for the second, which waits until its own sub-request has no operation in flight.
     #[test]
     fn what_one_waits_for_does_not_keep_the_others() {
         let waiting: RefCell<Option<Promise>> = RefCell::new(None);

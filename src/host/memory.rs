@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Private memory for I/O: page-aligned, and given back to the system when it is dropped.
+//! Private memory for I/O: page-aligned, and unmapped on drop.
 
 use std::ptr::{self, NonNull};
 
 use crate::errno::Errno;
 
-/// A mapping of our own, initially zero.
+/// An owned anonymous mapping, initially zero.
 ///
 /// # Invariants
 /// `base` is the start of a private anonymous mapping of `bytes` bytes, or dangling if `bytes` is 0.
@@ -44,7 +44,7 @@ impl Memory {
         }
         let (protection, flags) =
             (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
-        // SAFETY: a new anonymous mapping touches no memory of anybody.
+        // SAFETY: a new anonymous mapping overlaps no existing memory.
         let base = unsafe { libc::mmap(ptr::null_mut(), bytes, protection, flags, -1, 0) };
         if base == libc::MAP_FAILED {
             return Err(Errno::ENOMEM);
@@ -57,7 +57,7 @@ impl Memory {
         self.base
     }
 
-    /// How much there is.
+    /// The length in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -66,13 +66,13 @@ impl Memory {
 impl Drop for Memory {
     fn drop(&mut self) {
         if self.bytes > 0 {
-            // SAFETY: the mapping is ours (type invariant), and nothing uses it any more.
+            // SAFETY: this value owns the mapping (type invariant), and nothing uses it any more.
             unsafe { libc::munmap(self.base.as_ptr().cast(), self.bytes) };
         }
     }
 }
 
-/// Has the C library give the free pages of the process's heap back to the system. That can take milliseconds, so not in an event loop.
+/// Makes the C library return free heap pages to the kernel. This can take milliseconds, so don't call it in an event loop.
 pub fn trim_heap() {
     #[cfg(target_env = "gnu")]
     // SAFETY: no precondition.

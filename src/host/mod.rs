@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What the drivers get from the program they run in: a way to sleep, threads for blocking calls, options, messages.
+//! The services that drivers get from the host program: waiting in coroutines, threads for blocking calls, options, messages.
 //!
-//! [`block_on`] lets a coroutine sleep; besides it only an operation on a child that runs in the request's own coroutine does.
+//! A coroutine sleeps in [`block_on`], or in an operation on a child that runs in the request's own coroutine.
 
 mod blocking;
 mod buffer;

@@ -1,44 +1,44 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Several operations that are one to their request: they count themselves down, and the last one wakes it. Model-checked with
-//! loom, together with [`Park`](super::park::Park).
+//! A countdown latch for a group of operations that the request counts as one. The last operation to complete wakes the request.
+//! Model-checked with loom, together with `Park`.
 
 #[cfg(loom)]
 use loom::sync::atomic::{AtomicUsize, Ordering};
 #[cfg(not(loom))]
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// How many operations have not ended, the starter's own share included.
+/// The number of pending operations, plus one for the *starter*: the coroutine that starts them.
 #[derive(Debug)]
 pub(crate) struct OperationCount {
     remaining: AtomicUsize,
 }
 
 impl OperationCount {
-    /// Nothing has been started.
+    /// A count of zero.
     pub(crate) fn new() -> Self {
         Self { remaining: AtomicUsize::new(0) }
     }
 
-    /// Starter: `operations` are about to be started. The starter has a share of its own, which it gives up with
-    /// [`OperationCount::end`] before it sleeps.
+    /// The starter calls this before it starts `operations`. It releases its own count with [`OperationCount::end`] before it
+    /// sleeps.
     pub(crate) fn begin(&self, operations: usize) {
         self.remaining.store(operations.saturating_add(1), Ordering::Relaxed);
     }
 
-    /// Starter, before it gives up its share: whether all operations have ended. Then none of them wakes the request.
+    /// Whether all operations have completed while the starter still holds its count. Then no operation wakes the request.
     pub(crate) fn only_starter_left(&self) -> bool {
         self.remaining.load(Ordering::Acquire) == 1
     }
 
-    /// An operation has ended, or the starter gives up its share. True for the last one, which has to wake the request; the others are
-    /// done with all of this.
+    /// Releases the count of an operation or of the starter. Returns true to the last caller, which has to wake the request. Any
+    /// other caller must not access the group afterwards.
     pub(crate) fn end(&self) -> bool {
         self.remaining.fetch_sub(1, Ordering::AcqRel) == 1
     }
 
-    /// Starter, after it has given up its share: whether all operations have ended.
+    /// Whether all operations have completed. The starter calls this after it has released its count.
     pub(crate) fn all_ended(&self) -> bool {
         self.remaining.load(Ordering::Acquire) == 0
     }

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Takes options out of QEMU's dictionaries, and puts some in.
+//! Reads and writes options in QEMU's dictionaries.
 
 use std::ffi::{c_char, c_void, CStr, CString};
 use std::ptr::NonNull;
@@ -15,7 +15,7 @@ use crate::sys::host::{
     qbr_host_qdict_put, qbr_host_qdict_take, BlockdevCreateOptions, QDict, QemuOpts,
 };
 
-/// Takes the options named in `keys` out of a dictionary; a name that ends in a dot takes all that begin with it.
+/// Removes the options named in `keys` from a dictionary, and returns them. A key that ends in a dot is a prefix.
 ///
 /// # Safety
 /// `dict` is a valid dictionary that nobody else uses during the call.
@@ -32,7 +32,7 @@ pub unsafe fn take_from_qdict(dict: NonNull<QDict>, keys: &[&CStr]) -> OptionMap
 /// Sets options in a dictionary: all of them, or none.
 ///
 /// # Errors
-/// `EINVAL` if one of them contains a NUL.
+/// `EINVAL` if a key or value contains a NUL.
 ///
 /// # Safety
 /// As for [`take_from_qdict`].
@@ -70,7 +70,7 @@ pub unsafe fn from_create_options(options: NonNull<BlockdevCreateOptions>) -> Op
 
 /// Adds one option to the map behind `opaque`.
 unsafe extern "C" fn collect(opaque: *mut c_void, key: *const c_char, value: *const c_char) {
-    // An option that is lost in a panic is missed by the parser, which says so.
+    // A panic loses the option. The parser then reports it as missing.
     drop(unwind::catch(|| {
         // SAFETY: every caller passes a pointer to a live map.
         let map = unsafe { &mut *opaque.cast::<OptionMap>() };
@@ -100,7 +100,7 @@ impl CreateOpts {
     pub fn take(&mut self, key: &CStr) -> Option<Vec<u8>> {
         // SAFETY: valid by the constructor's contract.
         let value = unsafe { qbr_host_opts_take(self.0.as_ptr(), key.as_ptr()) };
-        // SAFETY: the service returns a string of ours, or NULL.
+        // SAFETY: the service returns NULL, or a string that its caller owns.
         unsafe { take_string(value) }.map(CString::into_bytes)
     }
 

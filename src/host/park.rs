@@ -4,26 +4,26 @@
 //! The park/wake state of one request, in one atomic word; model-checked with loom.
 //!
 //! A request has one owner (the coroutine or thread that polls it) and any number of operations in flight, which complete on
-//! foreign threads. The word holds the number of operations in flight and three flags. All that a landing operation needs is
-//! decided by one compare-and-swap, after which it touches the request only if it owes the wake-up. Hence:
+//! other threads. The word holds the number of operations in flight and three flags. A completion does one compare-and-swap, and
+//! accesses the request afterwards only if it has to wake the owner. Hence:
 //!
-//! - exactly one wake-up per park: whoever clears `PARKED` wakes, and nobody else can;
-//! - no use after return: the owner returns only when nothing is in flight, and a landing operation is done with the request the
-//!   moment its count is gone. One that owes a wake-up may still use a coroutine, which sleeps until that comes; but a thread looks
-//!   before it sleeps, and may have returned by then: what wakes it is taken from the request beforehand.
+//! - Exactly one wake-up per park: only the completion that clears `PARKED` wakes the owner.
+//! - No use after return: the owner returns only when no operation is in flight. A parked coroutine sleeps until its wake-up, so
+//!   the waking completion may still read the request. A thread checks the word before it sleeps, and may have returned already.
+//!   So the completion clones the thread's handle before the compare-and-swap.
 
 #[cfg(loom)]
 use loom::sync::atomic::{AtomicUsize, Ordering};
 #[cfg(not(loom))]
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Something completed since the owner last looked.
+/// An operation has completed since the owner's last poll began.
 const NOTIFIED: usize = 1;
 /// The owner sleeps, or is about to, and must be woken.
 const PARKED: usize = 2;
-/// The owner sleeps until nothing is in flight any more.
+/// The owner wants to be woken only when no operation is in flight.
 const PATIENT: usize = 4;
-/// One operation in flight; the count stands above the flags.
+/// One operation in flight. The count is in the bits above the flags.
 const IN_FLIGHT: usize = 8;
 
 /// The state of one request.
@@ -38,12 +38,13 @@ impl Park {
         Self { word: AtomicUsize::new(0) }
     }
 
-    /// Owner: an operation is about to be submitted.
+    /// The owner calls this before it submits an operation.
     pub(crate) fn begin_operation(&self) {
         self.word.fetch_add(IN_FLIGHT, Ordering::Relaxed);
     }
 
-    /// Any thread: an operation has its result. Calls `wake` if the owner sleeps and waits for this one; nothing else may follow.
+    /// Records a completion, on any thread. Calls `wake` if the owner is parked and waits for this completion. The caller must
+    /// not access the request afterwards.
     pub(crate) fn complete_operation(&self, wake: impl FnOnce()) {
         let mut word = self.word.load(Ordering::Relaxed);
         let mut sleeps_on;
@@ -62,22 +63,23 @@ impl Park {
         }
     }
 
-    /// Owner: operations that complete from here on are seen as new.
+    /// The owner calls this before each poll. Only later completions make [`Park::try_park`] fail.
     pub(crate) fn begin_poll(&self) {
         self.word.fetch_and(!NOTIFIED, Ordering::Acquire);
     }
 
-    /// Owner: announces sleep. False if something completed since [`Park::begin_poll`]; then look again instead.
+    /// Marks the owner as parked. Returns false if an operation has completed since [`Park::begin_poll`]; the owner then polls
+    /// again.
     pub(crate) fn try_park(&self) -> bool {
         self.try_set(PARKED, |word| word & NOTIFIED == 0)
     }
 
-    /// Owner: announces sleep until nothing is in flight. False if nothing is.
+    /// Marks the owner as parked until all operations have completed. Returns false if none is in flight.
     pub(crate) fn try_park_until_settled(&self) -> bool {
         self.try_set(PARKED | PATIENT, |word| word >= IN_FLIGHT)
     }
 
-    /// Sets flags if the word allows it.
+    /// Sets `flags` atomically if `allowed` accepts the current word.
     fn try_set(&self, flags: usize, allowed: impl Fn(usize) -> bool) -> bool {
         let mut word = self.word.load(Ordering::Acquire);
         loop {
@@ -91,12 +93,12 @@ impl Park {
         }
     }
 
-    /// Owner: whether the wake-up of the last successful [`Park::try_park`] is still to come.
+    /// Whether the wake-up for the last successful [`Park::try_park`] is still to come. For the owner only.
     pub(crate) fn is_parked(&self) -> bool {
         self.word.load(Ordering::Acquire) & PARKED != 0
     }
 
-    /// Owner: whether operations are in flight.
+    /// Whether operations are in flight. For the owner only.
     pub(crate) fn in_flight(&self) -> bool {
         self.word.load(Ordering::Acquire) >= IN_FLIGHT
     }
@@ -130,7 +132,7 @@ mod models {
             });
         }
 
-        /// What wakes the owner.
+        /// The handle that wakes the owner.
         fn owner(&self) -> thread::Thread {
             assert!(!self.gone.load(Ordering::Acquire));
             self.owner.clone()
@@ -151,7 +153,7 @@ mod models {
         run_as(operations, before_submit_returns, false);
     }
 
-    /// A patient owner sleeps once at most, however many operations there are.
+    /// An owner that waits for all operations sleeps at most once.
     fn run_as(operations: usize, before_submit_returns: bool, patient: bool) {
         let mut builder = loom::model::Builder::new();
         // All interleavings with up to three preemptions; without a bound it takes hours.

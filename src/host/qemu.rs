@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The host services for nodes, reopens and messages, wrapped one by one. The others are wrapped in the modules of what they are about.
+//! Wrappers of the host services for nodes, reopens and messages. Other services are wrapped in the modules of their topics.
 
 use std::ffi::{c_char, c_void, CStr, CString};
 use std::ptr::{self, NonNull};
@@ -13,20 +13,20 @@ use crate::errno::Errno;
 use crate::sys::host as raw;
 use crate::sys::host::{BDRVReopenState, BdrvChild, BlockDriverState, QDict, QbrFlags, QbrLimits};
 
-/// Takes a string that a service has returned; `None` for NULL.
+/// Copies and frees a string that a service has returned; `None` for NULL.
 ///
 /// # Safety
-/// `text` is NULL, or a string that is ours to free.
+/// `text` is NULL, or a string that the caller owns.
 pub(super) unsafe fn take_string(text: *mut c_char) -> Option<CString> {
     if text.is_null() {
         return None;
     }
     // SAFETY: the caller promises a string.
     let copy = unsafe { CStr::from_ptr(text) }.to_owned();
-    // It may be a secret.
-    // SAFETY: the string is ours, and has so many bytes.
+    // The string may be a secret.
+    // SAFETY: the caller owns the string, which has the length of the copy.
     unsafe { libc::explicit_bzero(text.cast(), copy.as_bytes().len()) }
-    // SAFETY: the string is ours and not used again.
+    // SAFETY: the caller owns the string, which is not used again.
     unsafe { raw::qbr_host_free(text.cast()) }
     Some(copy)
 }
@@ -51,14 +51,14 @@ impl Bs {
         self.0.as_ptr()
     }
 
-    /// The place of the driver's state pointer.
+    /// The address of the pointer to the driver's state.
     #[must_use]
     pub fn state(self) -> *mut *mut c_void {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_bs_state(self.0.as_ptr()) }
     }
 
-    /// The name to call the node by.
+    /// The node's name for messages.
     #[must_use]
     pub fn name(self) -> String {
         // SAFETY: valid by the constructor's contract.
@@ -70,36 +70,36 @@ impl Bs {
         unsafe { CStr::from_ptr(name) }.to_string_lossy().into_owned()
     }
 
-    /// Its length in bytes as the block layer knows it, in whole sectors of 512 bytes. Nobody is asked for it.
+    /// The node's length in bytes, as the block layer has cached it: a multiple of 512. Does no I/O.
     #[must_use]
     pub fn known_length(self) -> i64 {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_bs_length(self.0.as_ptr()) }
     }
 
-    /// What offsets and lengths of its requests are multiples of.
+    /// The alignment of the node's requests, in bytes.
     #[must_use]
     pub fn alignment(self) -> u32 {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_bs_alignment(self.0.as_ptr()) }
     }
 
-    /// Whether it leaves its image to somebody else. It may not write then.
+    /// Whether the node is inactive: another process may own the image, so the node must not write.
     #[must_use]
     pub fn is_inactive(self) -> bool {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_bs_is_inactive(self.0.as_ptr()) }
     }
 
-    /// Waits until the node has no request, whoever its parents are, and keeps new ones away until the result is dropped. Main loop,
-    /// outside of coroutines.
+    /// Drains the node: waits for the requests of all its parents, and blocks new requests until the result is dropped. Main
+    /// loop, outside of coroutines.
     pub fn drain(self) -> Drained {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_bs_drained_begin(self.as_raw()) }
         Drained(self)
     }
 
-    /// Tells the block layer what requests the node takes.
+    /// Sets the node's request limits in the block layer.
     pub fn set_limits(self, limits: &QbrLimits) {
         // SAFETY: valid by the constructor's contract; the service copies the limits.
         unsafe { raw::qbr_host_bs_set_limits(self.0.as_ptr(), ptr::from_ref(limits)) }
@@ -111,8 +111,8 @@ impl Bs {
         unsafe { raw::qbr_host_bs_set_encrypted(self.0.as_ptr()) }
     }
 
-    /// Keeps all other writes of the node out of the blocks of `alignment` bytes that the request of this coroutine touches, until it ends. The
-    /// coroutine may sleep.
+    /// Makes the current coroutine's request serialising. Until it ends, no other write of the node touches its range, widened to
+    /// `alignment` bytes. The coroutine may sleep.
     ///
     /// # Errors
     /// `EINVAL` outside of a request.
@@ -122,14 +122,14 @@ impl Bs {
         Errno::check(ret.into()).map(drop)
     }
 
-    /// Waits for the requests of the node that have called [`Bs::serialise`] and touch what the request of this coroutine touches, also as long
-    /// as they wait themselves. The coroutine may sleep, and its request has done nothing yet.
+    /// Waits for the requests that have called [`Bs::serialise`] and overlap the current coroutine's request, including those
+    /// that are still waiting themselves. Call this before the request does any I/O. The coroutine may sleep.
     pub fn wait_for_serialising(self) {
         // SAFETY: the node is valid (type invariant).
         unsafe { raw::qbr_host_co_wait_serialising(self.0.as_ptr()) }
     }
 
-    /// Tells the block layer which request flags the node takes.
+    /// Tells the block layer which request flags the node supports.
     pub fn set_flags(self, flags: Flags) {
         let flags = QbrFlags { write: flags.write, zero: flags.zero, truncate: flags.truncate };
         // SAFETY: valid by the constructor's contract; the service copies the flags.
@@ -142,7 +142,7 @@ impl Bs {
     /// The block layer's.
     ///
     /// # Safety
-    /// `options` is a valid dictionary that nobody else uses during the call, which is in the main loop.
+    /// The caller is in the main loop. `options` is a valid dictionary that nobody else uses during the call.
     pub unsafe fn open_child(self, options: NonNull<QDict>, name: &str) -> Result<Child, HostError> {
         attached(|errp| {
             let name = c_text(name);
@@ -159,7 +159,7 @@ impl Bs {
         })
     }
 
-    /// Opens the node that `options` describe under "file", as the one that this one filters.
+    /// Opens the node that `options` describe under "file", as the filtered child.
     ///
     /// # Errors
     /// The block layer's.
@@ -179,7 +179,7 @@ impl Bs {
     /// The block layer's.
     ///
     /// # Safety
-    /// `node` is valid, and QEMU has called to have it attached.
+    /// `node` is valid, and the caller is the `.bdrv_add_child` callback.
     pub unsafe fn attach_child(
         self,
         node: NonNull<BlockDriverState>,
@@ -203,7 +203,7 @@ impl Bs {
     /// Detaches a child.
     ///
     /// # Safety
-    /// QEMU has called to have it detached, and nobody uses it any more.
+    /// The caller is the `.bdrv_del_child` callback, and the child is not used any more.
     pub unsafe fn detach_child(self, child: Child) {
         // SAFETY: the caller's promise.
         unsafe { raw::qbr_host_child_detach(self.0.as_ptr(), child.as_raw()) }
@@ -212,7 +212,7 @@ impl Bs {
     /// Detaches children at close, or in an open that failed.
     ///
     /// # Safety
-    /// Nobody uses them any more, and the call is in the main loop without a lock of the block graph.
+    /// The children are not used any more. The caller is in the main loop, and doesn't hold the graph lock.
     pub unsafe fn close_children(self, children: &[Child]) {
         let list = raw_children(children);
         // SAFETY: the caller's promise; the list lives until the call returns.
@@ -235,14 +235,14 @@ impl Bs {
     }
 }
 
-/// A node without requests.
+/// A drained section of a node. The drop ends the section.
 #[derive(Debug)]
 #[must_use = "requests come again when it is dropped"]
 pub struct Drained(Bs);
 
 impl Drop for Drained {
     fn drop(&mut self) {
-        // SAFETY: `Bs::drain` has begun it, and the service has kept the node since.
+        // SAFETY: `Bs::drain` has started the section, and the service has kept the node alive since.
         unsafe { raw::qbr_host_bs_drained_end(self.0.as_raw()) }
     }
 }
@@ -261,21 +261,21 @@ impl Reopen {
         Self(state)
     }
 
-    /// The place of the driver's state pointer for this reopen.
+    /// The address of the pointer to the driver's state for this reopen.
     #[must_use]
     pub fn state(self) -> *mut *mut c_void {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_reopen_state(self.0.as_ptr()) }
     }
 
-    /// The node it is about.
+    /// The node that is being reopened.
     #[must_use]
     pub fn bs(self) -> Option<NonNull<BlockDriverState>> {
         // SAFETY: valid by the constructor's contract.
         NonNull::new(unsafe { raw::qbr_host_reopen_bs(self.0.as_ptr()) })
     }
 
-    /// The flags it asks for.
+    /// The new open flags.
     #[must_use]
     pub fn flags(self) -> i32 {
         // SAFETY: valid by the constructor's contract.
@@ -287,13 +287,13 @@ impl Reopen {
 fn attached(service: impl FnOnce(*mut *mut raw::Error) -> *mut BdrvChild) -> Result<Child, HostError> {
     let mut error = ptr::null_mut();
     let child = service(&raw mut error);
-    // SAFETY: the error is ours, if there is one.
+    // SAFETY: the service passes the ownership of any error to its caller.
     let error = unsafe { HostError::from_raw(error) };
     // SAFETY: the service has attached the child.
     NonNull::new(child).map(|child| unsafe { Child::from_raw(child) }).ok_or(error)
 }
 
-/// Children as C takes them.
+/// The raw pointers of the children.
 fn raw_children(children: &[Child]) -> Vec<*mut BdrvChild> {
     children.iter().map(|child| child.as_raw()).collect()
 }
@@ -319,19 +319,19 @@ pub enum QuorumOp {
     Flush,
 }
 
-/// What the events of a quorum say about a request.
+/// The fields that describe a request in a quorum's QMP events.
 #[derive(Debug, Clone, Copy)]
 pub struct QuorumEvent {
-    /// What it does.
+    /// The kind of request.
     pub op: QuorumOp,
     /// The first sector of 512 bytes.
     pub sector: i64,
-    /// How many of them.
+    /// The number of sectors.
     pub sectors: i64,
 }
 
 impl QuorumEvent {
-    /// Sends `QUORUM_REPORT_BAD`; without an error the child has lost a vote.
+    /// Sends `QUORUM_REPORT_BAD`. An `error` of `None` means that the child has lost a vote.
     pub fn bad(&self, child: Child, error: Option<Errno>) {
         let op = match self.op {
             QuorumOp::Read => raw::QBR_QUORUM_READ,

@@ -14,10 +14,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// A writer has the lock, or waits for the readers to leave.
 const CLOSED: usize = 1;
-/// One reader; the count stands above the flag.
+/// One reader. The count is in the bits above the flag.
 const READER: usize = 2;
 
-/// The word.
+/// The number of readers, and the `CLOSED` flag.
 #[derive(Debug)]
 pub(crate) struct ReaderCount {
     word: AtomicUsize,
@@ -45,8 +45,8 @@ impl ReaderCount {
         self.word.fetch_or(CLOSED, Ordering::AcqRel) < READER
     }
 
-    /// Closes the lock if it is open and has no readers. Otherwise nothing changes, not even for a moment: a reader that leaves then
-    /// would look for a writer to wake.
+    /// Closes the lock if it is open and has no readers. A failure doesn't set the flag even briefly, as a leaving reader would
+    /// then look for a writer to wake.
     pub(crate) fn try_close(&self) -> bool {
         self.word.compare_exchange(0, CLOSED, Ordering::AcqRel, Ordering::Relaxed).is_ok()
     }
@@ -75,7 +75,7 @@ mod models {
     use loom::sync::{Arc, Mutex};
     use loom::thread;
 
-    /// A lock of this kind with its value, and the writer that waits.
+    /// A lock with its value, and the waiting writer.
     struct Model {
         readers: ReaderCount,
         writer: Mutex<Option<Arc<AtomicBool>>>,
@@ -121,7 +121,7 @@ mod models {
     /// Models two readers beside `close`; the lock must be open afterwards.
     fn beside_two_readers(close: fn(&Model)) {
         let mut builder = loom::model::Builder::new();
-        // A forgotten check in `leave` is found with four already; without a bound it takes minutes.
+        // Four preemptions suffice to find a missing check after `leave`; without a bound the model takes minutes.
         builder.preemption_bound = Some(5);
         builder.check(move || {
             let model = Arc::new(Model {

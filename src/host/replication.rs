@@ -15,31 +15,31 @@ use crate::sys::host::{BlockJob, QbrBlocker, ReplicationState};
 
 pub use crate::sys::host::QbrDisks as Disks;
 
-/// A node's place among the replications of the process; given up when it is dropped. Main loop only.
+/// A node's entry in QEMU's list of replications. The drop removes the entry. Main loop only.
 #[derive(Debug)]
 pub struct Registration(NonNull<ReplicationState>);
 
-// SAFETY: it is only handed back to QEMU, by the main loop, which is where a node is opened and closed.
+// SAFETY: the pointer is only passed to QEMU, in the main loop, where nodes are opened and closed.
 unsafe impl Send for Registration {}
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        // SAFETY: the core gave it to us, and it is not used again.
+        // SAFETY: QEMU's replication core returned the pointer, which is not used again.
         unsafe { raw::qbr_host_replication_remove(self.0.as_ptr()) }
     }
 }
 
-/// A running job, as an opaque handle; valid until its end was told. Main loop only.
+/// A running block job, as an opaque handle. Valid until its completion callback has run. Main loop only.
 #[derive(Debug, Clone, Copy)]
 pub struct Job(NonNull<BlockJob>);
 
-// SAFETY: it is only handed back to QEMU, by the main loop, which is where everything about jobs happens.
+// SAFETY: the pointer is only passed to QEMU, in the main loop, where all job functions run.
 unsafe impl Send for Job {}
 
 impl Job {
-    /// Ends the job and waits until it has told so, which is within this call; by force without completing what it could.
+    /// Cancels the job. Its completion callback runs during this call. With `force` the job doesn't complete even if it could.
     pub fn cancel(self, bs: Bs, force: bool) {
-        // SAFETY: the job's end was not told yet, so it is valid.
+        // SAFETY: the job is valid, as its completion callback has not run yet.
         unsafe { raw::qbr_host_job_cancel(bs.as_raw(), self.0.as_ptr(), force) }
     }
 
@@ -49,23 +49,23 @@ impl Job {
     /// The block layer's.
     pub fn checkpoint(self) -> Result<(), HostError> {
         done(|errp| {
-            // SAFETY: the job's end was not told yet, so it is valid.
+            // SAFETY: the job is valid, as its completion callback has not run yet.
             unsafe { raw::qbr_host_backup_checkpoint(self.0.as_ptr(), errp) }
         })
     }
 }
 
-/// Operations on a node that are blocked, until they are unblocked. Main loop only.
+/// An op blocker: QEMU refuses operations on a node until [`Blocker::unblock`]. Main loop only.
 #[derive(Debug)]
 pub struct Blocker(NonNull<QbrBlocker>);
 
-// SAFETY: it is only handed back to the host, by the main loop.
+// SAFETY: the pointer is only passed to the host, in the main loop.
 unsafe impl Send for Blocker {}
 
 impl Blocker {
-    /// Ends it.
+    /// Removes the blocker.
     pub fn unblock(self) {
-        // SAFETY: the service gave it to us, and it is not used again.
+        // SAFETY: the service returned the pointer, which is not used again.
         unsafe { raw::qbr_host_top_unblock(self.0.as_ptr()) }
     }
 }
@@ -74,7 +74,7 @@ impl Blocker {
 fn done(service: impl FnOnce(*mut *mut raw::Error) -> i32) -> Result<(), HostError> {
     let mut error = ptr::null_mut();
     let ret = service(&raw mut error);
-    // SAFETY: the error is ours, if there is one.
+    // SAFETY: the service passes the ownership of any error to its caller.
     let error = unsafe { HostError::from_raw(error) };
     if ret < 0 {
         return Err(error);
@@ -86,37 +86,37 @@ fn done(service: impl FnOnce(*mut *mut raw::Error) -> i32) -> Result<(), HostErr
 fn started(service: impl FnOnce(*mut *mut raw::Error) -> *mut BlockJob) -> Result<Job, HostError> {
     let mut error = ptr::null_mut();
     let job = service(&raw mut error);
-    // SAFETY: the error is ours, if there is one.
+    // SAFETY: the service passes the ownership of any error to its caller.
     let error = unsafe { HostError::from_raw(error) };
     NonNull::new(job).map(Job).ok_or(error)
 }
 
-/// What a replication node does in the main loop, outside of coroutines.
+/// Services for a replication node. They run in the main loop, outside of coroutines, unless they say otherwise.
 impl Bs {
-    /// Takes a place among the replications of the process.
+    /// Adds the node to QEMU's list of replications.
     #[must_use]
     pub fn register_replication(self) -> Option<Registration> {
         // SAFETY: valid by the constructor's contract.
         NonNull::new(unsafe { raw::qbr_host_replication_new(self.as_raw()) }).map(Registration)
     }
 
-    /// Whether it is open for writing, and active.
+    /// Whether the node is open for writing, and active.
     #[must_use]
     pub fn is_writable(self) -> bool {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_bs_is_writable(self.as_raw()) }
     }
 
-    /// Looks at the disks of a secondary.
+    /// Collects the properties of a secondary's active, hidden and secondary disk.
     #[must_use]
     pub fn examine_disks(self) -> Disks {
         let mut disks = Disks::default();
-        // SAFETY: valid by the constructor's contract; the place is a local variable.
+        // SAFETY: valid by the constructor's contract; `disks` is a local variable.
         unsafe { raw::qbr_host_disks_examine(self.as_raw(), &raw mut disks) }
         disks
     }
 
-    /// Makes some of the disks behind the active one writable, or read-only.
+    /// Reopens the hidden disk, the secondary disk or both as writable or read-only.
     ///
     /// # Errors
     /// The block layer's; nothing is changed then.
@@ -137,30 +137,30 @@ impl Bs {
     pub fn attach_disks(self) -> Result<(Child, Child), HostError> {
         let (mut hidden, mut secondary) = (ptr::null_mut(), ptr::null_mut());
         done(|errp| {
-            // SAFETY: valid by the constructor's contract; the places are local variables.
+            // SAFETY: valid by the constructor's contract; the out-parameters are local variables.
             unsafe { raw::qbr_host_disks_attach(self.as_raw(), &raw mut hidden, &raw mut secondary, errp) }
         })?;
         let (Some(hidden), Some(secondary)) = (NonNull::new(hidden), NonNull::new(secondary)) else {
             return Err(HostError::none());
         };
-        // SAFETY: the service has attached it.
+        // SAFETY: the service has attached the child.
         let hidden = unsafe { Child::from_raw(hidden) };
         // SAFETY: as above.
         let secondary = unsafe { Child::from_raw(secondary) };
         Ok((hidden, secondary))
     }
 
-    /// Whether the hidden disk that was attached is still the one behind the active disk.
+    /// Whether `hidden` is still the backing file of the active disk.
     #[must_use]
     pub fn is_behind(self, hidden: Child) -> bool {
         // SAFETY: valid by the constructors' contracts.
         unsafe { raw::qbr_host_disk_is_behind(self.as_raw(), hidden.as_raw()) }
     }
 
-    /// Makes what was written to the children of a filter durable. In a coroutine, which may sleep.
+    /// Flushes the children of a filter. In a coroutine, which may sleep.
     ///
     /// # Errors
-    /// The first child's that fails; `ENOMEDIUM` if something below it has lost its image.
+    /// The error of the first child that fails; `ENOMEDIUM` if a node below the filtered child has lost its image.
     pub fn flush_filter(self) -> Result<(), Errno> {
         // SAFETY: valid by the constructor's contract.
         let ret = unsafe { raw::qbr_host_filter_flush(self.as_raw()) };
@@ -169,12 +169,12 @@ impl Bs {
 
     /// Detaches disks that [`Bs::attach_disks`] attached, and that no request uses any more.
     pub fn detach_disks(self, disks: &[Child]) {
-        // SAFETY: requests use them only after a failed failover, and then they stay until close, when there are no requests; the
-        // caller holds no lock of the graph.
+        // SAFETY: requests use these disks only after a failed failover. Then the disks stay attached until close, when no
+        // request is in flight. The caller doesn't hold the graph lock.
         unsafe { self.close_children(disks) }
     }
 
-    /// Blocks operations on the node that `top_id` names; `None` if that isn't a root node above this one.
+    /// Blocks operations on the node that `top_id` names; `None` if it isn't a root node above this node.
     #[must_use]
     pub fn block_top(self, top_id: &str) -> Option<Blocker> {
         let top_id = c_text(top_id);
@@ -182,7 +182,7 @@ impl Bs {
         NonNull::new(unsafe { raw::qbr_host_top_block(self.as_raw(), top_id.as_ptr()) }).map(Blocker)
     }
 
-    /// Starts to copy what is overwritten on `secondary` to `hidden`.
+    /// Starts a backup job, which copies old data from `secondary` to `hidden` before it is overwritten.
     ///
     /// # Errors
     /// The block layer's.
@@ -193,7 +193,7 @@ impl Bs {
         })
     }
 
-    /// Starts to move what is in `active` and behind it to `secondary`.
+    /// Starts a commit job, which merges `active` and the disks between it and `secondary` into `secondary`.
     ///
     /// # Errors
     /// The block layer's.
@@ -206,10 +206,10 @@ impl Bs {
 }
 
 impl Child {
-    /// Makes it empty, so that all comes from what backs it. Main loop.
+    /// Empties the child, so that all reads go to its backing file. Main loop.
     ///
     /// # Errors
-    /// The block layer's, as a number and in words; `ENOMEDIUM` without words if there is no medium.
+    /// The block layer's errno and message; `ENOMEDIUM` without a message if there is no medium.
     pub fn make_empty(self) -> Result<(), (Errno, HostError)> {
         let mut ret = 0;
         let result = done(|errp| {

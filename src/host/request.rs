@@ -20,26 +20,27 @@ use crate::sys::host::{
     qbr_host_co_self, qbr_host_co_wake, qbr_host_co_yield, qbr_host_in_coroutine, QbrTask,
 };
 
-/// One call from QEMU: what its operations in flight belong to.
+/// One call from QEMU, to which operations in flight belong.
 ///
 /// # Invariants
-/// It does not move or end while an operation is in flight; only [`block_on`] makes one, and [`Request::join_all`] its parts.
+/// A request neither moves nor is dropped while an operation is in flight. Only [`block_on`] creates requests, and only
+/// [`Request::join_all`] creates sub-requests.
 #[derive(Debug)]
 pub struct Request {
     park: Park,
-    /// The owner wants to sleep until everything has completed. Only the owner uses it.
+    /// Whether the next park lasts until all operations have completed. Only the owner accesses this.
     patient: AtomicBool,
     owner: Owner,
 }
 
-/// Who sleeps while operations are in flight, or has somebody who does.
+/// What a completion has to wake.
 #[derive(Debug)]
 enum Owner {
-    /// A coroutine. Both are written before it parks and read by the one who clears the parked state.
+    /// A coroutine. It writes both fields before it parks; the completion that clears the parked state reads them.
     Coroutine { co: AtomicPtr<c_void>, ctx: AtomicPtr<c_void> },
-    /// A thread outside of coroutines, as in open and close: it blocks, as the C drivers' synchronous calls do.
+    /// A thread outside of coroutines, as in open and close. The thread blocks, as in the C drivers' synchronous calls.
     Thread(Thread),
-    /// The request that this one is a part of. What is in flight for a part is in flight for both.
+    /// The parent of this sub-request. An operation of a sub-request counts as in flight for both requests.
     Whole(AtomicPtr<Request>),
 }
 
@@ -56,20 +57,20 @@ impl Request {
         Self { park: Park::new(), patient: AtomicBool::new(false), owner }
     }
 
-    /// A request for a part of what this one does.
+    /// Creates a sub-request.
     pub(super) fn part(&self) -> Self {
         let whole = Owner::Whole(AtomicPtr::new(ptr::from_ref(self).cast_mut()));
         Self { park: Park::new(), patient: AtomicBool::new(false), owner: whole }
     }
 
-    /// The request that this one is a part of.
+    /// The parent, if this is a sub-request.
     fn whole(&self) -> Option<&Self> {
         let Owner::Whole(whole) = &self.owner else { return None };
-        // SAFETY: it stays until all of its parts have ended.
+        // SAFETY: `join_all` keeps the parent alive until all its sub-requests have ended.
         Some(unsafe { &*whole.load(Ordering::Relaxed) })
     }
 
-    /// An operation is about to be submitted.
+    /// Counts an operation that is about to be submitted.
     pub(super) fn begin_operation(&self) {
         if let Some(whole) = self.whole() {
             whole.begin_operation();
@@ -77,35 +78,35 @@ impl Request {
         self.park.begin_operation();
     }
 
-    /// An operation has its result. Any thread. The request may be gone when this returns.
+    /// Records that an operation has completed. Any thread. The request may have been dropped when this returns.
     pub(super) fn complete_operation(&self) {
         match &self.owner {
             Owner::Coroutine { co, ctx } => self.park.complete_operation(|| {
                 let task = QbrTask { co: co.load(Ordering::Relaxed), ctx: ctx.load(Ordering::Relaxed) };
-                // SAFETY: the coroutine wrote both before it parked, and it stays suspended until this very call.
+                // SAFETY: the coroutine wrote both fields before it parked, and stays suspended until this call wakes it.
                 unsafe { qbr_host_co_wake(task) }
             }),
             Owner::Thread(thread) => {
-                // Its own handle: the owner may see that it has completed, and be gone, before it is woken.
+                // Clone the handle first: the owner may see the completion and drop the request before `unpark` is called.
                 let thread = thread.clone();
                 self.park.complete_operation(move || thread.unpark());
             }
             Owner::Whole(whole) => {
                 let whole = whole.load(Ordering::Relaxed);
                 self.park.complete_operation(|| ());
-                // SAFETY: the operation still counts for the whole request, so that is there.
+                // SAFETY: the parent is alive, as it still counts this operation as in flight.
                 unsafe { (*whole).complete_operation() }
             }
         }
     }
 
-    /// Whether the caller is a coroutine, so that others run while it sleeps.
+    /// Whether the request runs in a coroutine, so that other coroutines run while it sleeps.
     #[must_use]
     pub fn is_coroutine(&self) -> bool {
         matches!(self.whole().unwrap_or(self).owner, Owner::Coroutine { .. })
     }
 
-    /// Whether an operation is with its library.
+    /// Whether the request has an operation in flight.
     #[must_use]
     pub fn in_flight(&self) -> bool {
         self.park.in_flight()
@@ -123,7 +124,7 @@ impl Request {
         .await;
     }
 
-    /// Announces sleep; false if there is no reason to.
+    /// Marks the owner as parked. Returns false if the owner should poll again instead of sleeping.
     fn try_park(&self) -> bool {
         if self.patient.swap(false, Ordering::Relaxed) {
             self.park.try_park_until_settled()
@@ -132,20 +133,21 @@ impl Request {
         }
     }
 
-    /// Sleeps until an operation has completed since the last `begin_poll`, or all have, if the future is in `settled`.
+    /// Sleeps until an operation has completed since the last `begin_poll`. If the future is in [`Request::settled`], sleeps
+    /// until all have completed.
     fn wait(&self) {
         match &self.owner {
             Owner::Coroutine { co, ctx } => {
-                // The event loop may be another one than at the last park.
+                // The coroutine may have moved to another event loop since the last park.
                 // SAFETY: `new` found the caller in a coroutine, and a request stays in its coroutine.
                 let task = unsafe { qbr_host_co_self() };
                 co.store(task.co, Ordering::Relaxed);
                 ctx.store(task.ctx, Ordering::Relaxed);
                 if self.try_park() {
-                    // The wake-up may be scheduled already; it is consumed by this yield, so there must be one. Should
-                    // somebody else enter the coroutine, it goes back to sleep.
+                    // Yield at least once: the wake-up may be scheduled already, and only a yield consumes it. After a spurious
+                    // entry the coroutine yields again.
                     loop {
-                        // SAFETY: in a coroutine; whoever clears the parked state wakes it.
+                        // SAFETY: this is a coroutine, and the completion that clears the parked state wakes it.
                         unsafe { qbr_host_co_yield() }
                         if !self.park.is_parked() {
                             break;
@@ -160,7 +162,7 @@ impl Request {
                     }
                 }
             }
-            // The whole request sleeps.
+            // The parent request sleeps instead.
             Owner::Whole(_) => {}
         }
     }
@@ -179,14 +181,14 @@ pub fn block_on<T>(start: impl AsyncFnOnce(&Request) -> T) -> Result<T, Panicked
     let mut context = Context::from_waker(Waker::noop());
     let result = loop {
         request.park.begin_poll();
-        // The panic stops here and not further out, so that no other coroutine runs while this thread unwinds.
+        // Catch the panic here and not further out, so that no other coroutine runs while this thread unwinds.
         match unwind::catch(|| future.as_mut().poll(&mut context)) {
             Ok(Poll::Ready(value)) => break Ok(value),
             Ok(Poll::Pending) => request.wait(),
             Err(panicked) => break Err(panicked),
         }
     };
-    // Operations that the future did not wait for, as after a panic.
+    // Wait for operations that the future has left in flight, as after a panic.
     while request.park.in_flight() {
         request.park.begin_poll();
         if request.park.in_flight() {

@@ -3,8 +3,8 @@
 
 //! A reader-writer lock for requests, as QEMU's `CoRwlock` is for coroutines: a request that waits lets its coroutine sleep.
 //!
-//! A guard may be held across an await, so a request keeps its read lock until its operations have completed. A read lock that is free
-//! costs two atomic operations. A writer that waits goes before readers that come later.
+//! A guard may be held across an await, so a request keeps its read lock until its operations have completed. An uncontended read
+//! lock costs two atomic operations. A waiting writer has priority over later readers.
 
 use std::cell::UnsafeCell;
 use std::collections::VecDeque;
@@ -17,18 +17,18 @@ use super::request::Request;
 use super::token::Signal;
 use crate::errno::Errno;
 
-/// Requests that wait; each goes on when its signal is dropped.
+/// The requests that wait for the lock. Dropping a signal wakes its request.
 #[derive(Debug, Default)]
 struct Waiting {
     /// The writer that has closed the lock and waits for the readers to leave.
     next_writer: Option<Signal>,
-    /// Writers behind it.
+    /// Further writers, in FIFO order.
     writers: VecDeque<Signal>,
     /// Readers that found the lock closed.
     readers: Vec<Signal>,
 }
 
-/// Who holds the lock, and who waits for it.
+/// The lock without its value: the reader count and the waiters.
 #[derive(Debug)]
 struct Gate {
     readers: ReaderCount,
@@ -40,7 +40,7 @@ impl Gate {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends a read lock, and wakes the writer that waits for the last reader.
+    /// Releases a read lock. The last reader wakes the waiting writer.
     fn leave(&self) {
         if self.readers.leave() {
             let mut waiting = self.lock();
@@ -76,7 +76,7 @@ impl<T> RwLock<T> {
         Self { gate: Arc::new(gate), value: UnsafeCell::new(value) }
     }
 
-    /// Takes the lock for reading, when no writer has it or waits for it.
+    /// Takes the lock for reading. Waits while a writer holds the lock or waits for it.
     ///
     /// # Errors
     /// `ENOMEM`.
@@ -100,7 +100,7 @@ impl<T> RwLock<T> {
         }
     }
 
-    /// Takes the lock for reading, if no writer has it or waits for it.
+    /// Takes the lock for reading; `None` if a writer holds the lock or waits for it.
     pub fn try_read(&self) -> Option<ReadGuard<'_, T>> {
         if self.gate.readers.enter() {
             return Some(ReadGuard(self));
@@ -111,7 +111,8 @@ impl<T> RwLock<T> {
 
     /// Takes the lock for writing.
     ///
-    /// Outside of coroutines the thread blocks. A caller in the main loop has to know that no request of that loop holds the lock.
+    /// Outside of coroutines the thread blocks. So a caller in the main loop must be sure that no request of that loop holds the
+    /// lock.
     ///
     /// # Errors
     /// `ENOMEM`.
@@ -142,7 +143,7 @@ impl<T> RwLock<T> {
         alone
     }
 
-    /// Ends a write lock: the next writer gets it at once, else readers may enter.
+    /// Releases the write lock: hands it to the next writer, or else admits the readers.
     fn open(&self) {
         let mut waiting = self.gate.lock();
         if let Some(next) = waiting.writers.pop_front() {
@@ -158,7 +159,7 @@ impl<T> RwLock<T> {
     }
 }
 
-/// A read lock, until this is dropped.
+/// Holds a read lock until it is dropped.
 #[derive(Debug)]
 pub struct ReadGuard<'a, T>(&'a RwLock<T>);
 
@@ -178,10 +179,10 @@ impl<T> Drop for ReadGuard<'_, T> {
 }
 
 impl<T> ReadGuard<'_, T> {
-    /// Has the lock stay locked for reading until both this and the share are dropped.
+    /// Takes another read lock without waiting. The lock stays held until both the guard and the share are dropped.
     #[must_use]
     pub fn share(&self) -> ReadShare {
-        // A writer may wait already. As this reader is counted, it has to wait for the next one, too.
+        // Ignore whether the lock is closed: a writer is still waiting for this guard, so it will wait for the share, too.
         self.0.gate.readers.enter();
         ReadShare(Arc::clone(&self.0.gate))
     }
@@ -197,7 +198,7 @@ impl Drop for ReadShare {
     }
 }
 
-/// A write lock, until this is dropped.
+/// Holds the write lock until it is dropped.
 #[derive(Debug)]
 pub struct WriteGuard<'a, T>(&'a RwLock<T>);
 

@@ -1,17 +1,17 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Threads of our own inside somebody else's program.
+//! Starts the drivers' own threads, with all signals blocked.
 
 use std::mem::MaybeUninit;
 use std::thread::Builder;
 
 use crate::errno::Errno;
 
-/// Starts a detached thread that no signal is delivered to: signals are QEMU's business.
+/// Starts a detached thread with all signals blocked, as QEMU handles the signals.
 ///
 /// # Errors
-/// What the system gives for a thread that it can't start (`EAGAIN`).
+/// The system's error if the thread can't be created (`EAGAIN`).
 pub fn spawn(name: &str, main: impl FnOnce() + Send + 'static) -> Result<(), Errno> {
     match without_signals(|| Builder::new().name(name.to_owned()).spawn(main)) {
         // Dropping the handle detaches the thread.
@@ -20,8 +20,8 @@ pub fn spawn(name: &str, main: impl FnOnce() + Send + 'static) -> Result<(), Err
     }
 }
 
-/// Does `work` on `count` threads at the same time, of which the calling one is one, and returns when all have ended. There are fewer
-/// threads if the system starts no more.
+/// Runs `work` on `count` threads in parallel, including the calling thread, and waits for all of them. Uses fewer threads if the
+/// system can't create more.
 pub fn run_together(name: &str, count: usize, work: impl Fn() + Sync) {
     std::thread::scope(|scope| {
         for _ in 1..count {
@@ -33,7 +33,7 @@ pub fn run_together(name: &str, count: usize, work: impl Fn() + Sync) {
     });
 }
 
-/// Starts something that inherits that no signal is delivered to it.
+/// Calls `start` with all signals blocked. A thread that `start` creates inherits the signal mask.
 fn without_signals<T>(start: impl FnOnce() -> T) -> T {
     let mut all = MaybeUninit::<libc::sigset_t>::uninit();
     let mut old = MaybeUninit::<libc::sigset_t>::uninit();
@@ -47,9 +47,10 @@ fn without_signals<T>(start: impl FnOnce() -> T) -> T {
     started
 }
 
-/// Does `work` on another thread, behind which every other one of the process goes first, and waits for it. The calling thread keeps
-/// its place, as there would be no way back: if the system starts no other one, it does `work` as it is. For threads of our own, whose
-/// blocked signals the new one inherits.
+/// Runs `work` on a new thread with idle priority, and waits for it. The caller's own priority stays unchanged, as it could not
+/// be raised again. If no thread can be created, the caller runs `work` at its normal priority.
+///
+/// Call this only on the drivers' own threads: the new thread inherits the signal mask.
 pub fn run_behind(name: &str, mut work: impl FnMut() + Send) {
     let started = std::thread::scope(|scope| {
         let behind = || {
@@ -63,11 +64,11 @@ pub fn run_behind(name: &str, mut work: impl FnMut() + Send) {
     }
 }
 
-/// Lets every other thread go first from here on. Where the system refuses that, nothing changes.
+/// Moves the calling thread to `SCHED_IDLE`. A failure is ignored.
 fn step_back() {
     let parameters = libc::sched_param { sched_priority: 0 };
-    // SAFETY: 0 is the calling thread, and the parameters are a local variable. Of all ways to be slow this is the one that QEMU's
-    // sandbox allows.
+    // SAFETY: 0 means the calling thread, and `parameters` is a local variable. QEMU's sandbox allows no other way to lower the
+    // priority.
     unsafe { libc::sched_setscheduler(0, libc::SCHED_IDLE, &raw const parameters) };
 }
 

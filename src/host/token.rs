@@ -3,9 +3,9 @@
 
 //! Completions: one submitted operation, from submission to its result.
 //!
-//! A library is handed a pointer to a [`Slot`] and calls back with it, maybe before the submit call returns, maybe on another
-//! thread. Slots live for ever in a pool, and the pointer carries the slot's generation in its low bits: a callback that
-//! comes twice or late finds a slot that is not its own and is ignored.
+//! A library gets a pointer to a [`Slot`] and passes it to the callback, maybe before the submit call returns, maybe on another
+//! thread. Slots are pooled and never freed, and the low bits of the pointer carry the slot's generation. So a duplicate or late
+//! callback finds another generation, and is ignored.
 
 use std::collections::VecDeque;
 use std::ffi::c_void;
@@ -20,15 +20,15 @@ use std::task::{Context, Poll};
 use super::request::Request;
 use crate::errno::Errno;
 
-/// The operation is with the library.
+/// The operation is in flight.
 const ARMED: u32 = 1;
 /// The callback is running.
 const CLAIMED: u32 = 2;
-/// The result is there.
+/// The result is stored.
 const DONE: u32 = 4;
-/// The future is gone; the callback gives the slot back.
+/// The future was dropped, so the callback releases the slot.
 const ABANDONED: u32 = 8;
-/// One generation, above the flags.
+/// One generation. The counter is in the bits above the flags.
 const GENERATION: u32 = 16;
 
 /// Slots are aligned so that the low bits of their address can carry a generation.
@@ -36,7 +36,7 @@ const ALIGN: usize = 64;
 /// How many slots the pool grows by.
 const CHUNK: usize = 64;
 
-/// Where the result of one operation arrives.
+/// The state and result of one operation.
 #[derive(Debug)]
 #[repr(align(64))]
 struct Slot {
@@ -46,24 +46,24 @@ struct Slot {
     request: AtomicPtr<Request>,
 }
 
-/// Free slots, oldest first, so that a slot rests as long as possible before it is used again.
+/// Free slots in FIFO order, so that a slot is reused as late as possible.
 static FREE: Mutex<VecDeque<&'static Slot>> = Mutex::new(VecDeque::new());
 
 /// Callbacks that came twice or late, since the archive was loaded.
 static STRAY: AtomicU64 = AtomicU64::new(0);
 
 impl Slot {
-    /// A slot of the caller's own.
+    /// Takes a free slot from the pool, which grows if it is empty.
     fn take() -> Result<&'static Self, Errno> {
         let mut free = FREE.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(slot) = free.pop_front() {
             return Ok(slot);
         }
-        // All slots that ever were are out; the queue needs room for them and for the new ones.
+        // All existing slots are in use. The queue needs capacity for them and for the new chunk.
         let mut chunk: Vec<Self> = Vec::new();
         chunk.try_reserve_exact(CHUNK).map_err(|_| Errno::ENOMEM)?;
         let room = free.capacity().saturating_add(CHUNK);
-        // Exactly: `try_reserve` would double the room for each chunk, as the queue is empty.
+        // `try_reserve` would double the capacity for each chunk, as the queue is empty.
         free.try_reserve_exact(room).map_err(|_| Errno::ENOMEM)?;
         chunk.resize_with(CHUNK, || Self {
             state: AtomicU32::new(0),
@@ -74,7 +74,7 @@ impl Slot {
         free.pop_front().ok_or(Errno::ENOMEM)
     }
 
-    /// Gives the slot back; pointers that the library may still hold no longer match it.
+    /// Returns the slot to the pool with a new generation, so pointers that the library still holds no longer match.
     fn release(&'static self) {
         let next =
             (self.state.load(Ordering::Relaxed) & !(GENERATION.wrapping_sub(1))).wrapping_add(GENERATION);
@@ -88,7 +88,7 @@ impl Slot {
     }
 }
 
-/// The library's side of an operation: what it calls back with.
+/// The library's handle of an operation: the argument of its callback.
 #[derive(Debug)]
 pub struct Token(*mut c_void);
 
@@ -99,7 +99,7 @@ impl Token {
         self.0
     }
 
-    /// The operation has ended with `result`. Any thread; may be called before the submit call returns.
+    /// Completes the operation with `result`. Any thread; may be called before the submit call returns.
     ///
     /// A second call for the same operation is ignored.
     ///
@@ -122,27 +122,27 @@ impl Token {
         if before & ABANDONED != 0 {
             slot.release();
         }
-        // The slot is no longer ours.
+        // The slot may have been reused from here on.
         // SAFETY: the operation still counts as in flight, so `block_on` keeps its request alive.
         unsafe { (*request).complete_operation() }
     }
 }
 
 impl Token {
-    /// The token as something that Rust code can keep and complete.
+    /// A handle that completes the operation when it is dropped.
     #[must_use]
     pub fn signal(&self) -> Signal {
         Signal(self.0)
     }
 
-    /// The token as something whose result other Rust code gives.
+    /// A handle with which Rust code completes the operation with a result.
     #[must_use]
     pub fn promise(&self) -> Promise {
         Promise(self.0)
     }
 }
 
-/// An operation that ends when this is dropped, with the result 0: on whatever thread, and also if it was never looked at.
+/// Completes an operation with the result 0 when it is dropped, on any thread.
 #[derive(Debug)]
 pub struct Signal(*mut c_void);
 
@@ -156,7 +156,7 @@ impl Drop for Signal {
     }
 }
 
-/// An operation whose result another request gives, on whatever thread. If this is dropped before, the operation fails with `EIO`.
+/// Lets another request complete an operation, on any thread. Dropping the promise completes the operation with `-EIO`.
 #[derive(Debug)]
 pub struct Promise(*mut c_void);
 
@@ -164,7 +164,7 @@ pub struct Promise(*mut c_void);
 unsafe impl Send for Promise {}
 
 impl Promise {
-    /// Ends the operation with a result as C has them: at least 0, or `-errno`.
+    /// Completes the operation with a C result: at least 0, or `-errno`.
     pub fn complete(self, result: i64) {
         let promise = ManuallyDrop::new(self);
         // SAFETY: the pointer came from a token.
@@ -185,28 +185,28 @@ fn stray_callbacks() -> u64 {
     STRAY.load(Ordering::Relaxed)
 }
 
-/// The driver's side of an operation: a future of its result.
+/// The driver's handle of an operation: a future of its result.
 ///
-/// Dropping it does not stop the operation; its request still waits for it.
+/// Dropping the future does not cancel the operation, and the request still waits for the callback.
 #[derive(Debug)]
 #[must_use = "an operation has no effect on the request until its result is awaited"]
 pub struct Completion(Stage);
 
-/// How far an operation is.
+/// The state of a [`Completion`].
 #[derive(Debug)]
 enum Stage {
-    /// It could not be submitted.
+    /// The submission failed.
     Failed(Errno),
-    /// It is in flight, or has its result.
+    /// The operation is in flight, or its result is in the slot.
     Submitted(&'static Slot),
-    /// The result was taken.
+    /// The future has returned the result.
     Taken,
 }
 
 impl Request {
     /// Submits an operation: calls `submit` with the token that the library has to complete.
     ///
-    /// If `submit` fails the library is not expected to call back; a callback that came nevertheless is ignored.
+    /// If `submit` fails, the library is not expected to call back. A callback that comes nevertheless is ignored.
     pub fn submit(&self, submit: impl FnOnce(&Token) -> Result<(), Errno>) -> Completion {
         let slot = match Slot::take() {
             Ok(slot) => slot,
@@ -221,7 +221,7 @@ impl Request {
         match submit(&token) {
             Ok(()) => Completion(Stage::Submitted(slot)),
             Err(errno) => {
-                // Land it ourselves, unless the library has called back all the same; then nobody waits for that result.
+                // Complete the operation here, unless the library has called back despite the error. Either result is discarded.
                 // SAFETY: the pointer is the token's own.
                 unsafe { Token::complete(token.as_raw(), 0) }
                 drop(Completion(Stage::Submitted(slot)));
@@ -232,7 +232,7 @@ impl Request {
 }
 
 impl Future for Completion {
-    /// What the library called back with.
+    /// The result that the library's callback has passed, or the error of the submission.
     type Output = Result<i64, Errno>;
 
     fn poll(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Self::Output> {

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Lets a coroutine's event loop run once.
+//! Yields to the coroutine's event loop for one iteration.
 
 use std::ffi::c_void;
 
@@ -10,14 +10,14 @@ use super::token::Token;
 use crate::sys::host::qbr_host_next_turn;
 
 impl Request {
-    /// Waits until the event loop has done what it has to do now, such as to run the coroutines that are woken. A thread has no loop, and
-    /// does not wait; nor does a coroutine without memory.
+    /// Waits until the event loop has processed its pending work, such as coroutines that were woken. Returns at once outside of
+    /// coroutines, and if the allocation of a slot fails.
     pub async fn next_turn(&self) {
         if !self.is_coroutine() {
             return;
         }
         let turn = self.submit(|token| {
-            // SAFETY: in a coroutine; it is called back once, with the token's pointer.
+            // SAFETY: this is a coroutine. The service calls back once, with the token's pointer.
             unsafe { qbr_host_next_turn(Some(turned), token.as_raw()) }
             Ok(())
         });

@@ -7,7 +7,7 @@ use std::panic::AssertUnwindSafe;
 
 const _: () = assert!(cfg!(panic = "unwind"), "panics must unwind: an abort would take the guest down");
 
-/// Says that a panic was caught; whoever gets it must not trust the state that the panicking code worked on.
+/// A panic was caught. The receiver must not trust the state that the panicking code worked on.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Panicked;
 
@@ -20,7 +20,7 @@ pub fn catch<T>(f: impl FnOnce() -> T) -> Result<T, Panicked> {
     match std::panic::catch_unwind(AssertUnwindSafe(f)) {
         Ok(value) => Ok(value),
         Err(payload) => {
-            // A payload whose own destructor panics must not bring the panic back; it leaks instead.
+            // Leak the payload: its destructor could panic again.
             let _leaked = std::mem::ManuallyDrop::new(payload);
             Err(Panicked)
         }

@@ -1,15 +1,15 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Sizes of buffers: powers of two, so that requests of all sizes can use the same ones.
+//! Size classes of buffers. Capacities are powers of two, so requests of similar sizes reuse the same buffers.
 
 use crate::errno::Errno;
 
-/// The smallest buffer is 1 << 12 bytes, the largest 1 << 31; class 0 has none.
+/// The smallest buffer has 1 << 12 bytes, the largest 1 << 31. Class 0 has no memory.
 const SMALLEST: u32 = 12;
 pub(super) const CLASSES: usize = 21;
 
-/// The class of buffers of at least so many bytes.
+/// The smallest class whose buffers hold `bytes` bytes.
 pub(super) fn class_of(bytes: usize) -> Result<usize, Errno> {
     if bytes == 0 {
         return Ok(0);
@@ -23,7 +23,7 @@ pub(super) fn class_of(bytes: usize) -> Result<usize, Errno> {
     }
 }
 
-/// Bytes of the buffers of a class.
+/// The capacity in bytes of a buffer of this class.
 pub(super) fn capacity_of(class: usize) -> usize {
     match class.checked_sub(1) {
         None => 0,

@@ -1,12 +1,13 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Bounce buffers, kept from one request to the next.
+//! A pool of bounce buffers that requests reuse.
 //!
-//! New memory costs a page fault for every 4 KiB, which is most of what a read of several children would cost. So memory is
-//! kept as long as requests need it: what nobody has needed for a second goes back to the system. All requests of a node
-//! together use at most [`LIMIT_PER_BUFFER`] for each of the buffers that a request takes; what doesn't fit waits its turn, and
-//! a request that could never fit has the pool to itself.
+//! New memory costs a page fault per 4 KiB, which would be most of the cost of reading several children. So the pool keeps
+//! buffers, and frees only those that were unused for a second.
+//!
+//! All requests of a node together use at most [`LIMIT_PER_BUFFER`] times the number of buffers per request. Further requests
+//! wait in FIFO order. A request that exceeds the limit by itself runs when no other request uses the pool.
 
 mod class;
 mod state;
@@ -22,20 +23,20 @@ use super::request::Request;
 use super::thread::spawn as spawn_thread;
 use crate::errno::Errno;
 
-/// Bytes of bounce buffers per buffer of a request. That is 64 reads of 1 MiB at a time.
+/// The pool's limit in bytes if each request takes one buffer. It allows 64 concurrent reads of 1 MiB.
 const LIMIT_PER_BUFFER: usize = 64 << 20;
-/// How often to look for memory that nobody needs any more.
+/// The interval at which the reclaim thread frees idle buffers.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// A node's buffers.
 #[derive(Debug)]
 pub struct Pool<T: Pooled>(Arc<Shared<T>>);
 
-/// What the node and the thread that gives memory back have in common.
+/// The state that the pool shares with its reclaim thread.
 #[derive(Debug)]
 struct Shared<T> {
     state: Mutex<State<T>>,
-    /// The node goes.
+    /// Notified when the pool is dropped.
     closing: Condvar,
 }
 
@@ -46,13 +47,13 @@ impl<T: Pooled> Default for Pool<T> {
 }
 
 impl<T: Pooled> Pool<T> {
-    /// A pool with nothing in it.
+    /// An empty pool.
     #[must_use]
     pub fn new() -> Self {
         Self(Arc::new(Shared { state: Mutex::new(State::default()), closing: Condvar::new() }))
     }
 
-    /// `count` buffers without memory.
+    /// Acquires `count` buffers of capacity zero. Never waits.
     ///
     /// # Errors
     /// `ENOMEM`.
@@ -60,8 +61,8 @@ impl<T: Pooled> Pool<T> {
         self.loan(count, 0, 0, self.0.pop(0, count))
     }
 
-    /// `count` buffers of at least `bytes` bytes each; `None` if other requests use too much, and the caller has to use
-    /// [`Pool::take_in_turn`]. They are two, as a request that needn't wait is quicker without a future.
+    /// Acquires `count` buffers of at least `bytes` bytes each. Returns `None` if the caller has to wait with
+    /// [`Pool::take_in_turn`]. This separate function saves the cost of a future when there is no need to wait.
     ///
     /// # Errors
     /// `ENOMEM`, and `EINVAL` for more than 2 GiB.
@@ -74,7 +75,7 @@ impl<T: Pooled> Pool<T> {
         }
     }
 
-    /// As [`Pool::take`], but waits until it is this request's turn.
+    /// Like [`Pool::take`], but waits in FIFO order until the limit allows the buffers.
     ///
     /// # Errors
     /// `ENOMEM`, and `EINVAL` for more than 2 GiB.
@@ -85,7 +86,8 @@ impl<T: Pooled> Pool<T> {
         self.loan(count, class, need, self.0.pop(class, count))
     }
 
-    /// Lends buffers, new ones if there are none. What was admitted is given back with the loan, also if it fails.
+    /// Wraps `buffers` in a guard, or allocates new ones for `None`. The guard releases the `need` admitted bytes, also if the
+    /// allocation fails.
     fn loan(
         &self,
         count: usize,
@@ -101,7 +103,7 @@ impl<T: Pooled> Pool<T> {
         Ok(loan)
     }
 
-    /// Waits until the request may use so many bytes, which count as used then.
+    /// Waits until the limit allows `bytes` more bytes, and counts them as in use.
     async fn wait_for(&self, rq: &Request, bytes: usize) -> Result<(), Errno> {
         let turn = rq.submit(|token| {
             let mut state = self.0.lock();
@@ -130,8 +132,8 @@ impl<T: Pooled> Shared<T> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Admits a request, with a limit for all requests together, and gives it free buffers of a class if there are some. `None`
-    /// if it has to wait.
+    /// Sets the pool's limit, and admits a request for `need` bytes. Returns `None` if the request has to wait, and `Some(None)`
+    /// if it is admitted but the class has no free buffers.
     fn try_take(&self, class: usize, count: usize, need: usize, limit: usize) -> Option<Option<T>> {
         let mut state = self.lock();
         state.limit = limit;
@@ -141,22 +143,22 @@ impl<T: Pooled> Shared<T> {
         Some(Self::pop_from(state, class, count))
     }
 
-    /// Free buffers of a class, or none and room for new ones.
+    /// Pops free buffers of a class. If there are none, evicts other free buffers to make room for new ones.
     fn pop(&self, class: usize, count: usize) -> Option<T> {
         Self::pop_from(self.lock(), class, count)
     }
 
-    /// As [`Shared::pop`], with the lock that the caller has.
+    /// Like [`Shared::pop`], for a caller that holds the mutex.
     fn pop_from(mut state: MutexGuard<'_, State<T>>, class: usize, count: usize) -> Option<T> {
         let buffers = state.pop_for(class, count);
         let surplus = if buffers.is_none() { state.make_room() } else { Vec::new() };
-        // Giving memory back takes its time, which other requests needn't wait for.
+        // Unmapping is slow, so release the mutex first.
         drop(state);
         drop(surplus);
         buffers
     }
 
-    /// Takes back what a request has used.
+    /// Returns a request's buffers to the pool, and wakes the waiting requests that fit now.
     fn give_back(self: &Arc<Self>, class: usize, need: usize, buffers: T) {
         let mut state = self.lock();
         state.in_use = state.in_use.saturating_sub(need);
@@ -168,14 +170,14 @@ impl<T: Pooled> Shared<T> {
         drop(admitted);
         if needs_thread {
             let shared = Arc::clone(self);
-            // Without a thread the memory stays until the node goes or the next request tries again.
+            // Without the thread the memory stays allocated until the pool is dropped, or a later release starts the thread.
             if spawn_thread("qbr-pool", move || shared.watch()).is_err() {
                 self.lock().has_thread = false;
             }
         }
     }
 
-    /// The life of the thread that gives memory back: it goes when there is none, and when the node goes.
+    /// The main loop of the reclaim thread. Ends when the pool has no memory left, or is dropped.
     fn watch(&self) {
         let mut state = self.lock();
         while !state.closed && (state.kept > 0 || state.in_use > 0) {
@@ -184,7 +186,7 @@ impl<T: Pooled> Shared<T> {
             state = guard;
             if timeout.timed_out() {
                 let idle = state.take_idle();
-                // Giving memory back takes its time, which requests needn't wait for.
+                // Unmapping is slow, so release the mutex first.
                 drop(state);
                 drop(idle);
                 state = self.lock();
@@ -194,7 +196,7 @@ impl<T: Pooled> Shared<T> {
     }
 }
 
-/// Buffers on loan from a pool, which has them back when this is dropped.
+/// Buffers from a pool. The drop returns them to the pool.
 #[derive(Debug)]
 pub struct Loan<'a, T: Pooled> {
     pool: &'a Pool<T>,

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What a pool knows: which buffers are free, and how much memory is used and kept.
+//! The accounting of a pool: its free buffers, its memory use, and the requests that wait.
 
 use std::collections::VecDeque;
 
@@ -9,7 +9,7 @@ use super::class::CLASSES;
 use crate::errno::Errno;
 use crate::host::token::Signal;
 
-/// What a pool keeps: one or more buffers of the same size, with what belongs to them.
+/// An item of a pool: one or more buffers of the same size, with any state that belongs to them.
 pub trait Pooled: Default + Send + 'static {
     /// `count` buffers of `capacity` bytes each.
     ///
@@ -17,26 +17,26 @@ pub trait Pooled: Default + Send + 'static {
     /// `ENOMEM`.
     fn new(count: usize, capacity: usize) -> Result<Self, Errno>;
 
-    /// How many buffers there are; none in the default value.
+    /// The number of buffers; 0 for the default value.
     fn count(&self) -> usize;
 
-    /// Bytes of memory of all of them together.
+    /// The total size of the buffers in bytes.
     fn footprint(&self) -> usize;
 }
 
-/// The books of a pool.
+/// The state under a pool's mutex.
 #[derive(Debug)]
 pub(super) struct State<T> {
-    /// Buffers that nobody uses, by class.
+    /// Free buffers, by class.
     pub(super) free: [Vec<T>; CLASSES],
-    /// How many of them nobody has used since the last look.
+    /// For each class, how many free buffers have been unused since the last [`State::take_idle`].
     pub(super) idle: [usize; CLASSES],
-    /// Bytes that requests use, and bytes that free buffers have.
+    /// The bytes that requests use, and the bytes in free buffers.
     pub(super) in_use: usize,
     pub(super) kept: usize,
     /// Bytes that requests may use together.
     pub(super) limit: usize,
-    /// Requests that wait for others to end, in their order.
+    /// Requests that wait for memory, in FIFO order.
     pub(super) waiting: VecDeque<Waiting>,
     pub(super) has_thread: bool,
     pub(super) closed: bool,
@@ -46,12 +46,12 @@ pub(super) struct State<T> {
 #[derive(Debug)]
 pub(super) struct Waiting {
     bytes: usize,
-    /// Ends its wait when it is dropped.
+    /// Dropping the signal wakes the request.
     _admitted: Signal,
 }
 
 impl Waiting {
-    /// A request that goes on when this is dropped.
+    /// Dropping the result wakes the request.
     pub(super) fn new(bytes: usize, admitted: Signal) -> Self {
         Self { bytes, _admitted: admitted }
     }
@@ -73,7 +73,7 @@ impl<T> Default for State<T> {
 }
 
 impl<T: Pooled> State<T> {
-    /// Whether a request may use so many bytes now; then they count as used.
+    /// Counts `bytes` as in use and returns true, unless the request has to wait.
     pub(super) fn admit(&mut self, bytes: usize) -> bool {
         let fits = bytes == 0 || (self.waiting.is_empty() && self.has_room_for(bytes));
         if fits {
@@ -82,12 +82,12 @@ impl<T: Pooled> State<T> {
         fits
     }
 
-    /// Whether the limit allows so many bytes more; a request that is alone may have what it needs.
+    /// Whether the limit allows `bytes` more bytes. The limit doesn't apply to the only request.
     fn has_room_for(&self, bytes: usize) -> bool {
         self.in_use == 0 || self.in_use.saturating_add(bytes) <= self.limit
     }
 
-    /// Those whose turn it is; they go on when this is dropped.
+    /// Admits the waiting requests that fit now, in FIFO order. Dropping the result wakes them.
     pub(super) fn admit_waiting(&mut self) -> Vec<Waiting> {
         let mut admitted = Vec::new();
         while self.waiting.front().is_some_and(|first| self.has_room_for(first.bytes)) {
@@ -99,7 +99,7 @@ impl<T: Pooled> State<T> {
         admitted
     }
 
-    /// Free buffers of a class.
+    /// Pops free buffers of a class.
     pub(super) fn pop(&mut self, class: usize) -> Option<T> {
         let buffers = self.free.get_mut(class)?.pop()?;
         self.kept = self.kept.saturating_sub(buffers.footprint());
@@ -107,8 +107,8 @@ impl<T: Pooled> State<T> {
         Some(buffers)
     }
 
-    /// Free buffers of a class, for so many children. When a quorum's children change, the old ones are too few or
-    /// take more memory than they count for.
+    /// Pops an item of `count` buffers, and drops an item with another count. Such items remain after a quorum's children have
+    /// changed. They have too few buffers, or more memory than the request is charged for.
     pub(super) fn pop_for(&mut self, class: usize, count: usize) -> Option<T> {
         self.pop(class).filter(|buffers| buffers.count() == count)
     }
@@ -123,7 +123,7 @@ impl<T: Pooled> State<T> {
         }
     }
 
-    /// Keeps count of what was free all the time.
+    /// Lowers the idle count of a class to its number of free buffers.
     fn note_idle(&mut self, class: usize) {
         let free = self.free.get(class).map_or(0, Vec::len);
         if let Some(idle) = self.idle.get_mut(class) {
@@ -131,7 +131,7 @@ impl<T: Pooled> State<T> {
         }
     }
 
-    /// Free buffers to drop, so that what is used and what is kept stay within the limit together; the largest first.
+    /// Removes free buffers, the largest first, until used and free memory together are within the limit. The caller drops them.
     pub(super) fn make_room(&mut self) -> Vec<T> {
         let mut dropped = Vec::new();
         for class in (1..CLASSES).rev() {
@@ -143,11 +143,11 @@ impl<T: Pooled> State<T> {
         dropped
     }
 
-    /// Buffers that were free since the last call.
+    /// Removes the buffers that have been unused since the last call.
     pub(super) fn take_idle(&mut self) -> Vec<T> {
         let mut taken = Vec::new();
         for (free, idle) in self.free.iter_mut().zip(&mut self.idle) {
-            // Those at the end were used last.
+            // The most recently used buffers are at the end.
             taken.extend(free.drain(..free.len().min(*idle)));
             *idle = free.len();
         }
