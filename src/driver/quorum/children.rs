@@ -18,13 +18,13 @@ pub struct Children {
 }
 
 impl Children {
-    /// All of them.
+    /// All children.
     #[must_use]
     pub fn list(&self) -> &[Child] {
         &self.list
     }
 
-    /// The name for another child.
+    /// The name for the next child.
     ///
     /// # Errors
     /// If all numbers are used up.
@@ -35,13 +35,13 @@ impl Children {
         Ok(format!("children.{}", self.next_index))
     }
 
-    /// Adds the child that has got [`Children::next_name`].
+    /// Adds a child that was attached under [`Children::next_name`].
     pub fn add(&mut self, child: Child) {
         self.list.push(child);
         self.next_index = self.next_index.saturating_add(1);
     }
 
-    /// Removes a child, whose name is `name`. The last number may be used again then, and no other.
+    /// Removes the child called `name`. Its number is reused only if it was the highest.
     pub fn remove(&mut self, child: Child, name: &str) {
         self.list.retain(|other| *other != child);
         if Some(name) == self.next_index.checked_sub(1).map(|last| format!("children.{last}")).as_deref() {
@@ -49,14 +49,14 @@ impl Children {
         }
     }
 
-    /// What ranges have to be multiples of so that no child has to cut off an end of zeroes that are written quickly. It is asked
-    /// for anew each time, as a reopen of a child may change it.
+    /// The alignment at which every child can write a whole range as fast zeroes. Not cached, as a reopen of a child may change
+    /// it.
     #[must_use]
     pub fn zero_alignment(&self) -> u32 {
         self.list.iter().map(|child| child.zero_alignment()).max().unwrap_or(1)
     }
 
-    /// The request flags that the node can take, as all children take them.
+    /// The request flags that the node supports, which depend on the flags of all children.
     #[must_use]
     pub fn flags(&self) -> Flags {
         let all = Flags {

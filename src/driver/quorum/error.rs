@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What goes wrong in the quorum driver, and the number that each failure becomes.
+//! The errors of the quorum driver, and their errno values.
 
 use super::options::OptionsError;
 use crate::errno::{Errno, ToErrno};
 use crate::host::HostError;
 
-/// A failure, with what its user needs to know.
+/// An error of the quorum driver.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The options are wrong.
@@ -16,7 +16,7 @@ pub enum Error {
     /// A child can't be opened or attached.
     #[error("{0}")]
     Child(HostError),
-    /// blkverify is about two children.
+    /// blkverify needs exactly two children.
     #[error("Cannot add a child to a quorum in blkverify mode")]
     AddToBlkverify,
     /// A child to be added is too short for the data of the quorum.
@@ -24,7 +24,7 @@ pub enum Error {
     TooShort {
         /// The name of the node.
         node: String,
-        /// Its length.
+        /// The node's length in bytes.
         bytes: i64,
         /// The length of the quorum.
         wanted: i64,
@@ -32,13 +32,13 @@ pub enum Error {
     /// There is no name for another child.
     #[error("the quorum has had too many children")]
     TooManyChildren,
-    /// Votes could not be won any more.
+    /// With fewer children no vote could reach the threshold.
     #[error("The number of children cannot be lower than the vote threshold {0}")]
     TooFewChildren(usize),
     /// Not a child of this node.
     #[error("the node to remove is not a child of this quorum")]
     NoSuchChild,
-    /// Relative names have nothing to start from.
+    /// A quorum has no base directory for relative file names.
     #[error("Cannot generate a base directory for quorum nodes")]
     NoDirectory,
     /// Not all children could be resized.
@@ -48,9 +48,9 @@ pub enum Error {
         bytes: i64,
         /// Which child failed, and why.
         reason: String,
-        /// What became of the others.
+        /// The state in which the children were left.
         outcome: String,
-        /// What it failed with.
+        /// The failed child's errno.
         errno: Errno,
     },
     /// A plain error number.

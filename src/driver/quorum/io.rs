@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Writes, write-zeroes, discards and flushes: to all children at the same time, and a vote on the result.
+//! Writes, write-zeroes, discards and flushes. Each goes to all children concurrently, and succeeds if enough children succeed.
 //!
 //! Runs in coroutines, on any thread.
 
@@ -18,10 +18,11 @@ use crate::range::ByteRange;
 /// Sectors in events are 512 bytes.
 const SECTOR: i64 = 512;
 
-/// Discards are cut at multiples of this many bytes. These are multiples of all cluster sizes, so children refuse nothing in between.
+/// Discards are split at multiples of this many bytes. It is a multiple of all cluster sizes, so a split creates no unaligned end
+/// that a child would refuse.
 const PIECE: i64 = 16 << 20;
 
-/// What events say about a request for a range: the sectors that it touches.
+/// The event fields for a request: the sectors that its range touches.
 pub(super) fn event_of(op: QuorumOp, range: ByteRange) -> QuorumEvent {
     let sector = range.offset().div_euclid(SECTOR);
     let last = range.end().div_euclid(SECTOR);
@@ -33,7 +34,7 @@ impl Quorum {
     /// Writes a range.
     ///
     /// # Errors
-    /// What most of the failed children answered, if fewer than the threshold succeeded.
+    /// The most frequent error of the children, if fewer than the threshold succeeded.
     pub async fn write(
         &self,
         rq: &Request,
@@ -49,9 +50,10 @@ impl Quorum {
     /// Writes zeroes.
     ///
     /// # Errors
-    /// As for [`Quorum::write`]; `ENOTSUP` if they are to be quick and no child can do that: the caller writes them then.
-    // DIVERGES: a child that has no quick zeroes writes slow ones if others have written them; in the C driver it has failed, and
-    // keeps what it had if enough others have not.
+    /// As for [`Quorum::write`]. `ENOTSUP` if `flags` ask for fast zeroes and no child supports them; the caller then writes the
+    /// zeroes itself.
+    // DIVERGES: a child that has no quick zeroes writes slow ones if another child has succeeded; in the C driver that child
+    // counts as failed, and keeps its old data if enough others succeed.
     pub async fn write_zeroes(
         &self,
         rq: &Request,
@@ -66,28 +68,29 @@ impl Quorum {
         self.zero_quickly(rq, bs, range, flags, || false).await
     }
 
-    /// Gives back the space of a range.
+    /// Discards a range.
     ///
     /// # Errors
-    /// As for [`Quorum::write`]; `ENOTSUP`, which the block layer ignores, where children could not be kept alike.
+    /// As for [`Quorum::write`]. `ENOTSUP`, which the block layer ignores, if the discard could make the children differ.
     // DIVERGES: discards reach the children; the C driver drops them.
     pub async fn discard(&self, rq: &Request, bs: Bs, range: ByteRange) -> Result<(), Error> {
-        // An only child has no other one to differ from.
+        // A single child can't differ from another.
         if self.list().len() == 1 {
             return self.change(rq, bs, Op::Discard, range).await;
         }
-        // After a discard each child may read as something else, and a child that ignores it reports success. No version would have enough
-        // votes then; in the pattern `fifo` the old data would come back with the next child, or with a failover. Zeroes are the same on
-        // all children, and give the space back too. Where they don't, they would take space.
+        // After a real discard each child may return other data, and a child that ignores the discard reports success. Then no
+        // version would have enough votes; with `fifo` the old data would come back from the next child, or after a failover. So
+        // write zeroes that unmap, which read the same on all children. If a child can't unmap, the zeroes would allocate space:
+        // refuse.
         let quick = QBR_REQ_MAY_UNMAP | QBR_REQ_NO_FALLBACK;
         let children = self.children.get();
         if children.flags().zero & quick != quick || !children.list().iter().all(|child| child.unmaps()) {
             return Err(Errno::ENOTSUP.into());
         }
-        // Zeroes behind the end would make the children longer, which a discard never does.
+        // Zeroes beyond the end would grow the children, which a discard must not do.
         let range = range.truncate(bs.known_length().saturating_sub(range.offset()));
-        // A child does the whole clusters of a range, and refuses the rest. Children with clusters of other sizes would differ then. The
-        // end of the image is no such rest.
+        // A child zeroes the whole clusters of a range and refuses the unaligned ends, so children with different cluster sizes
+        // would differ. The end of the image counts as aligned.
         let inner = range.shrink_to(children.zero_alignment().into());
         let end = if range.end() >= bs.known_length() { range.end() } else { inner.end() };
         let mut rest = ByteRange::new(inner.offset(), end.saturating_sub(inner.offset()))?;
@@ -110,8 +113,8 @@ impl Quorum {
         Ok(())
     }
 
-    /// Has all children write zeroes quickly, as `flags` say. Those that refuse write slow ones if another child has succeeded, or if
-    /// `or_slowly` returns true.
+    /// Writes fast zeroes (`flags` has `QBR_REQ_NO_FALLBACK`) to all children. A child that refuses writes slow zeroes instead,
+    /// if another child has succeeded or `or_slowly` returns true.
     async fn zero_quickly(
         &self,
         rq: &Request,
@@ -131,7 +134,7 @@ impl Quorum {
         } else if unable.contains(&true) && !or_slowly() {
             return Err(Errno::ENOTSUP.into());
         }
-        // Some have written all or a part of them, so all must.
+        // Some children may have zeroed all or a part of the range, so all children must.
         let slow = Op::WriteZeroes(flags & !QBR_REQ_NO_FALLBACK);
         operations.run(rq, children, slow, range, None, |index| unable.get(index) == Some(&true)).await?;
         for (index, child) in children.iter().enumerate() {
@@ -150,7 +153,7 @@ impl Quorum {
     /// # Errors
     /// As for [`Quorum::write`].
     // DIVERGES: children are flushed at the same time; the C driver flushes one after the other.
-    // DIVERGES: a flush needs children that have what was written; the C driver also counts those that have missed it.
+    // DIVERGES: a flush needs children that have what was written; the C driver also counts children that have missed the writes.
     pub async fn flush(&self, rq: &Request, bs: Bs) -> Result<(), Error> {
         let event = event_of(QuorumOp::Flush, ByteRange::EMPTY);
         let children = self.list();
@@ -168,7 +171,7 @@ impl Quorum {
         Err(failed(&operations, children, bs, event))
     }
 
-    /// Changes all children alike.
+    /// Applies one change to all children.
     async fn change(&self, rq: &Request, bs: Bs, op: Op<'_>, range: ByteRange) -> Result<(), Error> {
         let event = event_of(QuorumOp::Write, range);
         let _write = self.begin_write(rq, bs, range).await?;
@@ -180,8 +183,9 @@ impl Quorum {
         Ok(())
     }
 
-    /// Notes which children have missed a change that has succeeded. After one that has failed each version is right.
-    // DIVERGES: what a child has where it has missed a change does not win a vote; in the C driver it is read like all others.
+    /// Records which children have missed a successful change. After a failed change both the old and the new data are valid.
+    // DIVERGES: what a child has where it has missed a change does not win a vote; the C driver counts such a child like any
+    // other.
     fn note_missed(&self, operations: &ChildOperations, children: &[Child], range: ByteRange) {
         let outcomes =
             children.iter().enumerate().map(|(index, child)| (*child, operations.result(index).is_ok()));
@@ -190,10 +194,10 @@ impl Quorum {
         }
     }
 
-    /// Checks that enough children have not failed; those that have were reported.
+    /// Checks that at least the threshold of children succeeded. The caller has reported the failed children.
     ///
     /// # Errors
-    /// What most of them failed with.
+    /// The most frequent error of the children.
     pub(super) fn check_threshold(
         &self,
         operations: &ChildOperations,
@@ -209,7 +213,7 @@ impl Quorum {
     }
 }
 
-/// Reports that too few children have done a request; what most of the others failed with.
+/// Sends `QUORUM_FAILURE`, and returns the most frequent error of the children.
 fn failed(operations: &ChildOperations, children: &[Child], bs: Bs, event: QuorumEvent) -> Error {
     event.failure(bs);
     let errors = (0..children.len()).filter_map(|index| Some((index, operations.result(index).err()?)));

@@ -3,8 +3,8 @@
 
 //! Which changes children have missed.
 //!
-//! A change succeeds when enough children have done it. The others still hold what was there before. A read must not give that to the
-//! guest, which it would with a low threshold, or in the pattern `fifo`.
+//! A change succeeds when enough children have applied it. The other children still hold the old data. With a low threshold, or
+//! with the read pattern `fifo`, a read would return that data to the guest unless it knows which children are outdated.
 
 use std::mem;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -17,7 +17,7 @@ use crate::range::ByteRange;
 /// Up to this many missed ranges of a child are recorded exactly. Each takes at most about 40 bytes.
 const MISSED_RANGES: usize = 1 << 20;
 
-/// The same for the ranges that await a flush. Each flush copies them.
+/// The limit for the missed ranges that await a flush. It is lower, as each flush copies them.
 const UNFLUSHED_RANGES: usize = 1 << 16;
 
 /// What the children of a node have missed since it was opened.
@@ -30,13 +30,13 @@ pub(super) struct Missed {
 
 #[derive(Debug)]
 struct State {
-    /// All that children lack.
+    /// All ranges that children lack.
     missed: Record<Child>,
-    /// The writes among that which no successful flush has covered.
+    /// The missed writes that no successful flush has covered.
     unflushed: Record<Child>,
-    /// The writes among those that ended after the last flush began.
+    /// The missed writes that completed after the last flush began.
     since_flush: Record<Child>,
-    /// The number of that flush.
+    /// The number of the last flush.
     last_flush: u64,
     /// The images of the children that are in `missed`.
     images: Vec<ChildImage>,
@@ -48,7 +48,7 @@ struct ChildImage {
     child: Child,
     /// The image that the child had when the mutex was last locked.
     image: Image,
-    /// Whether the next image in its place is a copy of the whole node.
+    /// Whether the child's next image is a copy of the whole quorum node.
     copy_follows: bool,
 }
 
@@ -62,11 +62,11 @@ impl ChildImage {
 }
 
 impl State {
-    /// The child has the newest data of a range.
+    /// Records that the child has the newest data of a range.
     fn remove(&mut self, child: Child, range: ByteRange) {
         self.missed.remove(child, range);
         let is_in_sync = self.missed.ranges(child).is_none();
-        // Gaps that were closed in one record may be open in another.
+        // The records join ranges independently, so the other two may still list ranges of a child that is in sync.
         let range = if is_in_sync { ByteRange::ALL } else { range };
         self.unflushed.remove(child, range);
         self.since_flush.remove(child, range);
@@ -75,7 +75,7 @@ impl State {
         }
     }
 
-    /// The child has missed a change of a range, which is not empty.
+    /// Records that the child has missed a change of a range, which is not empty.
     fn add(&mut self, child: Child, range: ByteRange, is_write: bool) {
         if self.missed.ranges(child).is_none() {
             self.images.push(ChildImage { child, image: child.image(), copy_follows: false });
@@ -88,19 +88,20 @@ impl State {
     }
 }
 
-/// What a flush has to make durable that not all children have.
+/// The writes that a flush has to make durable, and that some children have missed.
 #[derive(Debug)]
 pub(super) struct ToFlush {
     /// The number of the flush.
     number: u64,
-    /// What children lacked when it began. What they have got since may have come behind their own flush.
+    /// The ranges that children lacked when the flush began. Data that a child has received since may have arrived after its
+    /// flush.
     unflushed: Record<Child>,
 }
 
 impl Missed {
-    /// No child has missed anything. `threshold` is that of the node.
+    /// An empty record for a node with this vote threshold.
     pub(super) fn new(threshold: usize) -> Self {
-        // One child in sync decides a read. A flush counts the children in sync, and must not be content with fewer because of a closed gap.
+        // A read needs only one child in sync. A flush needs `threshold` of them, and joining ranges must not lower that number.
         let missed = Record::new(Limits { ranges: MISSED_RANGES, in_sync: 1 });
         let unflushed = Record::new(Limits { ranges: UNFLUSHED_RANGES, in_sync: threshold });
         let since_flush = unflushed.clone();
@@ -114,13 +115,14 @@ impl Missed {
         !self.may_overlap(ByteRange::ALL)
     }
 
-    /// Whether a child may have missed a part of the range. The rest of a longer child costs requests within the node nothing.
+    /// Whether a child may have missed a part of the range. The excess of a longer child lies beyond all requests, so it doesn't
+    /// take them off the fast path.
     #[inline]
     pub(super) fn may_overlap(&self, range: ByteRange) -> bool {
         range.end() > self.first.load(Ordering::Acquire)
     }
 
-    /// A range was changed; `outcomes` says of some of the node's `children` whether they have the change.
+    /// Records a change of a range. `outcomes` tells for some of the node's `children` whether they have applied the change.
     pub(super) fn note(
         &self,
         children: &[Child],
@@ -130,7 +132,8 @@ impl Missed {
         self.note_as(children, range, false, outcomes);
     }
 
-    /// The same for a write, which the next flush has to make durable. All children have ended it, so a flush that begins now covers it.
+    /// Like [`Missed::note`], for a write that the next flush has to make durable. All children have completed the write, so a
+    /// flush that begins from now on covers it.
     pub(super) fn note_write(
         &self,
         children: &[Child],
@@ -164,7 +167,7 @@ impl Missed {
         self.publish(&state);
     }
 
-    /// A flush begins. `None` if all children have all that it has to make durable.
+    /// Begins a flush. Returns `None` if no child has missed an unflushed write.
     pub(super) fn begin_flush(&self) -> Option<ToFlush> {
         if self.is_empty() {
             return None;
@@ -176,8 +179,8 @@ impl Missed {
             .then(|| ToFlush { number: state.last_flush, unflushed: state.unflushed.clone() })
     }
 
-    /// It has ended; `flushed` has the numbers of the children that were flushed. Returns whether all that it had to make durable is so now,
-    /// on as many children as the threshold, or on all that had it.
+    /// Ends a flush; `flushed` has the indices of the children that succeeded. Returns whether each write of `flush` is now
+    /// durable on `threshold` children, or on all children that have it.
     pub(super) fn end_flush(
         &self,
         flush: &ToFlush,
@@ -189,25 +192,26 @@ impl Missed {
             return false;
         }
         let mut state = self.lock();
-        // The block layer runs one flush of a node at a time. If a later one has begun all the same, that one clears the record.
+        // The block layer runs one flush of a node at a time. If a later flush has begun nevertheless, leave the record to that
+        // flush.
         if state.last_flush == flush.number {
             state.unflushed = state.since_flush.clone();
         }
         true
     }
 
-    /// If a child gets another image before the next request, that is a copy of the whole node.
+    /// Records that a new image of this child is a copy of the whole node, if the child gets it before the next request.
     pub(super) fn expect_copy(&self, child: Child) {
         if let Some(image) = self.lock().images.iter_mut().find(|image| image.child == child) {
             image.copy_follows = true;
         }
     }
 
-    /// A child was removed, and `others` remain. `range` is the whole node.
+    /// Forgets a removed child. `others` are the remaining children, and `range` is the whole node.
     pub(super) fn forget(&self, child: Child, others: &[Child], range: ByteRange) {
         let mut state = self.lock();
         state.remove(child, ByteRange::ALL);
-        // The data of an only child is the node's data, which a child that is added later has copied.
+        // The data of a single remaining child defines the node's data. A child that is added later is a copy of that data.
         if let [only] = others {
             state.remove(*only, range.truncate(only.known_length()));
         }
@@ -222,22 +226,22 @@ impl Missed {
         self.sections(&all, range).iter().any(|section| is_alone(&section.outdated))
     }
 
-    /// Whether a child lacks anything at or behind `offset`.
+    /// Whether a child lacks anything at or beyond `offset`.
     pub(super) fn lacks_from(&self, child: Child, offset: i64) -> bool {
         self.lock().missed.ranges(child).is_some_and(|ranges| ranges.overlaps(ByteRange::ALL.advance(offset)))
     }
 
-    /// Cuts a range where what `children` have missed begins and ends.
+    /// Splits a range into sections, in each of which the same `children` are outdated.
     pub(super) fn sections(&self, children: &[Child], range: ByteRange) -> Vec<Section> {
         self.lock().missed.sections(children, range).collect()
     }
 
-    /// The first of these sections.
+    /// The first of [`Missed::sections`].
     pub(super) fn first_section(&self, children: &[Child], range: ByteRange) -> Section {
         self.lock().missed.first_section(children, range)
     }
 
-    /// The state, without children that have got a copy.
+    /// Locks the state, and marks children as in sync whose image was replaced by a copy of the node.
     fn lock(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let copy = |image: &mut ChildImage| image.was_replaced_by_copy().then_some(image.child);
@@ -248,14 +252,14 @@ impl Missed {
         state
     }
 
-    /// Updates what requests read without the mutex. The caller holds the mutex.
+    /// Updates `first`, which requests read without the mutex. The caller holds the mutex.
     fn publish(&self, state: &State) {
         self.first.store(state.missed.first_offset().unwrap_or(i64::MAX), Ordering::Release);
     }
 }
 
-/// Whether every range is durable on as many children as the threshold, or on all that have not missed it. `flushed` has the indices of the
-/// `children` that were flushed.
+/// Whether every range is durable on `threshold` children, or on all children that have not missed it. `flushed` has the indices
+/// of the `children` that were flushed.
 fn is_durable<C: Copy + Eq>(
     unflushed: &Record<C>,
     children: &[C],
@@ -263,7 +267,7 @@ fn is_durable<C: Copy + Eq>(
     threshold: usize,
 ) -> bool {
     let is_complete = |child: &&C| unflushed.ranges(**child).is_none();
-    // The usual case, without a look at the ranges, of which there may be many.
+    // The fast path avoids iterating over the ranges, of which there may be many.
     if flushed.iter().filter_map(|index| children.get(*index)).filter(is_complete).count() >= threshold {
         return true;
     }
@@ -294,7 +298,7 @@ mod tests {
         assert!(is_durable(&missed, &children, &[0, 1], 1));
         assert!(!is_durable(&missed, &children, &[0], 1));
         assert!(!is_durable(&missed, &children, &[0, 2], 2));
-        // No more than those that have it.
+        // A range needs no more children than have it.
         assert!(is_durable(&missed, &children, &[0, 1, 2], 3));
         assert!(is_durable(&record([0, 0]), &[0, 1], &[0], 1));
     }

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Several children that hold the same data. A vote decides what a read gives, and writes go to all.
+//! The quorum driver: several children hold the same data. Writes go to all children, and a vote decides the result of a read.
 //!
 //! The counterpart of `block/quorum.c`; what differs on purpose is marked `DIVERGES:` and listed in `docs/divergences.md`.
 

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What a node asks of its children and allows others to do with them.
+//! The node's permissions on its children, and the first check of their lengths.
 
 use std::sync::atomic::Ordering;
 
@@ -11,8 +11,8 @@ use crate::host::qemu::{report_warning, Bs};
 use crate::host::Permissions;
 
 impl Quorum {
-    /// Warns of children that are shorter or longer than the node. They count as having missed the changes between the two ends. Once, when
-    /// the node is active for the first time: before that another process may make them longer, one after the other.
+    /// Warns of children that are shorter or longer than the node, and records the difference as missed. Runs once, when the node
+    /// is first active: until then another process may be growing the children one after the other.
     pub(super) fn compare_lengths(&self, bs: Bs) {
         if bs.is_inactive() || self.are_lengths_compared.swap(true, Ordering::Relaxed) {
             return;
@@ -34,17 +34,17 @@ impl Quorum {
         }
     }
 
-    /// The permissions on a child of this node, `bs`, from those that its own parents have.
-    // DIVERGES: a node that is inactive does not ask to write for its repairs; with the C driver that does, its children can't
-    // become inactive, and a migration fails.
+    /// The permissions that the node `bs` takes on a child, given the permissions of the node's parents.
+    // DIVERGES: a node that is inactive does not ask for the write permission for repairs; the C driver does, so its children
+    // can't become inactive, and a migration fails.
     #[must_use]
     pub fn permissions(&self, bs: Bs, parents: Permissions) -> Permissions {
         permissions(self.options.rewrite_corrupted && !bs.is_inactive(), parents)
     }
 }
 
-/// A node that repairs must be able to write, even for parents that only read. Nobody else may write to or resize a child, as
-/// the children would differ then.
+/// The permissions on a child. A node that repairs needs to write, even if its parents only read. No other user may write to or
+/// resize a child, as the children would differ then.
 #[must_use]
 pub fn permissions(repairs: bool, parents: Permissions) -> Permissions {
     let passed = QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE | QBR_PERM_WRITE_UNCHANGED | QBR_PERM_RESIZE;

@@ -9,26 +9,26 @@ use crate::options::{parse_bool, parse_number, OptionMap};
 /// How reads are answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadPattern {
-    /// All children are read, and the majority is right.
+    /// All children are read, and the majority wins.
     Quorum,
-    /// The children are asked one after the other until one can answer.
+    /// The children are read in order until one succeeds.
     Fifo,
 }
 
-/// What a node was told to be.
+/// The options of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
     /// How many children have to agree, or succeed; at least 1.
     pub threshold: usize,
     /// How reads are answered.
     pub pattern: ReadPattern,
-    /// Two children that must never differ: the process ends if they do.
+    /// Whether the process exits when the two children differ.
     pub blkverify: bool,
-    /// What lost a vote is overwritten with what won it.
+    /// Whether a child that has lost a vote is overwritten with the winning data.
     pub rewrite_corrupted: bool,
 }
 
-/// What is wrong with the options.
+/// An error in the options.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OptionsError {
     /// The numbers of the children have gaps.
@@ -44,18 +44,18 @@ pub enum OptionsError {
     Value {
         /// The option.
         key: &'static str,
-        /// What would be allowed.
+        /// The allowed values.
         expected: &'static str,
-        /// What was given.
+        /// The given value.
         value: String,
     },
-    /// No threshold, or none that could ever be missed.
+    /// The threshold is missing, or less than 1.
     #[error("parameter 'vote-threshold' expects a value >= 1")]
     ThresholdTooLow,
     /// A threshold that can't be reached.
     #[error("vote-threshold {threshold} may not exceed the children count {children}")]
     ThresholdTooHigh {
-        /// As given.
+        /// The given threshold.
         threshold: u64,
         /// How many children there are.
         children: usize,
@@ -63,7 +63,7 @@ pub enum OptionsError {
     /// blkverify compares two children.
     #[error("blkverify=on can only be set if there are exactly two files and vote-threshold is 2")]
     Blkverify,
-    /// blkverify is to find what is wrong, not to hide it.
+    /// A repair would hide the differences that blkverify is meant to find.
     #[error("rewrite-corrupted=on cannot be used with blkverify=on")]
     RewriteWithBlkverify,
 }
@@ -82,10 +82,10 @@ impl ToErrno for OptionsError {
 }
 
 impl Options {
-    /// Parses a node's options; `children` is how many there are, `None` if their numbers have gaps.
+    /// Parses a node's options. `children` is the number of children, or `None` if their indices have gaps.
     ///
     /// # Errors
-    /// The first thing that is wrong.
+    /// The first error found.
     pub fn parse(source: &mut OptionMap, children: Option<usize>) -> Result<Self, OptionsError> {
         let children = match children {
             None => return Err(OptionsError::ChildrenArray),
@@ -116,7 +116,7 @@ impl Options {
                 })
             }
         };
-        // Nothing is compared in fifo mode, where these two are allowed and without effect.
+        // The pattern `fifo` compares nothing, so `blkverify` and `rewrite-corrupted` are accepted and ignored.
         let votes = pattern == ReadPattern::Quorum;
         let (blkverify, rewrite_corrupted) = (blkverify && votes, rewrite_corrupted && votes);
         if blkverify && (children != 2 || threshold != 2) {
@@ -129,7 +129,7 @@ impl Options {
     }
 }
 
-/// A threshold; one below zero is as good as none.
+/// Parses a threshold. A negative number becomes 0, like a missing threshold.
 fn parse_threshold(text: &[u8]) -> Option<u64> {
     parse_number(text).map(|number| if text.starts_with(b"-") { 0 } else { number })
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use crate::range::ByteRange;
 
-/// Ranges that neither overlap nor touch: the end of each by its start.
+/// Ranges that neither overlap nor touch, as a map from start to end.
 #[derive(Debug, Default, Clone)]
 pub(super) struct Ranges(BTreeMap<i64, i64>);
 
@@ -26,13 +26,13 @@ impl Ranges {
         self.0.keys().next().copied()
     }
 
-    /// The ranges between them, in ascending order.
+    /// The gaps between the ranges, in ascending order.
     pub(super) fn gaps(&self) -> impl Iterator<Item = ByteRange> + '_ {
         let ends_and_starts = self.0.values().zip(self.0.keys().skip(1));
         ends_and_starts.filter_map(|(end, start)| ByteRange::new(*end, start.saturating_sub(*end)).ok())
     }
 
-    /// Whether a byte of `range`, which is not empty, is in one of them.
+    /// Whether the set contains a byte of `range`, which is not empty.
     pub(super) fn overlaps(&self, range: ByteRange) -> bool {
         self.last_before(range.end()).is_some_and(|(_, end)| end > range.offset())
     }
@@ -72,7 +72,7 @@ impl Ranges {
         self.0.range(..offset).next_back().map(|(start, end)| (*start, *end))
     }
 
-    /// Whether `offset` is in one of them, and up to where that holds.
+    /// Whether the set contains `offset`, and the offset at which that answer changes.
     pub(super) fn at(&self, offset: i64) -> (bool, i64) {
         match self.last_before(offset.saturating_add(1)) {
             Some((_, end)) if end > offset => (true, end),
@@ -102,7 +102,7 @@ mod tests {
     }
 
     proptest! {
-        /// The plain definition: a flag for each byte.
+        /// Compares with a model that has a flag for each byte.
         #[test]
         fn ranges_agree_with_a_flag_for_each_byte(
             steps in proptest::collection::vec((any::<bool>(), 0..60_i64, 0..20_i64), 1..40),

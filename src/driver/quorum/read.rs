@@ -1,8 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Reads. The vote is taken on private memory: a guest that changes its buffer meanwhile changes no vote, no report and no
-//! repair.
+//! Reads. The vote uses private buffers, so a guest that changes its memory meanwhile can't affect a vote, an event or a repair.
 
 use std::sync::atomic::Ordering;
 
@@ -19,24 +18,24 @@ use crate::host::{Child, ChildOperations, Loan, Op, Request};
 use crate::iov::{GuestIov, GuestPart};
 use crate::range::ByteRange;
 
-/// Buffers are compared and copied in pieces, of which those of all children stay in the nearest cache meanwhile.
+/// Buffers are compared and copied in pieces of this size, so that the pieces of all children fit in the L1 cache.
 const PIECE: usize = 8 << 10;
 
 /// The slot whose memory gets the winning version of each sector.
 const WINNER: usize = 0;
 
-/// What the children have answered to a read.
+/// The results of reading all children.
 #[derive(Debug)]
 struct Answers<'a> {
     operations: Loan<'a, ChildOperations>,
-    /// With `rewrite-corrupted` only.
+    /// Tracks overlapping writes. Only with `rewrite-corrupted`.
     reading: Option<Tracked<'a>>,
-    /// What children had missed when the read began; `None` if all were in sync there.
+    /// The outdated children when the read began; `None` if all children were in sync in the range.
     missed: Option<Vec<Section>>,
 }
 
 impl Answers<'_> {
-    /// Whether these children differ from the others as they have missed something.
+    /// Whether each of the `bad` children has missed a change in the range, which explains why it differs.
     fn explain(&self, bad: &[usize]) -> bool {
         let sections = self.missed.as_deref().unwrap_or_default();
         bad.iter().all(|index| sections.iter().any(|section| section.outdated.contains(index)))
@@ -47,7 +46,7 @@ impl Quorum {
     /// Reads a range.
     ///
     /// # Errors
-    /// What most of the failed children answered, if fewer than the threshold succeeded; `EIO` if fewer agree.
+    /// The most frequent error of the children, if fewer than the threshold succeeded; `EIO` if fewer than the threshold agree.
     pub async fn read(
         &self,
         rq: &Request,
@@ -63,7 +62,7 @@ impl Quorum {
         }
     }
 
-    /// Reads all children, and gives the guest what most of them have.
+    /// Reads all children, and copies the majority's data to the guest.
     async fn read_all(
         &self,
         rq: &Request,
@@ -98,7 +97,7 @@ impl Quorum {
         Ok(())
     }
 
-    /// Reads all children. Those that fail are reported if there is an `event`.
+    /// Reads all children. With an `event`, each failure of a child is reported.
     async fn ask_all(
         &self,
         rq: &Request,
@@ -107,7 +106,7 @@ impl Quorum {
     ) -> Result<Answers<'_>, Errno> {
         let reading = self.repairs.as_ref().map(|repairs| repairs.begin_read(range));
         let children = self.list();
-        // Before the first child is read: a write that reaches a child during the read may not be in its data.
+        // Look this up before reading: a write that reaches a child during the read may be missing from the child's result.
         let missed = self.missed.may_overlap(range).then(|| self.missed.sections(children, range));
         let mut operations = match self.pool.take(children.len(), range.len())? {
             Some(operations) => operations,
@@ -118,8 +117,8 @@ impl Quorum {
     }
 
     /// Reads all children again, with no write of the range in flight.
-    // DIVERGES: children that differ are read again, without a write beside it; in the C driver a write that has reached only some of
-    // them makes the read fail, or healthy children seem bad.
+    // DIVERGES: children that differ are read again, without a write beside it; in the C driver a write that has reached only
+    // some children makes the read fail, or healthy children seem bad.
     async fn ask_again<'a>(
         &'a self,
         rq: &Request,
@@ -130,15 +129,15 @@ impl Quorum {
     ) -> Result<Answers<'a>, Error> {
         let children = self.list();
         let had_answered: Vec<usize> = succeeded(&first.operations, children.len()).collect();
-        // Other reads may wait for its memory, and this one for them.
+        // Release the buffers first, to avoid a deadlock: this read will wait for other reads, which may be waiting for memory.
         drop(first);
-        // Requests that come from here on let this read go first. Otherwise it might wait for ever.
+        // New requests wait for this read from here on. Otherwise they could starve it.
         self.waiting_reads.fetch_add(1, Ordering::Relaxed);
         let is_alone = bs.serialise(1);
         self.waiting_reads.fetch_sub(1, Ordering::Relaxed);
         is_alone?;
         let answers = self.ask_all(rq, range, None).await?;
-        // The others were reported before.
+        // Children that failed the first read have been reported already.
         for index in had_answered {
             if let (Some(child), Err(errno)) = (children.get(index), answers.operations.result(index)) {
                 event.bad(*child, Some(errno));
@@ -151,9 +150,9 @@ impl Quorum {
         Ok(answers)
     }
 
-    /// Overwrites what has lost a vote with what has won it, if that is wanted and no write has overlapped the read.
-    // DIVERGES: a repair writes what has won, from private memory; the C driver writes the guest's buffer, which the guest
-    // may have changed by then. And it leaves out what the guest has written meanwhile.
+    /// With `rewrite-corrupted`, writes the winning data to the `bad` children, unless a write has overlapped the read.
+    // DIVERGES: a repair writes what has won, from private memory, and is skipped if the guest has written the range meanwhile;
+    // the C driver writes the guest's buffer, which the guest may have changed by then.
     async fn repair(&self, rq: &Request, answers: &mut Answers<'_>, bad: &[usize], range: ByteRange) {
         let children = self.list();
         let bad_children = || bad.iter().filter_map(|index| children.get(*index));
@@ -162,7 +161,7 @@ impl Quorum {
         if !may_repair || !answers.reading.as_ref().is_some_and(Tracked::begin_repair) {
             return;
         }
-        // The next read finds what could not be repaired.
+        // Errors are ignored: the next read finds the difference again.
         let repair = Op::Copy { from: WINNER };
         let operations = &mut answers.operations;
         let _attempt = operations.run(rq, children, repair, range, None, |index| bad.contains(&index)).await;
@@ -173,10 +172,10 @@ impl Quorum {
         }
     }
 
-    /// Takes a vote on each sector, and copies the winning versions to the guest and to the slot [`WINNER`]. Returns the numbers of the
-    /// children that have other versions; `None` if a sector has no version that enough children have.
-    // DIVERGES: each sector is voted on, so that children that are wrong in different places don't spoil the read; the C driver
-    // votes on the whole range, of which no two children may have the same.
+    /// Votes on each sector, and copies the winning versions to the guest and to the slot [`WINNER`]. Returns the indices of the
+    /// children that have lost a vote; `None` if no version of a sector reaches the threshold.
+    // DIVERGES: each sector is voted on, so children that are wrong in different sectors don't fail the read; the C driver votes
+    // on the whole range, on which no two children may agree.
     fn vote(&self, answers: &mut Answers<'_>, iov: &GuestIov<'_>, range: ByteRange) -> Option<Vec<usize>> {
         let count = self.list().len();
         let Answers { operations, missed, .. } = answers;
@@ -190,7 +189,7 @@ impl Quorum {
                 let end = at.saturating_add(sector.len());
                 let content = |index: usize| operations.bytes(index, end).get(at..).unwrap_or_default();
                 let votes = vote::on_content(read.iter().map(|index| (*index, content(*index))));
-                // A version that only children have which missed a change there is an old one.
+                // A version that only outdated children have is stale, and can't win.
                 let winner = votes.winner_if(|index| !section.outdated.contains(&index))?;
                 let from = *winner.children.first()?;
                 if winner.children.len() < self.options.threshold {
@@ -209,7 +208,7 @@ impl Quorum {
         Some(is_bad.iter().enumerate().filter_map(|(index, is_bad)| is_bad.then_some(index)).collect())
     }
 
-    /// Reads the first child that can be read, and that has missed no change there.
+    /// Reads each section from the first child that is in sync there and succeeds.
     fn read_first(
         &self,
         bs: Bs,
@@ -231,7 +230,7 @@ impl Quorum {
     }
 }
 
-/// Reads the children in their order until one succeeds; straight into the guest's memory, as nothing is compared.
+/// Tries the children in order until one succeeds. Reads directly into guest memory, as nothing is compared.
 fn first_answer<'a>(
     children: impl Iterator<Item = &'a Child>,
     bs: Bs,
@@ -254,13 +253,13 @@ fn first_answer<'a>(
     Err(last.into())
 }
 
-/// The numbers of the children that could be read.
+/// The indices of the children whose read succeeded.
 fn succeeded(operations: &ChildOperations, count: usize) -> impl Iterator<Item = usize> + Clone + '_ {
     (0..count).filter(|index| operations.result(*index).is_ok())
 }
 
-/// Copies the data to the guest if all children that could be read have the same. When this returns false, the guest may have a part
-/// of what they have in common.
+/// Copies the data to the guest if all successful children agree. After a return of false the guest's memory may hold a prefix on
+/// which they agree.
 fn copy_if_equal(operations: &ChildOperations, count: usize, iov: &GuestIov<'_>, bytes: usize) -> bool {
     let mut others = succeeded(operations, count).map(|index| operations.bytes(index, bytes).chunks(PIECE));
     let Some(first) = others.next() else { return false };
@@ -283,7 +282,7 @@ fn verify(operations: &ChildOperations, range: ByteRange) {
     }
     let differs = one.iter().zip(two).position(|(one, two)| one != two).unwrap_or(0);
     let at = range.offset().saturating_add(i64::try_from(differs).unwrap_or(0));
-    // Tests look for these words.
+    // Tests match this message.
     exit_with(&format!(
         "quorum: offset={} bytes={} contents mismatch at offset {at}",
         range.offset(),

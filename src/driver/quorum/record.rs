@@ -7,12 +7,12 @@
 //! counts as outdated in the gaps between them. Two invariants hold however coarse it gets:
 //!
 //! - A child that lacks a byte is recorded there.
-//! - Joining never takes the last children that are in sync from a place: only their data is known to be the newest.
+//! - Joining never marks the last in-sync children of a byte as outdated: only their data is known to be the newest.
 
 use super::ranges::Ranges;
 use crate::range::ByteRange;
 
-/// When a record joins ranges.
+/// The limits that decide when a record joins ranges.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limits {
     /// How many ranges a child may have before some are joined.
@@ -103,8 +103,8 @@ impl<C: Copy + Eq> Record<C> {
         }
     }
 
-    /// Closes the smallest gaps of `entry`, which is not in the record meanwhile, until it is an eighth below the limit. It has `others`
-    /// children beside it.
+    /// Closes the smallest gaps of `entry` until its number of ranges is an eighth below the limit. The caller has taken `entry`
+    /// out of the record. `others` is the number of other children.
     fn close_gaps(&self, entry: &mut Entry<C>, others: usize) {
         let may_close = |gap: &ByteRange| {
             let outdated = self.entries.iter().filter(|other| other.ranges.overlaps(*gap)).count();
@@ -121,12 +121,13 @@ impl<C: Copy + Eq> Record<C> {
         for gap in gaps {
             entry.ranges.add(gap);
         }
-        // The remaining gaps may be all that tells which child has the newest data. Then they stay, and the next attempt waits until it pays.
+        // The remaining gaps may be the only record of which child has the newest data, so they stay. Raise the limit, so that
+        // the next attempt doesn't come with the very next change.
         let left = entry.ranges.len();
         entry.limit = self.limits.ranges.max(left.saturating_add(left / 8));
     }
 
-    /// Cuts a range into sections. Their indices are those of `children`.
+    /// Splits a range into sections, whose indices refer to `children`.
     pub(super) fn sections<'a>(
         &'a self,
         children: &'a [C],
@@ -140,7 +141,7 @@ impl<C: Copy + Eq> Record<C> {
         })
     }
 
-    /// The first of these sections.
+    /// The first of [`Record::sections`].
     pub(super) fn first_section(&self, children: &[C], range: ByteRange) -> Section {
         let mut end = range.end();
         let mut outdated = Vec::new();
@@ -153,7 +154,8 @@ impl<C: Copy + Eq> Record<C> {
             }
         }
         if outdated.len() == children.len() {
-            // The children that were in sync here have been removed. Only one with a coarse record may still have the newest data.
+            // The children that were in sync here have been removed. Only a child with a coarse entry may still have the newest
+            // data.
             outdated.retain(|index| children.get(*index).is_some_and(|child| !self.is_coarse(*child)));
             if outdated.len() == children.len() {
                 outdated.clear();
@@ -182,7 +184,7 @@ mod tests {
         ByteRange::new(offset, bytes).unwrap()
     }
 
-    /// A write that the children `missing` of `count` miss.
+    /// Records a write to `count` children, which those in `missing` miss.
     fn write(record: &mut Record<usize>, count: usize, range: ByteRange, missing: &[usize]) {
         for child in 0..count {
             if missing.contains(&child) {

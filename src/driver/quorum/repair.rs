@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Keeps repairs and writes apart.
+//! Serialises repairs with overlapping writes.
 //!
-//! A repair writes what a read has found. If the guest writes there between the read and the repair, the repair would bring back
-//! old data on one child. So a read that a write overlaps starts no repair, and a write waits for a repair that it overlaps.
+//! A repair writes the data of an earlier read. If the guest writes the range in between, the repair would bring back old data on
+//! one child. So a read that a write overlaps starts no repair, and a write waits for a repair that it overlaps.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -44,14 +44,14 @@ enum Kind {
 }
 
 impl Repairs {
-    /// A read begins.
+    /// Registers a read.
     pub(super) fn begin_read(&self, range: ByteRange) -> Tracked<'_> {
         let mut requests = self.lock();
         let overlapped = requests.overlapping(range).any(|active| matches!(active.kind, Kind::Write));
         self.track(&mut requests, range, Kind::Read { overlapped })
     }
 
-    /// A write begins; it waits for repairs that it overlaps.
+    /// Waits for overlapping repairs, and registers a write.
     ///
     /// # Errors
     /// `ENOMEM`.
@@ -103,7 +103,7 @@ impl Requests {
 }
 
 impl Active {
-    /// Where to wait for a repair to end.
+    /// The writes that wait for this request, if it is a repair.
     fn waiting(&mut self) -> Option<&mut Vec<Signal>> {
         match &mut self.kind {
             Kind::Repair { waiting } => Some(waiting),
@@ -112,7 +112,7 @@ impl Active {
     }
 }
 
-/// A request in flight; it ends when this is dropped.
+/// Keeps a request registered until it is dropped.
 #[derive(Debug)]
 pub(super) struct Tracked<'a> {
     repairs: &'a Repairs,
@@ -120,7 +120,7 @@ pub(super) struct Tracked<'a> {
 }
 
 impl Tracked<'_> {
-    /// Turns a read into a repair. False if that would bring old data back.
+    /// Turns a read into a repair. Returns false if a write has overlapped the read, as the repair could bring old data back.
     pub(super) fn begin_repair(&self) -> bool {
         let mut requests = self.repairs.lock();
         let Some(active) = requests.active.iter_mut().find(|active| active.id == self.id) else {
@@ -140,7 +140,7 @@ impl Drop for Tracked<'_> {
         let index = requests.active.iter().position(|active| active.id == self.id);
         let ended = index.map(|index| requests.active.swap_remove(index));
         drop(requests);
-        // This wakes the writes that wait for it.
+        // If the request was a repair, this wakes the waiting writes.
         drop(ended);
     }
 }

@@ -12,21 +12,21 @@ use crate::host::{Child, Length, Request};
 use crate::range::ByteRange;
 
 impl Quorum {
-    /// Sets the length of all children that have an image. Where one can't, the others get their old length back.
+    /// Resizes all children that have an image. If the resize fails, the children get their old length back.
     ///
     /// # Errors
-    /// What the child answered that can't, with its name.
+    /// The error of the first child that failed, with the child's name.
     // DIVERGES: a quorum can be resized; the C driver can't.
     pub async fn truncate(&self, rq: &Request, bs: Bs, length: Length) -> Result<(), Error> {
-        // A write that has failed may have made single children longer.
+        // Use the node's length: a failed write may have grown some children.
         let old = bs.known_length();
         let is_shrink = length.bytes < old;
         let begin = length.bytes.min(old);
         let changed = ByteRange::new(begin, i64::MAX.saturating_sub(begin))?;
-        // A repair would bring back on one child what is cut off here.
+        // Exclude repairs, which could bring truncated data back on one child.
         let _write = self.begin_write(rq, bs, changed).await?;
 
-        // What a shrink cuts off can't be brought back. So find out first whether all children can be resized.
+        // A shrink can't be undone. So check first that all children can be resized.
         let (mut children, mut lost) = (Vec::new(), Vec::new());
         for child in self.list() {
             match prepare(*child, old, is_shrink) {
@@ -35,13 +35,13 @@ impl Quorum {
                 Err(failure) => return Err(failure.of(length, "no data was lost".to_owned())),
             }
         }
-        // A child that fails to shrink now stays longer. It has missed the change then.
+        // A child that fails to shrink now stays longer, and is recorded as having missed the change.
         let needed =
             if is_shrink { self.options.threshold } else { children.len().max(self.options.threshold) };
         let (done, failures) = resize_each(&children, length, needed);
         if done.len() < needed {
             if is_shrink {
-                // Those that have failed may have been shrunk all the same.
+                // A child that reported an error may have shrunk nevertheless.
                 let cut = done.iter().copied().chain(failures.iter().map(|failure| failure.child));
                 self.missed.note(self.list(), changed, cut.map(|child| (child, false)));
             }
@@ -70,8 +70,8 @@ fn exactly(bytes: i64) -> Length {
     Length { bytes, exact: true, preallocation: 0, flags: 0 }
 }
 
-/// Gives a child the length of the quorum, if something has gone wrong before. If it is to shrink, finds out whether it can be resized:
-/// a device, or an image that a server keeps, agrees to the length that it has, and to no other.
+/// Restores a child to the quorum's length `old`, if an earlier failure has left it with another. Before a shrink, tests whether
+/// the child is resizable by growing it briefly: a device, or an image on a server, accepts only its current length.
 fn prepare(child: Child, old: i64, is_shrink: bool) -> Result<(), Failure> {
     if child.length() == Ok(old) {
         if !is_shrink {
@@ -80,7 +80,7 @@ fn prepare(child: Child, old: i64, is_shrink: bool) -> Result<(), Failure> {
         let block = i64::from(child.zero_alignment().max(512));
         let more = old.saturating_sub(old.rem_euclid(block)).saturating_add(block);
         match resize(child, exactly(more)) {
-            // It can be resized, and has no space.
+            // The child is resizable, but has no space to grow.
             Err(failure) if [Errno::ENOSPC, Errno::EDQUOT, Errno::EFBIG].contains(&failure.errno) => {}
             result => result?,
         }
@@ -88,7 +88,7 @@ fn prepare(child: Child, old: i64, is_shrink: bool) -> Result<(), Failure> {
     resize(child, exactly(old))
 }
 
-/// Resizes a child, or says why it can't be.
+/// Resizes one child.
 fn resize(child: Child, length: Length) -> Result<(), Failure> {
     child.truncate(length).map_err(|(errno, error)| Failure {
         child,
@@ -105,13 +105,14 @@ struct Failure {
 }
 
 impl Failure {
-    /// The error of the whole resize; `outcome` says what became of the children.
+    /// Converts this to the error of the whole resize. `outcome` describes the state of the children.
     fn of(self, length: Length, outcome: String) -> Error {
         Error::Resize { bytes: length.bytes, reason: self.reason, outcome, errno: self.errno }
     }
 }
 
-/// Resizes the children one after the other, as long as `needed` of them may succeed; those that have, and the failures.
+/// Resizes the children in order, and stops when fewer than `needed` can still succeed. Returns the resized children and the
+/// failures.
 fn resize_each(children: &[Child], length: Length, needed: usize) -> (Vec<Child>, Vec<Failure>) {
     // All children must have the same length, so none may be longer than asked for.
     let length = Length { exact: true, ..length };
@@ -128,13 +129,13 @@ fn resize_each(children: &[Child], length: Length, needed: usize) -> (Vec<Child>
     (done, failures)
 }
 
-/// Gives those that were resized their old length back, and those that failed, which may have got there all the same; what to say about
-/// that.
+/// Restores the old length of the resized children, and of the failed children, which may have been resized nevertheless. Returns
+/// a description of the outcome for the error message.
 fn put_back(done: &[Child], failures: &[Failure], length: Length, old: i64) -> String {
     let changed = || done.iter().copied().chain(failures.iter().map(|failure| failure.child));
     let stuck: Vec<String> = changed()
         .filter_map(|child| resize(child, exactly(old)).err())
-        // One that takes no length at all has kept its own.
+        // A child that refuses every resize still has its old length.
         .filter(|failure| failure.child.length() != Ok(old))
         .map(|failure| failure.reason)
         .collect();

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! How many zeroes discards may write that give no space back.
+//! Limits the slow zeroes that discards write, which free no space.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -9,9 +9,10 @@ use crate::range::ByteRange;
 
 /// Counts the zeroes that children write slowly for discards, up to a limit.
 ///
-/// A child that refuses quick zeroes may have written a part of them: a server cuts a request up if its image has larger clusters than
-/// the client knows of. So all children have to write the range when all of them refuse. If only the ends of ranges are refused, that
-/// is little, and the next quick zeroes succeed. If a child has no quick zeroes at all, the limit ends it.
+/// A child that refuses fast zeroes may have zeroed a part of the range: a server splits a request if its image has larger
+/// clusters than the client knows of. So even if all children refuse, all have to write the range slowly. If they refuse only the
+/// ends of ranges, the amount is small, and the next fast zeroes reset the count. If they never write fast zeroes, the limit
+/// stops the discards.
 #[derive(Debug)]
 pub(super) struct SlowZeroes(AtomicI64);
 
@@ -19,23 +20,23 @@ impl SlowZeroes {
     /// In bytes, on each child.
     const LIMIT: i64 = 64 << 20;
 
-    /// None were written yet.
+    /// A counter with the full budget.
     pub(super) const fn new() -> Self {
         Self(AtomicI64::new(Self::LIMIT))
     }
 
-    /// Whether more may be written; else discards are ignored.
+    /// Whether budget is left. Otherwise discards are ignored.
     pub(super) fn are_allowed(&self) -> bool {
         self.0.load(Ordering::Relaxed) > 0
     }
 
-    /// All children have refused a range, and write it slowly. Discards at the same time may exceed the limit.
+    /// Counts a range that all children have refused and now write slowly. Concurrent discards may exceed the limit.
     pub(super) fn add(&self, range: ByteRange) {
         let less = |left: i64| Some(left.saturating_sub(range.bytes()));
         let _before = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
     }
 
-    /// A child has written zeroes quickly, or is new.
+    /// Restores the full budget, after a child has written fast zeroes or was added.
     pub(super) fn reset(&self) {
         self.0.store(Self::LIMIT, Ordering::Relaxed);
     }

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What an open quorum node keeps.
+//! The state of an open quorum node.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -16,7 +16,7 @@ use crate::host::qemu::{report_warning, Bs};
 use crate::host::{Child, ChildOperations, GraphLocked, Pool, Request};
 use crate::range::ByteRange;
 
-/// An open node. Shared by all requests, on whatever thread.
+/// An open node. All requests share it, on any thread.
 #[derive(Debug)]
 pub struct Quorum {
     pub(super) options: Options,
@@ -24,13 +24,13 @@ pub struct Quorum {
     pub(super) pool: Pool<ChildOperations>,
     /// With `rewrite-corrupted` only.
     pub(super) repairs: Option<Repairs>,
-    /// How many reads wait for the other requests of their range, to read it again alone.
+    /// The number of reads that wait for overlapping requests, in order to read their range again exclusively.
     pub(super) waiting_reads: AtomicUsize,
     /// Which changes children have missed.
     pub(super) missed: Missed,
-    /// Whether children of another length were looked for.
+    /// Whether [`Quorum::compare_lengths`] has run.
     pub(super) are_lengths_compared: AtomicBool,
-    /// What discards have cost.
+    /// The budget of slow zeroes for discards.
     pub(super) slow_zeroes: SlowZeroes,
 }
 
@@ -50,7 +50,7 @@ impl Quorum {
         }
     }
 
-    /// The children, for those who change them.
+    /// The children, for the callbacks that attach and detach them.
     #[must_use]
     pub fn children(&self) -> &GraphLocked<Children> {
         &self.children
@@ -61,7 +61,7 @@ impl Quorum {
         self.children.get().list()
     }
 
-    /// A request of this node, `bs`, waits for the reads that wait for other requests of its range, to be alone there.
+    /// Makes the current request wait for overlapping reads that are waiting for exclusive access to their range.
     #[inline]
     pub(super) fn let_waiting_reads_go_first(&self, bs: Bs) {
         if self.waiting_reads.load(Ordering::Relaxed) > 0 {
@@ -69,8 +69,8 @@ impl Quorum {
         }
     }
 
-    /// A write of this node, `bs`, begins. It lets the reads go first that wait for the writes of its range. It waits for the repairs that it
-    /// overlaps, and keeps others away until the result is dropped.
+    /// Begins a write. Waits for overlapping reads that want exclusive access, and for overlapping repairs. No overlapping repair
+    /// starts until the result is dropped.
     #[inline]
     pub(super) async fn begin_write(
         &self,
@@ -85,13 +85,15 @@ impl Quorum {
         }
     }
 
-    /// A child may get a copy of this node in the place of its image. The block layer asks for permission right before it does that.
+    /// Records that a copy of this node may replace the child's image. The block layer asks `.bdrv_recurse_can_replace` right
+    /// before such a replacement.
     pub fn expect_copy(&self, child: Child) {
         self.missed.expect_copy(child);
     }
 
-    /// A child of this node, `bs`, was taken out of the list, and is to be detached. Warns if it was the only one that has all writes.
-    // DIVERGES: who removes the only child that has all writes is warned; the C driver does not know of such children.
+    /// Forgets a child that has left the list and is about to be detached. Warns if the child has writes that all other children
+    /// have missed.
+    // DIVERGES: who removes the only child that has all writes is warned; the C driver does not track missed writes.
     pub fn forget(&self, bs: Bs, child: Child) {
         let range = ByteRange::ALL.truncate(bs.known_length());
         if self.missed.has_alone(child, self.list(), range) {
@@ -106,14 +108,14 @@ impl Quorum {
         self.missed.forget(child, self.list(), range);
     }
 
-    /// A child was added to this node, `bs`. It counts as in sync, except for what it has behind the end of the node.
+    /// Records a new child of the node `bs`. The child counts as in sync, except beyond the end of the node.
     pub fn child_added(&self, bs: Bs, child: Child) {
         self.note_other_length(child, bs.known_length());
-        // It may write zeroes quickly.
+        // The new child may support fast zeroes.
         self.slow_zeroes.reset();
     }
 
-    /// Records that a child lacks what lies between its own end and `length`, that of the node. Returns whether the two differ.
+    /// Records the range between the child's end and the node's `length` as missed. Returns whether the two lengths differ.
     pub(super) fn note_other_length(&self, child: Child, length: i64) -> bool {
         let own = child.known_length();
         let range = ByteRange::ALL.truncate(own.max(length)).advance(own.min(length));
@@ -121,16 +123,17 @@ impl Quorum {
         !range.is_empty()
     }
 
-    /// The name for another child of this node, `bs`.
+    /// Checks that `node` may become a child of this node, `bs`, and returns the name for the child.
     ///
     /// # Errors
-    /// If there can't be one, or `node` can't be it.
+    /// If the quorum can't take another child, or `node` is too short.
     // DIVERGES: a shorter child is not added; the C driver adds it, and QEMU aborts when a request goes beyond its end.
     pub fn name_for_another_child(&self, bs: Bs, node: Bs) -> Result<String, Error> {
         if self.options.blkverify {
             return Err(Error::AddToBlkverify);
         }
-        // The caller holds the lock of the block graph, so a child can't be asked. But the block layer checks requests with these lengths.
+        // The caller holds the graph lock, so I/O on a child is impossible. Cached lengths suffice, as the block layer checks
+        // requests against them.
         let (bytes, wanted) = (node.known_length(), bs.known_length());
         if bytes < wanted {
             return Err(Error::TooShort { node: node.name(), bytes, wanted });
@@ -138,10 +141,10 @@ impl Quorum {
         self.children.get().next_name()
     }
 
-    /// Whether votes can still be won without a child.
+    /// Checks that votes can still reach the threshold without `child`.
     ///
     /// # Errors
-    /// If they can't, or it is no child of this node.
+    /// If too few children would remain, or `child` is not a child of this node.
     pub fn check_removal(&self, child: Child) -> Result<(), Error> {
         if !self.list().contains(&child) {
             return Err(Error::NoSuchChild);

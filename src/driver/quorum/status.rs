@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Length and block status, from what all children say.
+//! Length and block status, combined from the answers of all children.
 
 use super::error::Error;
 use super::io::event_of;
@@ -15,23 +15,22 @@ use crate::host::qemu::{Bs, QuorumOp};
 use crate::host::Child;
 use crate::range::ByteRange;
 
-/// What a range is.
+/// The block status at the start of a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BlockStatus {
-    /// How many bytes from the start of the range on are alike.
+    /// For how many bytes the status holds.
     pub bytes: i64,
-    /// Whether they read as zeroes; else they are data.
+    /// Whether the bytes read as zeroes; otherwise they are data.
     pub zero: bool,
 }
 
 impl Quorum {
-    /// The length in bytes: the longest that as many children as the threshold have, or exceed. So nothing that was acknowledged is
-    /// beyond it.
+    /// The greatest length in bytes that at least the threshold of children reach. So no acknowledged write lies beyond it.
     ///
     /// # Errors
-    /// What most children answered, if fewer than the threshold can tell.
-    // DIVERGES: one child of another length, or without one, is left out; in the C driver the node can't be opened then, and where
-    // the length may change, every request fails.
+    /// The most frequent error of the children, if fewer than the threshold report a length.
+    // DIVERGES: one child of another length, or without a length, is ignored; in the C driver the node can't be opened then, and
+    // if the length may change, every request fails.
     pub fn length(&self, bs: Bs) -> Result<i64, Error> {
         // The block layer asks for the length when a node was opened, and when it becomes active.
         self.compare_lengths(bs);
@@ -42,10 +41,10 @@ impl Quorum {
         length.ok_or(error.unwrap_or(Errno::EIO).into())
     }
 
-    /// The length of this node, `bs`, from those of its children; `None` if they are fewer than the threshold.
+    /// Computes the length of the node `bs` from its children's `lengths`; `None` if there are fewer lengths than the threshold.
     ///
-    /// A child that has missed something behind its own end or the node's, as a longer child or one that was not shrunk,
-    /// does not make the node longer than the others are.
+    /// A child that has missed a change beyond its own end or the node's end can't make the node longer than the other children.
+    /// Examples are a child that was added with excess length, and a child that failed to shrink.
     pub(super) fn length_from(&self, bs: Bs, lengths: Vec<(Child, i64)>) -> Option<i64> {
         if self.missed.is_empty() {
             return common_length(
@@ -60,9 +59,9 @@ impl Quorum {
         common_length(lengths.iter().map(|(_, length)| most.min(*length)).collect(), self.options.threshold)
     }
 
-    /// Whether a range is data or zeroes: zeroes only if all children that can tell say so, and a read would give zeroes.
-    // DIVERGES: a child that can't tell is left out if it can't win a vote; in the C driver all is data then, and a copy of the image
-    // takes its full length.
+    /// The block status of a range. It is zero only if all children that answer report zeroes, and a read would return zeroes.
+    // DIVERGES: a child that can't tell is left out if it can't win a vote; the C driver reports data then, so a copy of the
+    // image is fully allocated.
     pub fn block_status(&self, bs: Bs, mode: u32, range: ByteRange) -> BlockStatus {
         let mut zeroes = range.bytes();
         let mut data = 0;
@@ -70,7 +69,7 @@ impl Quorum {
         for (index, child) in self.list().iter().enumerate() {
             match child.block_status(mode, range) {
                 Ok((status, bytes)) if status & QBR_BLOCK_ZERO != 0 => zeroes = zeroes.min(bytes),
-                // No bytes if the range is behind its end.
+                // A child reports 0 bytes if the range is beyond its end.
                 Ok((_, bytes)) => data = bytes.max(data),
                 Err(errno) => {
                     event_of(QuorumOp::Read, range).bad(*child, Some(errno));
@@ -87,7 +86,7 @@ impl Quorum {
                 data = section.range.bytes();
             }
         }
-        // A short child may end within a block, and the block layer aborts at an answer that does.
+        // A short child may end within a block, and the block layer aborts on an unaligned answer.
         let block = i64::from(bs.alignment());
         let whole = zeroes.saturating_sub(zeroes.rem_euclid(block));
         if data == 0 && whole > 0 {
@@ -97,8 +96,8 @@ impl Quorum {
         BlockStatus { bytes: data.saturating_sub(data.rem_euclid(block)).min(range.bytes()), zero: false }
     }
 
-    /// Whether these children, if they have the same data, decide what a read gives there, whatever the others have. Some of these may fail a
-    /// read, so the others must be too few to win a vote.
+    /// Whether the `answered` children determine the result of a read of the section, provided that they agree. Some of them may
+    /// fail that read, so the other children must be too few to win a vote.
     fn decide(&self, answered: &[usize], section: &Section) -> bool {
         let others = self.list().len().saturating_sub(answered.len());
         self.options.pattern == ReadPattern::Quorum
@@ -108,7 +107,7 @@ impl Quorum {
     }
 }
 
-/// The longest length that as many children as the threshold have, or exceed.
+/// The greatest length that at least `threshold` children reach.
 fn common_length(mut lengths: Vec<i64>, threshold: usize) -> Option<i64> {
     lengths.sort_unstable_by(|one, other| other.cmp(one));
     lengths.get(threshold.checked_sub(1)?).copied()

@@ -3,7 +3,7 @@
 
 //! Votes: which version most children have. Pure logic.
 //!
-//! On a tie the version that was seen last wins, as in `block/quorum.c`: there, with a threshold of 1, the last child is right.
+//! On a tie the version that was seen last wins, as in `block/quorum.c`. So with a threshold of 1 the last child wins there.
 
 use sha2::{Digest, Sha256};
 
@@ -12,9 +12,9 @@ use crate::errno::Errno;
 /// A version, and the children that have it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Version<T> {
-    /// What they have.
+    /// The content or error that the children share.
     pub value: T,
-    /// Their numbers, in ascending order.
+    /// The indices of the children, in ascending order.
     pub children: Vec<usize>,
 }
 
@@ -39,17 +39,17 @@ impl<T: PartialEq> Votes<T> {
         }
     }
 
-    /// The version with the most votes, of several the last one; `None` if no child has voted.
+    /// The version with the most votes, or the last such version on a tie; `None` if no child has voted.
     #[must_use]
     pub fn winner(&self) -> Option<&Version<T>> {
         self.winner_if(|_| true)
     }
 
-    /// The same, of the versions that a child has for which `may_decide` is true.
+    /// Like [`Votes::winner`], but a version can only win if `may_decide` accepts at least one of its children.
     #[must_use]
     pub fn winner_if(&self, may_decide: impl Fn(usize) -> bool) -> Option<&Version<T>> {
         let allowed = |version: &&Version<T>| version.children.iter().any(|child| may_decide(*child));
-        // Of several largest elements this gives the last one.
+        // On a tie `max_by_key` returns the last element.
         self.versions.iter().filter(allowed).max_by_key(|version| version.children.len())
     }
 
@@ -68,7 +68,7 @@ impl<T: PartialEq> Default for Votes<T> {
     }
 }
 
-/// What makes two buffers the same version.
+/// The identity of a buffer's content in a vote.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Content {
     /// The same bytes as the first child's.
@@ -77,8 +77,7 @@ pub enum Content {
     Hash([u8; 32]),
 }
 
-/// A vote on the content of buffers. The first child's content is compared with each other one, and only what differs from
-/// it is hashed.
+/// Votes on the content of buffers. Each buffer is compared with the first, and is hashed only if it differs.
 pub fn on_content<'a>(mut buffers: impl Iterator<Item = (usize, &'a [u8])>) -> Votes<Content> {
     let mut votes = Votes::new();
     let Some((child, first)) = buffers.next() else { return votes };
@@ -156,7 +155,7 @@ mod tests {
     }
 
     proptest! {
-        /// The plain definition, without the short cuts.
+        /// Compares with a naive count of all versions.
         #[test]
         fn on_content_agrees_with_counting_every_version(contents in proptest::collection::vec(0..4_u8, 1..8)) {
             let buffers: Vec<Vec<u8>> = contents.iter().map(|content| vec![*content; 5]).collect();
