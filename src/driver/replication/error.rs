@@ -1,26 +1,26 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What goes wrong in the replication driver, and the number that each failure becomes.
+//! The errors of the replication driver, and their errno values.
 
 use super::machine::StageError;
 use super::options::OptionsError;
 use crate::errno::{Errno, ToErrno};
 use crate::host::HostError;
 
-/// A failure, with what its user needs to know.
+/// An error of the replication driver.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The options are wrong.
     #[error(transparent)]
     Options(#[from] OptionsError),
-    /// Not in this stage, or not on this side.
+    /// The operation is not allowed in this stage or mode.
     #[error(transparent)]
     Stage(#[from] StageError),
     /// The block layer has failed.
     #[error("{0}")]
     Host(HostError),
-    /// A secondary can't be started.
+    /// A secondary's disks or top node are unsuitable.
     #[error("{0}")]
     Disks(&'static str),
     /// The node may not change its disks.
@@ -29,7 +29,7 @@ pub enum Error {
     /// The block layer can't empty a disk.
     #[error("{1}")]
     Empty(Errno, HostError),
-    /// A disk that is to be emptied is gone.
+    /// A disk that should be emptied has no medium.
     #[error("{0} disk {1} is ejected")]
     Ejected(&'static str, String),
     /// The length can't be changed.

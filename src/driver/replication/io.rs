@@ -13,7 +13,8 @@ use crate::host::{block_on, Child};
 use crate::iov::GuestPart;
 use crate::range::ByteRange;
 
-/// Whether the block layer has another way for a change that fails with `ENOTSUP`, or needs none. Nothing is lost then.
+/// Whether the block layer handles `ENOTSUP` from a change, by a fallback or by ignoring it. Then the change doesn't count as
+/// lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fallback {
     Yes,
@@ -21,7 +22,7 @@ enum Fallback {
 }
 
 impl Replication {
-    /// Reads a range. A primary is only written to.
+    /// Reads a range. A primary is write-only.
     ///
     /// # Errors
     /// The disk's; `EIO` on a primary, and on a secondary that was not started.
@@ -30,14 +31,16 @@ impl Replication {
         if self.mode() == Mode::Primary || self.status.disk_access() == DiskAccess::Refused {
             return Err(Errno::EIO);
         }
-        // DIVERGES: requests reach the disks as they are; the C driver makes them of whole sectors, which a primary can't read.
+        // DIVERGES: requests reach the disks as they are; the C driver widens them to whole sectors, which needs a read that a
+        // primary refuses.
         self.file.read(to, range)
     }
 
     /// Writes a range.
     ///
     /// # Errors
-    /// The disk's; `EIO` if the replication does not run. On a primary it is remembered, too: the secondary doesn't follow any more.
+    /// The disk's error; `EIO` if the replication is not running. A primary also records the error, as its secondary is out of
+    /// sync then.
     #[inline]
     pub fn write(&self, from: GuestPart<'_>, range: ByteRange, flags: u32) -> Result<(), Errno> {
         self.change(range, Fallback::No, move |child, piece, skip| {
@@ -48,18 +51,18 @@ impl Replication {
     /// Writes zeroes.
     ///
     /// # Errors
-    /// As for [`Replication::write`]; `ENOTSUP` if that was to be quick and can't be.
+    /// As for [`Replication::write`]; `ENOTSUP` if fast zeroes were requested and the disk has none.
     // DIVERGES: zeroes are passed on as zeroes; the C driver writes them as data.
     pub fn write_zeroes(&self, range: ByteRange, flags: u32) -> Result<(), Errno> {
         self.change(range, Fallback::Yes, move |child, piece, _| child.write_zeroes(piece, flags))
     }
 
-    /// Gives back the space of a range.
+    /// Discards a range.
     ///
     /// # Errors
     /// As for [`Replication::write`]; `ENOTSUP`, which the block layer ignores, where a disk can't do it safely.
-    // DIVERGES: discards reach the disks; the C driver drops them. An active disk that can't keep what is behind it from
-    // showing refuses them, and the secondary disk's old content is copied before it goes.
+    // DIVERGES: discards reach the disks; the C driver drops them. An active disk refuses a discard that would expose its backing
+    // file. The backup job copies the secondary disk's old content before it is discarded.
     pub fn discard(&self, range: ByteRange) -> Result<(), Errno> {
         self.change(range, Fallback::Yes, |child, piece, _| child.discard(piece))
     }
@@ -67,7 +70,7 @@ impl Replication {
     /// Makes what was written durable.
     ///
     /// # Errors
-    /// The disks'. On a primary it is remembered, too: what the secondary has acknowledged may be lost.
+    /// The error of a disk. A primary also records the error, as writes that the secondary has acknowledged may be lost.
     // DIVERGES: a failed flush of a primary is remembered; the C driver only passes the error on, which the quorum ignores.
     pub fn flush(&self, bs: Bs) -> Result<(), Errno> {
         bs.flush_filter().inspect_err(|errno| self.lost_change(*errno))
@@ -81,7 +84,8 @@ impl Replication {
         self.file.length()
     }
 
-    /// Changes what a range reads as: all of it, or piece by piece with the place of the piece in the range.
+    /// Applies a change to the disks that the stage selects. `change` gets a disk, a piece of the range, and the piece's offset
+    /// in the range.
     #[inline]
     fn change(
         &self,
@@ -94,8 +98,8 @@ impl Replication {
             DiskAccess::Refused => return Err(self.refused()),
             DiskAccess::Split => self.change_pieces(self.file, range, change),
         };
-        // DIVERGES: a change that a primary can't pass on fails; the C driver says that it has succeeded. A quorum counts that as a
-        // vote, and the guest is told so even if no disk has the change.
+        // DIVERGES: a change that a primary can't pass on fails; the C driver reports success. A quorum counts that as a vote, so
+        // the guest may see success although no disk has the change.
         result.inspect_err(|errno| {
             if (*errno, fallback) != (Errno::ENOTSUP, Fallback::Yes) {
                 self.lost_change(*errno);
@@ -103,24 +107,25 @@ impl Replication {
         })
     }
 
-    /// What is answered to a change where none is allowed.
+    /// Records a change that the stage doesn't allow as lost, and returns its errno.
     #[cold]
     fn refused(&self) -> Errno {
         self.lost_change(Errno::EIO);
         Errno::EIO
     }
 
-    /// A change has failed. On a primary, who asks for errors learns that the secondary doesn't follow any more.
+    /// Records a failed change. On a primary, `get_error` then reports that the secondary is out of sync.
     #[cold]
     fn lost_change(&self, errno: Errno) {
         self.status.step(|now| now.lost_change(errno));
     }
 
-    /// After a failed failover: what neither the active nor the hidden disk has belongs to the secondary disk.
+    /// Applies a change after a failed failover. Pieces that are allocated in the active or the hidden disk go to the active
+    /// disk, all others to the secondary disk.
     ///
-    /// One change at a time. A change of the active disk may copy what is around it there, and would hide what another one writes to
-    /// the secondary disk meanwhile.
-    // DIVERGES: in the C driver such changes run beside one another, and what was acknowledged can be gone.
+    /// Changes are serialised. A change of the active disk may copy the surrounding data into that disk, which would hide a
+    /// concurrent write to the secondary disk.
+    // DIVERGES: in the C driver such changes run beside one another, and an acknowledged write can be lost.
     #[cold]
     fn change_pieces(
         &self,

@@ -1,21 +1,21 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The stages of a replication: what is allowed in which, and what comes next. No I/O, no host.
+//! The state machine of a replication: the operations that each stage allows, and the transitions. No I/O, no host services.
 
 use crate::errno::Errno;
 
 /// The side of a replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Its guest's writes are passed on.
+    /// Forwards the guest's writes to the secondary.
     Primary,
-    /// Its disk receives them.
+    /// Receives the primary's writes on its secondary disk.
     Secondary,
 }
 
 impl Mode {
-    /// The number that messages give to it.
+    /// The number of the mode in error messages.
     #[must_use]
     pub fn number(self) -> u32 {
         match self {
@@ -28,31 +28,31 @@ impl Mode {
 /// How a replication has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// It was stopped, on a secondary without a failover.
+    /// The replication was stopped without a failover.
     Stopped,
-    /// A primary was stopped, and its secondary has missed changes since then or before.
+    /// A primary was stopped, and its secondary has missed changes before or after the stop.
     Missed,
     /// The secondary has taken over, and its disk is the only one.
     FailedOver,
 }
 
-/// Where a node is.
+/// The stage of a node's replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     /// Not started.
     None,
     /// The secondary's disk follows the primary's.
     Running,
-    /// The secondary's own writes are moved to its disk.
+    /// The commit job is merging the writes of the secondary's guest into the secondary disk.
     Failover,
-    /// They could not be moved.
+    /// The commit job has failed, or could not start.
     FailoverFailed,
-    /// It is over.
+    /// The replication has ended.
     Done(End),
 }
 
 impl Stage {
-    /// All of them.
+    /// All stages.
     pub const ALL: [Self; 7] = [
         Self::None,
         Self::Running,
@@ -63,7 +63,7 @@ impl Stage {
         Self::Done(End::FailedOver),
     ];
 
-    /// The place in [`Stage::ALL`].
+    /// The index in [`Stage::ALL`].
     #[must_use]
     pub fn index(self) -> u8 {
         match self {
@@ -78,25 +78,25 @@ impl Stage {
     }
 }
 
-/// What is to be done about an operation that is allowed.
+/// How to handle an operation that is not an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Nothing: it isn't about this node any more.
+    /// Succeed without doing anything: the operation doesn't apply to this node.
     Ignore,
-    /// What was asked for.
+    /// Perform the operation.
     Perform,
 }
 
 /// Why an operation is not allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StageError {
-    /// It was not started, or its failover failed.
+    /// The replication was not started, or its failover has failed.
     #[error("Block replication is not running")]
     NotRunning,
-    /// A start of what is running, or of what has failed.
+    /// A start while the replication is running, or after a failed failover.
     #[error("Block replication is running or done")]
     Running,
-    /// A start as what it is not.
+    /// A start with another mode than the node's.
     #[error("The parameter mode's value is invalid, needs {needs}, but got {got}")]
     Mode {
         /// The number of the node's own mode.
@@ -113,19 +113,19 @@ pub enum StageError {
     /// A start of a secondary that is taking over.
     #[error("Block replication can't start as secondary: its failover is still running")]
     FailingOver,
-    /// A start of a primary whose secondary has not got all changes.
+    /// A start of a primary whose secondary has missed changes.
     #[error(
         "Block replication can't start as primary: the secondary has missed writes, as they failed or came while the replication \
          was stopped; copy the disk to the secondary, and put a new replication node in the place of this one"
     )]
     Missed,
-    /// A checkpoint of a primary whose secondary has not got all changes.
+    /// A checkpoint of a primary whose secondary has missed changes.
     #[error("Block replication can't make a checkpoint, as the secondary has missed writes: {0}")]
     LostChange(Errno),
-    /// There is nothing that copies what is overwritten.
+    /// A checkpoint without a running backup job.
     #[error("Backup job was cancelled unexpectedly")]
     NoBackup,
-    /// A write was lost, or the copying has ended.
+    /// A write was lost, or the backup job has ended unexpectedly.
     #[error("I/O error occurred: {0}")]
     Io(Errno),
     /// A failover has failed.
@@ -136,30 +136,30 @@ pub enum StageError {
 /// Where requests go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskAccess {
-    /// Nowhere: they fail.
+    /// Requests fail.
     Refused,
-    /// To the filtered disk.
+    /// Requests go to the filtered disk.
     Allowed,
-    /// To it where it, or the hidden disk, has something; else to the secondary disk.
+    /// A change goes to the active disk where that or the hidden disk is allocated, and to the secondary disk elsewhere.
     Split,
 }
 
-/// A node as far as it matters to what is allowed.
+/// The state of the machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Status {
-    /// The side.
+    /// The node's mode.
     pub mode: Mode,
-    /// Where it is.
+    /// The current stage.
     pub stage: Stage,
-    /// The first failure since the start; those of checkpoints are forgotten when one succeeds.
+    /// The first error since the start. A successful checkpoint clears it.
     pub error: Option<Errno>,
 }
 
 impl Status {
-    /// Whether the replication may be started as `wanted`.
+    /// Decides on a start in the mode `wanted`.
     ///
     /// # Errors
-    /// Why not.
+    /// If the stage or the mode forbids the start.
     pub fn start(self, wanted: Mode) -> Result<Action, StageError> {
         let is_own = self.mode == wanted;
         match (self.mode, self.stage) {
@@ -169,24 +169,24 @@ impl Status {
             }
             // DIVERGES: a replication that was stopped can be started again; in the C driver that does nothing.
             (_, Stage::None | Stage::Done(End::Stopped)) if is_own => Ok(Action::Perform),
-            // DIVERGES: a primary whose secondary has missed writes can't be started; it would say that all is well.
+            // DIVERGES: a primary whose secondary has missed writes can't be started; after a start it would report no error.
             (Mode::Primary, Stage::Done(End::Missed)) if is_own => Err(StageError::Missed),
             // DIVERGES: a secondary that has failed over says why it can't start; in the C driver that does nothing.
             (Mode::Secondary, Stage::Failover) if is_own => Err(StageError::FailingOver),
             (Mode::Secondary, Stage::Done(End::FailedOver)) if is_own => Err(StageError::FailedOver),
-            // A secondary that has taken over is in the process of what is a primary now.
+            // After a failover the secondary's process may become a primary, whose start also reaches this node.
             _ => Ok(Action::Ignore),
         }
     }
 
-    /// Whether there is something to do for a checkpoint. `has_backup`: whether what is overwritten is still copied.
+    /// Decides on a checkpoint. `has_backup` tells whether the backup job is running.
     ///
     /// # Errors
-    /// If there should be.
+    /// If a primary has lost a change, or a secondary lacks its backup job.
     pub fn checkpoint(self, has_backup: bool) -> Result<Action, StageError> {
         match (self.mode, self.stage) {
-            // DIVERGES: a primary whose secondary has missed writes refuses checkpoints; the C driver's lets the secondary go on with
-            // a disk that lacks them, and lose them when it takes over.
+            // DIVERGES: a primary whose secondary has missed writes refuses checkpoints; with the C driver the secondary
+            // continues on a disk that lacks the writes, and a failover loses them.
             (Mode::Primary, Stage::Running) => {
                 self.error.map_or(Ok(Action::Ignore), |e| Err(StageError::LostChange(e)))
             }
@@ -198,12 +198,13 @@ impl Status {
         }
     }
 
-    /// Whether all is well.
+    /// Checks the health of the replication.
     ///
     /// # Errors
-    /// What is not.
+    /// The recorded error, or that the replication was not started.
     pub fn get_error(self) -> Result<(), StageError> {
-        // DIVERGES: the status says what went wrong, and of several errors the first; the C driver says that there was one.
+        // DIVERGES: the status says what went wrong, and keeps the first of several errors; the C driver only reports that an
+        // error occurred.
         match (self.stage, self.error) {
             (Stage::None, _) => Err(StageError::NotRunning),
             (Stage::FailoverFailed, error) => Err(StageError::Failover(error.unwrap_or(Errno::EIO))),
@@ -212,22 +213,22 @@ impl Status {
         }
     }
 
-    /// Whether the replication may be stopped.
+    /// Decides on a stop.
     ///
     /// # Errors
-    /// If it does not run.
+    /// If the replication is not running.
     pub fn stop(self, failover: bool) -> Result<Action, StageError> {
         match self.stage {
             Stage::Running => Ok(Action::Perform),
             Stage::Failover | Stage::Done(_) => Ok(Action::Ignore),
-            // DIVERGES: a failover passes over a node that was never started, or whose failover has failed. It is for the other nodes
-            // of the process, and QEMU's core ends with the first error.
+            // DIVERGES: a failover passes over a node that was never started, or whose failover has failed. QEMU's replication
+            // core stops at the first error, so an error here would keep the other nodes of the process from failing over.
             Stage::None | Stage::FailoverFailed if failover => Ok(Action::Ignore),
             Stage::None | Stage::FailoverFailed => Err(StageError::NotRunning),
         }
     }
 
-    /// What becomes of requests.
+    /// Where requests go in this state.
     #[must_use]
     pub fn disk_access(self) -> DiskAccess {
         match (self.mode, self.stage) {
@@ -237,32 +238,32 @@ impl Status {
         }
     }
 
-    /// The replication has been started.
+    /// The state after a start.
     #[must_use]
     pub fn started(self) -> Self {
         Self { stage: Stage::Running, error: None, ..self }
     }
 
-    /// It has been stopped, on a secondary without a failover.
+    /// The state after a stop without a failover.
     #[must_use]
     pub fn stopped(self) -> Self {
         let end = match (self.mode, self.error) {
             (Mode::Primary, Some(_)) => End::Missed,
             _ => End::Stopped,
         };
-        // DIVERGES: a plain stop of a secondary clears the error; the C driver sets it for good.
+        // DIVERGES: a plain stop of a secondary clears the error; the C driver sets it permanently.
         Self { stage: Stage::Done(end), error: None, ..self }
     }
 
-    /// The failover begins.
+    /// The state after a failover has begun.
     #[must_use]
     pub fn failing_over(self) -> Self {
-        // DIVERGES: no error is told while the failover runs, unless there was one before; the C driver tells one until it
-        // is over.
+        // DIVERGES: no error is told while the failover runs, unless one was recorded before; the C driver reports an error until
+        // the failover ends.
         Self { stage: Stage::Failover, ..self }
     }
 
-    /// The failover is over.
+    /// The state after a failover has ended with `result`.
     #[must_use]
     pub fn failed_over(self, result: Result<(), Errno>) -> Self {
         match result {
@@ -271,7 +272,7 @@ impl Status {
         }
     }
 
-    /// Something that was asked for while it runs could not be done, and it goes on.
+    /// Records the first error of a running replication, which keeps running.
     #[must_use]
     pub fn failed(self, errno: Errno) -> Self {
         match self.stage {
@@ -280,29 +281,31 @@ impl Status {
         }
     }
 
-    /// A checkpoint was made, or has failed half-way.
+    /// The state after a checkpoint that has succeeded, or has failed half-way.
     #[must_use]
     pub fn checkpointed(self, result: Result<(), Errno>) -> Self {
         match (self.stage, result) {
             (Stage::Running, Ok(())) => Self { error: None, ..self },
-            // DIVERGES: a checkpoint that fails half-way is remembered until one succeeds; in the C driver nothing tells of it.
+            // DIVERGES: a checkpoint that fails half-way is recorded until another succeeds; the C driver's status doesn't show
+            // the failure.
             (_, Err(errno)) => self.failed(errno),
             _ => self,
         }
     }
 
-    /// A change of a primary did not reach the secondary; it may have been stopped, or started, since the change began.
+    /// Records that a primary's change did not reach the secondary. The replication may have been stopped or started since the
+    /// change began.
     #[must_use]
     pub fn lost_change(self, errno: Errno) -> Self {
         match (self.mode, self.stage) {
             (Mode::Primary, Stage::Running) => self.failed(errno),
             (Mode::Primary, Stage::Done(End::Stopped)) => Self { stage: Stage::Done(End::Missed), ..self },
-            // What comes before the first start is in the disk that the secondary begins with.
+            // Changes before the first start are part of the secondary's initial copy of the disk.
             _ => self,
         }
     }
 
-    /// The copying has ended by itself.
+    /// Records that the backup job has ended unexpectedly.
     #[must_use]
     pub fn lost_backup(self) -> Self {
         self.failed(Errno::EIO)

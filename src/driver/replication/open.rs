@@ -1,13 +1,14 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What a node asks of its children and allows others to do with them.
+//! The node's permissions on its children.
 
 use crate::abi::{QBR_PERM_CONSISTENT_READ, QBR_PERM_WRITE, QBR_PERM_WRITE_UNCHANGED};
 use crate::host::Permissions;
 
-/// The permissions on a child, whatever the node's own parents do. `is_filtered`: it is the active disk, and not one of the two
-/// behind it; `is_writable`: the node is open for writing, and active. Nobody may resize a disk, as all have the same length.
+/// The permissions on a child, which don't depend on the node's parents. `is_filtered` is true for the active disk, and false for
+/// the hidden and the secondary disk. `is_writable` tells whether the node is active and open for writing. Resizing is never
+/// shared, as all disks must have the same length.
 #[must_use]
 pub fn permissions(is_filtered: bool, is_writable: bool) -> Permissions {
     let read = if is_filtered { QBR_PERM_CONSISTENT_READ } else { 0 };

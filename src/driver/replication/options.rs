@@ -7,28 +7,28 @@ use super::machine::Mode;
 use crate::errno::{Errno, ToErrno};
 use crate::options::OptionMap;
 
-/// What a node was told to be.
+/// The options of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Options {
-    /// It passes on what the primary's guest writes.
+    /// The node forwards the writes of the primary's guest.
     Primary,
-    /// It keeps what the secondary's guest writes apart.
+    /// The node keeps the writes of the secondary's guest in the active disk.
     Secondary {
-        /// The device or root node that is blocked meanwhile.
+        /// The device or root node on which operations are blocked while the replication runs.
         top_id: String,
     },
 }
 
-/// What is wrong with the options.
+/// An error in the options.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OptionsError {
-    /// An option that has to be there.
+    /// A required option is missing.
     #[error("Missing the option {0}")]
     Missing(&'static str),
-    /// Neither side.
+    /// The mode is neither "primary" nor "secondary".
     #[error("The option mode's value should be primary or secondary, not '{0}'")]
     Mode(String),
-    /// Only a secondary has a top.
+    /// Only a secondary takes `top-id`.
     #[error("The primary side does not support option top-id")]
     TopOfPrimary,
 }
@@ -45,7 +45,7 @@ impl Options {
     /// Reads the options out of `map`.
     ///
     /// # Errors
-    /// The first thing that is wrong with them.
+    /// The first error found.
     pub fn parse(map: &mut OptionMap) -> Result<Self, OptionsError> {
         let mut text = |key| map.take(key).map(|value| String::from_utf8_lossy(&value).into_owned());
         let (mode, top_id) = (text("mode"), text("top-id"));
@@ -59,7 +59,7 @@ impl Options {
         }
     }
 
-    /// The side.
+    /// The node's mode.
     #[must_use]
     pub fn mode(&self) -> Mode {
         match self {

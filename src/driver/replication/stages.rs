@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Start, checkpoint, stop and failover: all of what the machine allows, or nothing.
+//! Performs the start, checkpoint, stop and failover that the state machine allows.
 //!
-//! Runs in the main loop. What is called here may let the event loop run, so no lock is held meanwhile; a job's end comes back
-//! through [`Replication::backup_ended`] and [`Replication::commit_ended`], also from within a cancel.
+//! Runs in the main loop. The host services may run the event loop, so no mutex is held while they are called. Jobs report their
+//! end through [`Replication::backup_ended`] and [`Replication::commit_ended`], possibly from within a cancel.
 
 use super::error::Error;
 use super::machine::{Action, Mode, StageError, Status};
@@ -19,7 +19,7 @@ impl Replication {
     /// Starts the replication as `wanted`.
     ///
     /// # Errors
-    /// Why it can't be started. Children, blocker and jobs are released then.
+    /// If the start fails. Children, blocker and jobs are released then.
     pub fn start(&self, bs: Bs, wanted: Mode) -> Result<(), Error> {
         if self.status.now().start(wanted)? == Action::Ignore {
             return Ok(());
@@ -37,12 +37,12 @@ impl Replication {
         if let Options::Secondary { top_id } = &self.options {
             self.start_secondary(bs, top_id)?;
         }
-        // A primary's secondary may have missed a change just now.
+        // Check again: on a primary, a request may have lost a change since the first check.
         self.status.try_step(|now| now.start(wanted).map(|_| now.started()))?;
         Ok(())
     }
 
-    /// Gets all that a secondary needs, and begins with a checkpoint.
+    /// Acquires a secondary's disks, blocker and backup job, and makes the first checkpoint.
     fn start_secondary(&self, bs: Bs, top_id: &str) -> Result<(), Error> {
         check_writable(bs)?;
         let disks = bs.examine_disks();
@@ -65,7 +65,7 @@ impl Replication {
     /// Makes a checkpoint.
     ///
     /// # Errors
-    /// Why there is none.
+    /// If the stage forbids a checkpoint, or the disks can't be emptied.
     pub fn checkpoint(&self, bs: Bs) -> Result<(), Error> {
         let has_backup = self.held().backup.is_some();
         if self.status.now().checkpoint(has_backup)? == Action::Ignore {
@@ -76,8 +76,8 @@ impl Replication {
         self.do_checkpoint(hidden)
     }
 
-    /// The hidden disk, if that is still behind the active one.
-    // DIVERGES: with another disk in between a checkpoint or stop would empty the wrong ones; the C driver does.
+    /// Returns the hidden disk, if it is still the backing file of the active disk.
+    // DIVERGES: with another disk in between a checkpoint or stop is refused; the C driver empties the wrong disks.
     fn check_chain(&self, bs: Bs) -> Result<Child, Error> {
         let hidden = self.held().hidden.ok_or(Errno::ENOMEDIUM)?;
         if bs.is_behind(hidden) {
@@ -89,12 +89,13 @@ impl Replication {
     }
 
     /// Empties the active and the hidden disk. The secondary's guest sees what the primary has written then.
-    // DIVERGES: without a request in between, as the primary's next write would be copied to a disk that is emptied then; in the C
-    // driver it is.
+    // DIVERGES: without a request in between: the disks are drained. In the C driver the backup job may copy data for the
+    // primary's next write to the hidden disk just before that disk is emptied.
     fn do_checkpoint(&self, hidden: Child) -> Result<(), Error> {
         hidden.drained(|| {
             self.backup()?.checkpoint().map_err(Error::Host)?;
-            // The backup may end while the event loop runs; then there is an error that no checkpoint clears, as none succeeds.
+            // The backup job may end while the event loop runs. That error is permanent, as no later checkpoint can succeed and
+            // clear it.
             let emptied = self.empty_disks().and_then(|()| self.backup().map(drop));
             let result = number(&emptied);
             self.status.step(|now| now.checkpointed(result));
@@ -102,7 +103,7 @@ impl Replication {
         })
     }
 
-    /// The job that copies to the hidden disk what the primary overwrites.
+    /// The backup job, which copies old data to the hidden disk before the primary overwrites it.
     fn backup(&self) -> Result<Job, Error> {
         Ok(self.held().backup.ok_or(StageError::NoBackup)?)
     }
@@ -114,18 +115,19 @@ impl Replication {
         empty("Hidden", hidden.ok_or(Errno::ENOMEDIUM)?)
     }
 
-    /// Tells whether something has gone wrong.
+    /// Checks the health of the replication.
     ///
     /// # Errors
-    /// What has.
+    /// The recorded error, or that the replication was not started.
     pub fn get_error(&self) -> Result<(), Error> {
         Ok(self.status.now().get_error()?)
     }
 
-    /// Stops the replication; with `failover` the secondary's guest goes on with what it has.
+    /// Stops the replication. With `failover` the secondary's guest keeps its current data.
     ///
     /// # Errors
-    /// Why it can't be stopped, and it goes on; or what failed on the way: then it is stopped. A failover has none.
+    /// If the stop is refused; the stage is unchanged then. If the disks can't be emptied; the replication is stopped
+    /// nevertheless. A failover returns no error.
     pub fn stop(&self, bs: Bs, failover: bool) -> Result<(), Error> {
         if self.status.now().stop(failover)? == Action::Ignore {
             return Ok(());
@@ -143,7 +145,7 @@ impl Replication {
         self.stop_secondary(bs)
     }
 
-    /// Gives up what the secondary's guest has written.
+    /// Stops a secondary, and drops the writes of its guest.
     // DIVERGES: a plain stop of a secondary empties the active and the hidden disk and succeeds; the C driver's always fails,
     // and leaves them as they are.
     fn stop_secondary(&self, bs: Bs) -> Result<(), Error> {
@@ -155,8 +157,8 @@ impl Replication {
         emptied
     }
 
-    /// Moves what the secondary's guest has written to the secondary disk. That this can't begin is printed, and the status tells it. It
-    /// is no error of the stop, with which QEMU's core would leave out all other nodes.
+    /// Starts to commit the writes of the secondary's guest to the secondary disk. A failure to start is printed and recorded in
+    /// the status, but not returned: after an error QEMU's replication core would skip all other nodes.
     fn fail_over(&self, bs: Bs) {
         if let Err(error) = self.begin_failover(bs) {
             report_error(&format!("replication node '{}': its failover can't begin: {error}", bs.name()));
@@ -164,7 +166,7 @@ impl Replication {
     }
 
     fn begin_failover(&self, bs: Bs) -> Result<(), Error> {
-        // It goes on then, and the failover can be repeated.
+        // After this error the replication keeps running, and the failover can be repeated.
         check_writable(bs).inspect_err(|error| self.status.step(|now| now.failed(error.errno())))?;
         let secondary = self.held().secondary.ok_or(Errno::EIO)?;
         self.end_backup(bs);
@@ -178,14 +180,14 @@ impl Replication {
         Ok(())
     }
 
-    /// The failover has failed.
+    /// Records that the failover has failed.
     fn failover_failed(&self, errno: Errno) {
-        // With no request in flight: one that still goes to the active disk may copy what is around it there, and hide what the next
-        // one writes to the secondary disk.
+        // Drain first: a request that still goes to the active disk may copy the surrounding data into that disk, and hide a
+        // later write to the secondary disk.
         self.file.drained(|| self.status.step(|now| now.failed_over(Err(errno))));
     }
 
-    /// The backup has ended: we have cancelled it, or it has failed.
+    /// The completion callback of the backup job, which was cancelled or has failed.
     pub fn backup_ended(&self) {
         let mut held = self.held();
         let (backup, blocker) = (held.backup.take(), held.blocker.take());
@@ -193,25 +195,25 @@ impl Replication {
         if let Some(blocker) = blocker {
             blocker.unblock();
         }
-        // Whoever cancels it has taken it out before.
+        // `end_backup` takes the job out before it cancels it. So a job that is still here has ended unexpectedly.
         if backup.is_some() {
             self.status.step(Status::lost_backup);
         }
     }
 
-    /// The failover is over.
+    /// The completion callback of the failover's commit job.
     pub fn commit_ended(&self, bs: Bs, result: Result<(), Errno>) {
         self.held().commit = None;
         if let Err(errno) = result {
             return self.failover_failed(errno);
         }
         self.status.step(|now| now.failed_over(Ok(())));
-        // They are merged, and the secondary disk is the filtered one now.
+        // The disks are merged, and the secondary disk is now the filtered disk, so it must stay writable.
         self.held().was_read_only = (false, false);
         self.release(bs);
     }
 
-    /// Ends the backup, if there is one.
+    /// Cancels the backup job, if there is one.
     fn end_backup(&self, bs: Bs) {
         let backup = self.held().backup.take();
         if let Some(backup) = backup {
@@ -219,7 +221,7 @@ impl Replication {
         }
     }
 
-    /// Releases all that a started secondary holds; it is as before its start then.
+    /// Releases the backup job, the blocker and the disks of a secondary, as before its start.
     fn release(&self, bs: Bs) {
         self.end_backup(bs);
         let Held { was_read_only: (hidden_was, secondary_was), hidden, secondary, blocker, .. } =
@@ -235,7 +237,7 @@ impl Replication {
         if !is_the_chain || !(hidden_was || secondary_was) {
             return;
         }
-        // A disk that can't become read-only again stays as it is; nobody here writes to it any more.
+        // If the reopen fails, the disks stay writable. This node no longer writes to them.
         if let Err(error) = bs.reopen_disks(hidden_was, secondary_was, false) {
             report_warning(&format!(
                 "replication node '{}': can't make its disks read-only again: {error}",
@@ -244,7 +246,7 @@ impl Replication {
         }
     }
 
-    /// The node is closed, in any stage, also after a panic: ends its jobs, and releases what it holds. The disks keep their content.
+    /// Cancels the node's jobs and releases its resources, in any stage and also after a panic. The disks keep their content.
     pub fn close(&self, bs: Bs) {
         let commit = self.held().commit.take();
         if let Some(commit) = commit {
@@ -255,7 +257,7 @@ impl Replication {
     }
 }
 
-/// What the status keeps of a failure.
+/// Reduces an error to the errno that the status records.
 fn number(result: &Result<(), Error>) -> Result<(), Errno> {
     result.as_ref().map_err(ToErrno::errno).copied()
 }
@@ -270,8 +272,9 @@ fn empty(which: &'static str, disk: Child) -> Result<(), Error> {
     })
 }
 
-/// Whether a secondary may change its disks, which it may not where it is inactive.
-// DIVERGES: a secondary that can't be written to is refused, and goes on; the C driver aborts when it empties the active disk.
+/// Checks that a secondary may change its disks: the node must be active and open for writing.
+// DIVERGES: a secondary that can't be written to is refused, and keeps its stage; the C driver aborts when it empties the active
+// disk.
 fn check_writable(bs: Bs) -> Result<(), Error> {
     if bs.is_writable() {
         return Ok(());

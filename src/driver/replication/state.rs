@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What an open replication node keeps.
+//! The state of an open replication node.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -11,11 +11,11 @@ use super::status::SharedStatus;
 use crate::host::replication::{Blocker, Job, Registration};
 use crate::host::{Child, RwLock};
 
-/// What a started secondary holds, each from when it was got until it was given back. Only the main loop uses it, except for
-/// `secondary`, which requests use after a failed failover, when only close gives it back.
+/// The resources of a started secondary. Only the main loop accesses them, with one exception: after a failed failover requests
+/// use `secondary`, which then stays attached until close.
 #[derive(Debug, Default)]
 pub(super) struct Held {
-    /// Which disks were read-only before: hidden, secondary.
+    /// Whether the hidden and the secondary disk were read-only before the start.
     pub(super) was_read_only: (bool, bool),
     pub(super) hidden: Option<Child>,
     pub(super) secondary: Option<Child>,
@@ -24,7 +24,7 @@ pub(super) struct Held {
     pub(super) commit: Option<Job>,
 }
 
-/// An open node. Requests share it, on whatever thread; all else happens in the main loop.
+/// An open node. Requests share it on any thread; all other callbacks run in the main loop.
 #[derive(Debug)]
 pub struct Replication {
     pub(super) options: Options,
@@ -32,7 +32,7 @@ pub struct Replication {
     pub(super) file: Child,
     registration: Mutex<Option<Registration>>,
     pub(super) status: SharedStatus,
-    /// Each change locks it after a failed failover.
+    /// Serialises changes after a failed failover.
     pub(super) splitting: RwLock<()>,
     held: Mutex<Held>,
 }
@@ -46,24 +46,24 @@ impl Replication {
         Self { options, file, registration: Mutex::default(), status, splitting, held: Mutex::default() }
     }
 
-    /// It has a place among the replications of the process, or none any more.
+    /// Stores the node's entry in QEMU's list of replications. `None` removes the entry.
     pub fn set_registration(&self, registration: Option<Registration>) {
         *lock(&self.registration) = registration;
     }
 
-    /// The side.
+    /// The node's mode.
     #[inline]
     pub(super) fn mode(&self) -> Mode {
         self.options.mode()
     }
 
-    /// What a started secondary holds.
+    /// Locks the resources of a started secondary.
     pub(super) fn held(&self) -> MutexGuard<'_, Held> {
         lock(&self.held)
     }
 }
 
-/// Locks for a moment. What a panic left behind is as good as before: no lock is held while something is called.
+/// Locks a mutex, and ignores poisoning. The guards only cover short updates, so a panic leaves no inconsistent state.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

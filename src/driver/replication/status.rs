@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use super::machine::{DiskAccess, Mode, Stage, Status};
 use crate::errno::Errno;
 
-/// A [`Status`] in one word: each step of the machine is taken from the very status that it was decided on, whatever another
-/// thread does meanwhile.
+/// A [`Status`] in one atomic word. Each transition is a compare-and-swap, so it applies to exactly the status from which it was
+/// computed, whatever other threads do.
 #[derive(Debug)]
 pub(super) struct SharedStatus {
     mode: Mode,
@@ -18,20 +18,20 @@ pub(super) struct SharedStatus {
 }
 
 impl SharedStatus {
-    /// That of a node that is not started.
+    /// The status of a node that is not started.
     pub(super) fn new(mode: Mode) -> Self {
         Self { mode, word: AtomicU32::new(Word::new(Stage::None, None).0) }
     }
 
-    /// As it is now.
+    /// The current status.
     pub(super) fn now(&self) -> Status {
         self.with(Word(self.word.load(Ordering::Acquire)))
     }
 
-    /// What becomes of requests.
+    /// Where requests go in the current status.
     #[inline]
     pub(super) fn disk_access(&self) -> DiskAccess {
-        // Both sides pass them on while it runs, which is most of the time.
+        // The fast path: in a running replication both modes pass requests on.
         let word = Word(self.word.load(Ordering::Acquire));
         if word.index() == Stage::Running.index() {
             return DiskAccess::Allowed;
@@ -39,12 +39,13 @@ impl SharedStatus {
         self.with(word).disk_access()
     }
 
-    /// Takes a step of the machine. Any thread.
+    /// Applies a transition atomically. Any thread.
     pub(super) fn step(&self, next: impl Fn(Status) -> Status) {
         let Ok(()) = self.try_step(|now| Ok::<_, Infallible>(next(now)));
     }
 
-    /// Takes a step of the machine, unless `next` says why not. Any thread; where another one is faster, `next` decides anew.
+    /// Applies a transition atomically, unless `next` fails. Any thread. If another thread changes the status meanwhile, `next`
+    /// is called again.
     pub(super) fn try_step<E>(&self, next: impl Fn(Status) -> Result<Status, E>) -> Result<(), E> {
         let mut word = self.word.load(Ordering::Acquire);
         loop {
@@ -62,7 +63,7 @@ impl SharedStatus {
     }
 }
 
-/// What of a [`Status`] changes: the place of the stage in [`Stage::ALL`], and above it the error, or 0.
+/// The mutable part of a [`Status`]: the stage's index in [`Stage::ALL`] in the low byte, and the errno or 0 above it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Word(u32);
 
