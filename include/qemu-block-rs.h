@@ -155,7 +155,7 @@ uint32_t qbr_abi_version(void);
 uint32_t qbr_host_version(void);
 
 /*
- For tests: makes the next call of the export named @name panic, once. NULL takes that back.
+ For tests: makes the next call of the export named @name panic, once. NULL cancels the order.
 
  No part of QEMU calls this. Any thread, but only while no other export runs.
 
@@ -165,8 +165,8 @@ uint32_t qbr_host_version(void);
 void qbr_test_panic_in(const char *name);
 
 /*
- `.bdrv_open` (7.2: `.bdrv_file_open`). Opens the image that @options name and takes them out of the dictionary.
- Main loop, not in a coroutine; blocks on the network. 0, or -errno with @errp set.
+ `.bdrv_open` (7.2: `.bdrv_file_open`). Opens the image that @options name, and removes the driver's options from the
+ dictionary. Main loop, not in a coroutine; blocks on the network. 0, or -errno with @errp set.
 
  # Safety
  Pointers as the block layer passes them.
@@ -196,7 +196,7 @@ int qbr_gluster_reopen_prepare(BDRVReopenState *state,
 void qbr_gluster_reopen_commit(BDRVReopenState *state);
 
 /*
- `.bdrv_reopen_abort`. Forgets the new file. Main loop.
+ `.bdrv_reopen_abort`. Closes the file that prepare has opened. Main loop.
 
  # Safety
  Pointers as the block layer passes them.
@@ -232,8 +232,8 @@ int qbr_gluster_co_create_opts(BlockDriver *_drv,
                                Error **errp);
 
 /*
- `.bdrv_co_truncate`. Sets the length to @offset bytes; @flags make no difference. With cache.direct=on and larger sectors than
- QEMU's it gets longer if it has to, but not if it is to be @exact: -EINVAL. Coroutine. 0, or -errno with @errp set.
+ `.bdrv_co_truncate`. Sets the length to @offset bytes; @flags are ignored. With cache.direct=on and sectors larger than
+ QEMU's, the length is rounded up if necessary; with @exact that is -EINVAL. Coroutine. 0, or -errno with @errp set.
 
  # Safety
  Pointers as the block layer passes them.
@@ -254,8 +254,8 @@ int qbr_gluster_co_truncate(BlockDriverState *bs,
 int64_t qbr_gluster_getlength(BlockDriverState *bs);
 
 /*
- `.bdrv_co_get_allocated_file_size` (7.2: `.bdrv_get_allocated_file_size`). Bytes on disk, or -errno. In a coroutine or in
- the main loop; answers from memory.
+ `.bdrv_co_get_allocated_file_size` (7.2: `.bdrv_get_allocated_file_size`). Bytes on disk, or -errno. In a coroutine or in the
+ main loop; returns a cached value.
 
  # Safety
  Pointers as the block layer passes them.
@@ -298,7 +298,7 @@ int qbr_gluster_co_pwrite_zeroes(BlockDriverState *bs,
                                  unsigned int flags);
 
 /*
- `.bdrv_co_pdiscard`. Gives back the space of @bytes bytes from @offset on. Coroutine. 0 or -errno.
+ `.bdrv_co_pdiscard`. Discards @bytes bytes from @offset on. Coroutine. 0 or -errno.
 
  # Safety
  Pointers as the block layer passes them.
@@ -306,7 +306,8 @@ int qbr_gluster_co_pwrite_zeroes(BlockDriverState *bs,
 int qbr_gluster_co_pdiscard(BlockDriverState *bs, int64_t offset, int64_t bytes);
 
 /*
- `.bdrv_co_flush_to_disk`. Makes acknowledged writes durable. Coroutine. 0 or -errno; after a loss it fails for ever.
+ `.bdrv_co_flush_to_disk`. Makes acknowledged writes durable. Coroutine. 0 or -errno; once an acknowledged write may be lost,
+ every flush fails.
 
  # Safety
  Pointers as the block layer passes them.
@@ -314,7 +315,7 @@ int qbr_gluster_co_pdiscard(BlockDriverState *bs, int64_t offset, int64_t bytes)
 int qbr_gluster_co_flush_to_disk(BlockDriverState *bs);
 
 /*
- `.bdrv_co_flush_to_os`. Whether nothing that was acknowledged is lost; asks nobody. Coroutine. 0 or -errno.
+ `.bdrv_co_flush_to_os`. Fails if an acknowledged write may be lost; does no I/O. Coroutine. 0 or -errno.
 
  # Safety
  Pointers as the block layer passes them.
@@ -322,7 +323,7 @@ int qbr_gluster_co_flush_to_disk(BlockDriverState *bs);
 int qbr_gluster_co_flush_to_os(BlockDriverState *bs);
 
 /*
- `.bdrv_co_block_status`. What the range holds: @pnum bytes that are alike, stored at @map in @file. Coroutine.
+ `.bdrv_co_block_status`. The status at @offset, which holds for @pnum bytes; they are stored at @map in @file. Coroutine.
  @mode is `BDRV_WANT_*` of QEMU 10.1 (older: `BDRV_WANT_PRECISE` for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno.
 
  # Safety
@@ -337,7 +338,7 @@ int qbr_gluster_co_block_status(BlockDriverState *bs,
                                 BlockDriverState **file);
 
 /*
- `.bdrv_refresh_limits`. Tells the block layer what requests the node takes. Main loop.
+ `.bdrv_refresh_limits`. Sets the node's request limits. Main loop.
 
  # Safety
  Pointers as the block layer passes them.
@@ -375,7 +376,7 @@ void qbr_quorum_gather_child_options(BlockDriverState *bs,
                                      bool _backing_overridden);
 
 /*
- `.bdrv_dirname`. There is none, as the children may be anywhere: NULL with @errp set. Main loop.
+ `.bdrv_dirname`. Always NULL with @errp set: the children have no common directory. Main loop.
 
  # Safety
  Pointers as the block layer passes them.
@@ -396,8 +397,8 @@ int qbr_quorum_co_truncate(BlockDriverState *bs,
                            Error **errp);
 
 /*
- `.bdrv_co_getlength` (7.2: `.bdrv_getlength`). Length in bytes, which all children have in common, or -errno. In a
- coroutine (7.2: or in the main loop).
+ `.bdrv_co_getlength` (7.2: `.bdrv_getlength`). The greatest length in bytes that at least vote-threshold children reach, or
+ -errno. In a coroutine (7.2: or in the main loop).
 
  # Safety
  Pointers as the block layer passes them.
@@ -440,7 +441,7 @@ int qbr_quorum_co_pwrite_zeroes(BlockDriverState *bs,
                                 unsigned int flags);
 
 /*
- `.bdrv_co_pdiscard`. Gives back the space of @bytes bytes from @offset on, on all children. Coroutine. 0 or -errno.
+ `.bdrv_co_pdiscard`. Discards @bytes bytes from @offset on, on all children. Coroutine. 0 or -errno.
 
  # Safety
  Pointers as the block layer passes them.
@@ -458,9 +459,8 @@ int qbr_quorum_co_pdiscard(BlockDriverState *bs,
 int qbr_quorum_co_flush(BlockDriverState *bs);
 
 /*
- `.bdrv_co_block_status`. What the @bytes bytes from @offset on are, and for how many of them (@pnum) that holds. Coroutine.
- @mode is `BDRV_WANT_*` of QEMU 10.1 (older: 2 for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno; @map and @file stay as they
- are.
+ `.bdrv_co_block_status`. The status at @offset, which holds for @pnum bytes. Coroutine. @mode is `BDRV_WANT_*` of QEMU 10.1
+ (older: 2 for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno; @map and @file are not written.
 
  # Safety
  Pointers as the block layer passes them.
@@ -492,7 +492,7 @@ void qbr_quorum_add_child(BlockDriverState *bs,
 void qbr_quorum_del_child(BlockDriverState *bs, BdrvChild *child, Error **errp);
 
 /*
- `.bdrv_child_perm`. What the node needs of a child and lets others do with it. Main loop.
+ `.bdrv_child_perm`. The permissions that the node takes on a child, and those that it shares. Main loop.
 
  # Safety
  Pointers as the block layer passes them.
@@ -507,8 +507,8 @@ void qbr_quorum_child_perm(BlockDriverState *bs,
                            uint64_t *nshared);
 
 /*
- `.bdrv_recurse_can_replace`. Whether @node, with other data, may take the place of a child: only if it is a child that
- nobody else uses. Main loop.
+ `.bdrv_recurse_can_replace`. Whether a node with other data may replace @node: only if @node is a child and has no other
+ parent. Main loop.
 
  # Safety
  Pointers as the block layer passes them.
@@ -517,8 +517,7 @@ bool qbr_quorum_recurse_can_replace(BlockDriverState *bs,
                                     BlockDriverState *node);
 
 /*
- `.bdrv_parse_filename`. Puts the options that @filename stands for into @options, or leaves them alone and sets @errp.
- Main loop.
+ `.bdrv_parse_filename`. Parses @filename into @options. On failure @options are unchanged and @errp is set. Main loop.
 
  # Safety
  Pointers as the block layer passes them.
@@ -528,8 +527,8 @@ void qbr_rbd_parse_filename(const char *filename,
                             Error **errp);
 
 /*
- `.bdrv_open` (7.2: `.bdrv_file_open`). Opens the image that @options name and takes them out of the dictionary.
- Main loop, not in a coroutine; blocks on the network. 0, or -errno with @errp set.
+ `.bdrv_open` (7.2: `.bdrv_file_open`). Opens the image that @options name, and removes the driver's options from the
+ dictionary. Main loop, not in a coroutine; blocks on the network. 0, or -errno with @errp set.
 
  # Safety
  Pointers as the block layer passes them.
@@ -567,7 +566,7 @@ void qbr_rbd_reopen_commit(BDRVReopenState *state);
 void qbr_rbd_reopen_abort(BDRVReopenState *state);
 
 /*
- `.bdrv_close`. Lets go of the image. Main loop; no request is in flight.
+ `.bdrv_close`. Closes the image. Main loop; no request is in flight.
 
  # Safety
  Pointers as the block layer passes them.
@@ -595,8 +594,7 @@ int qbr_rbd_co_create_opts(BlockDriver *_drv,
                            Error **errp);
 
 /*
- `.bdrv_co_truncate`. Sets the length to @offset bytes; @exact and @flags make no difference. Coroutine.
- 0, or -errno with @errp set.
+ `.bdrv_co_truncate`. Sets the length to @offset bytes; @exact and @flags are ignored. Coroutine. 0, or -errno with @errp set.
 
  # Safety
  Pointers as the block layer passes them.
@@ -610,7 +608,7 @@ int qbr_rbd_co_truncate(BlockDriverState *bs,
 
 /*
  `.bdrv_co_getlength` (7.2: `.bdrv_getlength`). Length of the image in bytes, or -errno. In a coroutine or in the main loop;
- asks nobody.
+ does no I/O.
 
  # Safety
  Pointers as the block layer passes them.
@@ -619,7 +617,7 @@ int64_t qbr_rbd_getlength(BlockDriverState *bs);
 
 /*
  `.bdrv_co_get_allocated_file_size` (7.2: `.bdrv_get_allocated_file_size`). Bytes that the image's objects take, or -errno:
- -ENOTSUP if it has no object map that is right. In a coroutine or in the main loop; never waits for the cluster.
+ -ENOTSUP without a valid object map. In a coroutine or in the main loop; never waits for the cluster.
 
  # Safety
  Pointers as the block layer passes them.
@@ -627,8 +625,8 @@ int64_t qbr_rbd_getlength(BlockDriverState *bs);
 int64_t qbr_rbd_get_allocated_file_size(BlockDriverState *bs);
 
 /*
- `.bdrv_co_get_info` (7.2: `.bdrv_get_info`). Tells the size of the image's objects. In a coroutine or in the main loop; asks
- nobody. 0 or -errno.
+ `.bdrv_co_get_info` (7.2: `.bdrv_get_info`). Reports the object size as the cluster size. In a coroutine or in the main loop;
+ does no I/O. 0 or -errno.
 
  # Safety
  Pointers as the block layer passes them.
@@ -637,8 +635,8 @@ int qbr_rbd_get_info(BlockDriverState *bs,
                      BlockDriverInfo *info);
 
 /*
- `.bdrv_get_specific_info`. What there is to say about rbd images alone, for the caller to free; NULL with @errp set. Main
- loop; asks nobody.
+ `.bdrv_get_specific_info`. The rbd-specific image information, which the caller frees; or NULL with @errp set. Main loop; does
+ no I/O.
 
  # Safety
  Pointers as the block layer passes them.
@@ -671,8 +669,8 @@ int qbr_rbd_co_pwritev(BlockDriverState *bs,
                        unsigned int flags);
 
 /*
- `.bdrv_co_pwrite_zeroes`. Has @bytes bytes from @offset on read as zeroes, and gives their space back; @flags make no difference.
- Coroutine. 0 or -errno.
+ `.bdrv_co_pwrite_zeroes`. Zeroes @bytes bytes from @offset on, and deallocates their space; @flags are ignored. Coroutine. 0
+ or -errno.
 
  # Safety
  Pointers as the block layer passes them.
@@ -683,7 +681,7 @@ int qbr_rbd_co_pwrite_zeroes(BlockDriverState *bs,
                              unsigned int _flags);
 
 /*
- `.bdrv_co_pdiscard`. Gives back the space of @bytes bytes from @offset on. Coroutine. 0 or -errno.
+ `.bdrv_co_pdiscard`. Discards @bytes bytes from @offset on. Coroutine. 0 or -errno.
 
  # Safety
  Pointers as the block layer passes them.
@@ -699,7 +697,7 @@ int qbr_rbd_co_pdiscard(BlockDriverState *bs, int64_t offset, int64_t bytes);
 int qbr_rbd_co_flush_to_disk(BlockDriverState *bs);
 
 /*
- `.bdrv_co_block_status`. What the range holds: @pnum bytes that are alike, stored at @map in @file. Coroutine.
+ `.bdrv_co_block_status`. The status at @offset, which holds for @pnum bytes; they are stored at @map in @file. Coroutine.
  @mode is `BDRV_WANT_*` of QEMU 10.1 (older: `BDRV_WANT_PRECISE` for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno.
 
  # Safety
@@ -714,8 +712,8 @@ int qbr_rbd_co_block_status(BlockDriverState *bs,
                             BlockDriverState **file);
 
 /*
- `.bdrv_snapshot_create`. Makes the snapshot that @info names. Main loop, not in a coroutine; blocks on the network. 0, or
- -errno with the reason printed, as there is no place for it.
+ `.bdrv_snapshot_create`. Creates the snapshot that @info names. Main loop, not in a coroutine; blocks on the network. 0 or
+ -errno; the reason is printed, as the callback has no errp.
 
  # Safety
  Pointers as the block layer passes them.
@@ -724,8 +722,8 @@ int qbr_rbd_snapshot_create(BlockDriverState *bs,
                             QEMUSnapshotInfo *info);
 
 /*
- `.bdrv_snapshot_goto`. Gives the image the content that it had in the snapshot @id. Main loop, not in a coroutine; blocks on
- the network. 0, or -errno with the reason printed, as there is no place for it.
+ `.bdrv_snapshot_goto`. Rolls the image back to the snapshot @id. Main loop, not in a coroutine; blocks on the network. 0 or
+ -errno; the reason is printed, as the callback has no errp.
 
  # Safety
  Pointers as the block layer passes them.
@@ -746,7 +744,7 @@ int qbr_rbd_snapshot_delete(BlockDriverState *bs,
                             Error **errp);
 
 /*
- `.bdrv_snapshot_list`. How many snapshots there are, and in @table (for the caller to free; NULL if there is none) which, or
+ `.bdrv_snapshot_list`. Stores the snapshots in @table, which the caller frees; NULL if there are none. Their number, or
  -errno. Main loop, not in a coroutine; does not block.
 
  # Safety
@@ -756,8 +754,9 @@ int qbr_rbd_snapshot_list(BlockDriverState *bs,
                           QEMUSnapshotInfo **table);
 
 /*
- `.bdrv_inactivate`. Gives the image's lock back before another process goes on with it. Main loop; waits for the cluster, but not
- for ever, and not for requests in flight, which QEMU drains only afterwards. 0 or -errno: then the node stays active.
+ `.bdrv_inactivate`. Releases the exclusive lock before another process takes the image over. Main loop. Waits for the cluster
+ with a timeout, but not for requests in flight, which QEMU drains only afterwards. 0 or -errno; after a failure the node stays
+ active.
 
  # Safety
  Pointers as the block layer passes them.
@@ -765,7 +764,7 @@ int qbr_rbd_snapshot_list(BlockDriverState *bs,
 int qbr_rbd_inactivate(BlockDriverState *bs);
 
 /*
- `.bdrv_co_invalidate_cache`. Asks again what the image is like, which somebody else had until now. Coroutine, but waits for the
+ `.bdrv_co_invalidate_cache`. Refreshes the image, which another process has owned until now. Coroutine, but waits for the
  cluster without yielding, for some seconds at most. On failure @errp is set.
 
  # Safety
@@ -787,7 +786,7 @@ int qbr_replication_open(BlockDriverState *bs,
                          Error **errp);
 
 /*
- `.bdrv_close`. Ends what runs; what the disks hold stays there. Main loop; no request is in flight.
+ `.bdrv_close`. Cancels running jobs; the disks keep their content. Main loop; no request is in flight.
 
  # Safety
  Pointers as the block layer passes them.
@@ -816,8 +815,8 @@ int qbr_replication_co_truncate(BlockDriverState *bs,
 int64_t qbr_replication_getlength(BlockDriverState *bs);
 
 /*
- `.bdrv_co_preadv_part` of the node whose state is at @state. Reads @bytes bytes from @offset on into @qiov, from its byte
- @skip on. Coroutine. 0 or -errno.
+ `.bdrv_co_preadv_part` of the node whose state is at @state. Reads @bytes bytes at @offset into @qiov, starting at byte @skip
+ of the vector. Coroutine. 0 or -errno.
 
  # Safety
  Pointers as the block layer passes them to the adapter.
@@ -830,8 +829,8 @@ int qbr_replication_co_preadv_part(void **state,
                                    unsigned int _flags);
 
 /*
- `.bdrv_co_pwritev_part` of the node whose state is at @state. Writes @bytes bytes of @qiov, from its byte @skip on, from
- @offset on. Coroutine. 0 or -errno.
+ `.bdrv_co_pwritev_part` of the node whose state is at @state. Writes @bytes bytes at @offset from @qiov, starting at byte
+ @skip of the vector. Coroutine. 0 or -errno.
 
  # Safety
  Pointers as the block layer passes them to the adapter.
@@ -855,7 +854,7 @@ int qbr_replication_co_pwrite_zeroes(BlockDriverState *bs,
                                      unsigned int flags);
 
 /*
- `.bdrv_co_pdiscard`. Gives back the space of @bytes bytes from @offset on. Coroutine. 0 or -errno.
+ `.bdrv_co_pdiscard`. Discards @bytes bytes from @offset on. Coroutine. 0 or -errno.
 
  # Safety
  Pointers as the block layer passes them.
@@ -871,7 +870,7 @@ int qbr_replication_co_pdiscard(BlockDriverState *bs, int64_t offset, int64_t by
 int qbr_replication_co_flush(BlockDriverState *bs);
 
 /*
- `.bdrv_child_perm`. What the node needs of a child and lets others do with it. Main loop.
+ `.bdrv_child_perm`. The permissions that the node takes on a child, and those that it shares. Main loop.
 
  # Safety
  Pointers as the block layer passes them.
@@ -886,8 +885,8 @@ void qbr_replication_child_perm(BlockDriverState *bs,
                                 uint64_t *nshared);
 
 /*
- Starts the replication of @bs, as @mode (`QBR_REPLICATION_*`) if that is its side. Main loop. On failure @errp is set, and what was
- taken for it is given back.
+ Starts the replication of @bs, if @mode (`QBR_REPLICATION_*`) is the node's mode. Main loop. On failure @errp is set, and all
+ that the start has acquired is released.
 
  # Safety
  Pointers as the replication core passes them.
@@ -897,7 +896,8 @@ void qbr_replication_start(BlockDriverState *bs,
                            Error **errp);
 
 /*
- Makes a checkpoint: a secondary's guest goes on with what the primary's has written. Main loop. On failure @errp is set.
+ Makes a checkpoint: a secondary drops its own guest's writes, and shows the primary's data. Main loop. On failure @errp is
+ set.
 
  # Safety
  Pointers as the replication core passes them.
@@ -914,7 +914,8 @@ void qbr_replication_checkpoint(BlockDriverState *bs,
 void qbr_replication_get_error(BlockDriverState *bs, Error **errp);
 
 /*
- Stops the replication; with @failover a secondary takes over, which may go on for a while. Main loop. On failure @errp is set.
+ Stops the replication. With @failover a secondary takes over, in a job that may outlast the call. Main loop. On failure @errp
+ is set.
 
  # Safety
  Pointers as the replication core passes them.
@@ -924,7 +925,7 @@ void qbr_replication_stop(BlockDriverState *bs,
                           Error **errp);
 
 /*
- The job that `qbr_host_backup_start()` started has ended with @ret. Main loop, also during a call of the driver's.
+ The job that `qbr_host_backup_start()` started has ended with @ret. Main loop, possibly nested in another export.
 
  # Safety
  Pointers as they were passed to that service.
@@ -933,7 +934,7 @@ void qbr_replication_backup_ended(BlockDriverState *bs,
                                   int _ret);
 
 /*
- The job that `qbr_host_commit_start()` started has ended with @ret. Main loop, also during a call of the driver's.
+ The job that `qbr_host_commit_start()` started has ended with @ret. Main loop, possibly nested in another export.
 
  # Safety
  Pointers as they were passed to that service.

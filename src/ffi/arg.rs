@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Conversions of what C passes.
+//! Checks and converts the arguments of exports.
 
 use std::ffi::{c_char, CStr};
 use std::ptr::NonNull;

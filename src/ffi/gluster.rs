@@ -25,10 +25,10 @@ use crate::sys::host::{
     BDRVReopenState, BlockDriverState, BlockdevCreateOptions, Error, QDict, QEMUIOVector, QbrLimits, QemuOpts,
 };
 
-/// The options of a node; what isn't named here stays for the block layer to refuse.
+/// The options that the driver takes. The block layer refuses any that are left over.
 const RUNTIME_OPTIONS: [&CStr; 6] = [c"filename", c"debug", c"logfile", c"volume", c"path", c"server."];
 
-/// The options beside a URI.
+/// The options that may be combined with a URI.
 const URI_OPTIONS: [&CStr; 3] = [c"filename", c"debug", c"logfile"];
 
 /// Several versions of Gluster fail with requests of 1 GiB and more.
@@ -40,7 +40,7 @@ impl Explain for GlusterError {
     }
 }
 
-/// Access that the flags of an open or a reopen ask for.
+/// Converts the flags of an open or a reopen.
 fn access(flags: c_int) -> Access {
     Access {
         writable: flags & QBR_O_RDWR != 0,
@@ -49,8 +49,8 @@ fn access(flags: c_int) -> Access {
     }
 }
 
-/// `.bdrv_open` (7.2: `.bdrv_file_open`). Opens the image that @options name and takes them out of the dictionary.
-/// Main loop, not in a coroutine; blocks on the network. 0, or -errno with @errp set.
+/// `.bdrv_open` (7.2: `.bdrv_file_open`). Opens the image that @options name, and removes the driver's options from the
+/// dictionary. Main loop, not in a coroutine; blocks on the network. 0, or -errno with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -66,21 +66,22 @@ pub unsafe extern "C" fn qbr_gluster_open(
         let dict = arg::not_null(options)?;
         // SAFETY: the block layer passes a valid node.
         let bs = unsafe { Bs::from_raw(arg::not_null(bs)?) };
-        // SAFETY: the dictionary is the block layer's to give, in the main loop.
+        // SAFETY: the block layer lends the dictionary to this call, in the main loop.
         let mut map = unsafe { take_from_qdict(dict, &URI_OPTIONS) };
         if !map.contains("filename") {
-            // Volume, path and servers stand for a URI. Beside one they are left over, and refused.
+            // Volume, path and servers are the alternative to a URI. With a URI they stay in the dictionary, and the block layer
+            // refuses them.
             // SAFETY: as above.
             let members = unsafe { take_from_qdict(dict, &RUNTIME_OPTIONS) };
             map.extend(members);
         }
         let state = gluster::open(map, access(flags), |reason| bs.apply_auto_read_only(reason))?;
         bs.set_flags(Flags { write: QBR_REQ_FUA, zero: QBR_REQ_FUA, truncate: 0 });
-        // SAFETY: the place is the node's own, and NULL before open.
+        // SAFETY: the slot belongs to the node, and is NULL before open.
         unsafe { guard::store(bs.state(), state) };
         Ok::<_, GlusterError>(0)
     };
-    // SAFETY: the block layer's errp.
+    // SAFETY: the block layer passes a valid errp.
     unsafe { guard::call_errp::<Gluster, _>(c"qbr_gluster_open", node, errp, body) }
 }
 
@@ -111,7 +112,7 @@ pub unsafe extern "C" fn qbr_gluster_reopen_commit(state: *mut BDRVReopenState) 
     unsafe { reopen::commit(c"qbr_gluster_reopen_commit", state, close) }
 }
 
-/// `.bdrv_reopen_abort`. Forgets the new file. Main loop.
+/// `.bdrv_reopen_abort`. Closes the file that prepare has opened. Main loop.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -156,7 +157,7 @@ pub unsafe extern "C" fn qbr_gluster_co_create(
         let map = unsafe { from_create_options(arg::not_null(options)?) };
         gluster::create(rq, gluster::parse_create_options(map)?).await.map(|()| 0)
     };
-    // SAFETY: the block layer's errp.
+    // SAFETY: the block layer passes a valid errp.
     unsafe { guard::create_errp::<GlusterError>(c"qbr_gluster_co_create", errp, body) }
 }
 
@@ -186,12 +187,12 @@ pub unsafe extern "C" fn qbr_gluster_co_create_opts(
         )?;
         gluster::create(rq, create).await.map(|()| 0)
     };
-    // SAFETY: the block layer's errp.
+    // SAFETY: the block layer passes a valid errp.
     unsafe { guard::create_errp::<GlusterError>(c"qbr_gluster_co_create_opts", errp, body) }
 }
 
-/// `.bdrv_co_truncate`. Sets the length to @offset bytes; @flags make no difference. With cache.direct=on and larger sectors than
-/// QEMU's it gets longer if it has to, but not if it is to be @exact: -EINVAL. Coroutine. 0, or -errno with @errp set.
+/// `.bdrv_co_truncate`. Sets the length to @offset bytes; @flags are ignored. With cache.direct=on and sectors larger than
+/// QEMU's, the length is rounded up if necessary; with @exact that is -EINVAL. Coroutine. 0, or -errno with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -237,8 +238,8 @@ pub unsafe extern "C" fn qbr_gluster_getlength(bs: *mut BlockDriverState) -> i64
     }
 }
 
-/// `.bdrv_co_get_allocated_file_size` (7.2: `.bdrv_get_allocated_file_size`). Bytes on disk, or -errno. In a coroutine or in
-/// the main loop; answers from memory.
+/// `.bdrv_co_get_allocated_file_size` (7.2: `.bdrv_get_allocated_file_size`). Bytes on disk, or -errno. In a coroutine or in the
+/// main loop; returns a cached value.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -264,7 +265,7 @@ pub unsafe extern "C" fn qbr_gluster_co_preadv(
 ) -> c_int {
     let body = async |rq: &_, state: &Gluster| -> Result<c_int, GlusterError> {
         let range = ByteRange::new(offset, bytes)?;
-        // SAFETY: the vector and its memory are valid until the request ends, which `block_on` sees to.
+        // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all operations.
         let iov = unsafe { GuestIov::from_raw(arg::not_null(qiov)?) };
         state.read(rq, &iov, range).await.map(|()| 0)
     };
@@ -286,7 +287,7 @@ pub unsafe extern "C" fn qbr_gluster_co_pwritev(
 ) -> c_int {
     let body = async |rq: &_, state: &Gluster| -> Result<c_int, GlusterError> {
         let range = ByteRange::new(offset, bytes)?;
-        // SAFETY: the vector and its memory are valid until the request ends, which `block_on` sees to.
+        // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all operations.
         let iov = unsafe { GuestIov::from_raw(arg::not_null(qiov)?) };
         state.write(rq, &iov, range, flags & QBR_REQ_FUA != 0).await.map(|()| 0)
     };
@@ -312,7 +313,7 @@ pub unsafe extern "C" fn qbr_gluster_co_pwrite_zeroes(
     unsafe { guard::request(c"qbr_gluster_co_pwrite_zeroes", bs, body) }
 }
 
-/// `.bdrv_co_pdiscard`. Gives back the space of @bytes bytes from @offset on. Coroutine. 0 or -errno.
+/// `.bdrv_co_pdiscard`. Discards @bytes bytes from @offset on. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -329,7 +330,8 @@ pub unsafe extern "C" fn qbr_gluster_co_pdiscard(
     unsafe { guard::request(c"qbr_gluster_co_pdiscard", bs, body) }
 }
 
-/// `.bdrv_co_flush_to_disk`. Makes acknowledged writes durable. Coroutine. 0 or -errno; after a loss it fails for ever.
+/// `.bdrv_co_flush_to_disk`. Makes acknowledged writes durable. Coroutine. 0 or -errno; once an acknowledged write may be lost,
+/// every flush fails.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -343,7 +345,7 @@ pub unsafe extern "C" fn qbr_gluster_co_flush_to_disk(bs: *mut BlockDriverState)
     unsafe { guard::request(c"qbr_gluster_co_flush_to_disk", bs, body) }
 }
 
-/// `.bdrv_co_flush_to_os`. Whether nothing that was acknowledged is lost; asks nobody. Coroutine. 0 or -errno.
+/// `.bdrv_co_flush_to_os`. Fails if an acknowledged write may be lost; does no I/O. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -357,7 +359,7 @@ pub unsafe extern "C" fn qbr_gluster_co_flush_to_os(bs: *mut BlockDriverState) -
     unsafe { guard::request(c"qbr_gluster_co_flush_to_os", bs, body) }
 }
 
-/// What to call a node by.
+/// The node's name for messages.
 ///
 /// # Safety
 /// `bs` is NULL or a valid node.
@@ -366,7 +368,7 @@ unsafe fn name(bs: *mut BlockDriverState) -> String {
     NonNull::new(bs).map_or_else(String::new, |bs| unsafe { Bs::from_raw(bs) }.name())
 }
 
-/// `.bdrv_co_block_status`. What the range holds: @pnum bytes that are alike, stored at @map in @file. Coroutine.
+/// `.bdrv_co_block_status`. The status at @offset, which holds for @pnum bytes; they are stored at @map in @file. Coroutine.
 /// @mode is `BDRV_WANT_*` of QEMU 10.1 (older: `BDRV_WANT_PRECISE` for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno.
 ///
 /// # Safety
@@ -393,7 +395,7 @@ pub unsafe extern "C" fn qbr_gluster_co_block_status(
     let ret = unsafe { guard::request(c"qbr_gluster_co_block_status", bs, body) };
     if ret >= 0 {
         for (place, value) in [(pnum, length), (map, offset)] {
-            // SAFETY: the block layer passes places to write to.
+            // SAFETY: the block layer passes valid out-parameters.
             if let Some(place) = unsafe { place.as_mut() } {
                 *place = value;
             }
@@ -406,7 +408,7 @@ pub unsafe extern "C" fn qbr_gluster_co_block_status(
     ret
 }
 
-/// `.bdrv_refresh_limits`. Tells the block layer what requests the node takes. Main loop.
+/// `.bdrv_refresh_limits`. Sets the node's request limits. Main loop.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.

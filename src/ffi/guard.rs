@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What every export has around it: no panic leaves it, and a node whose code panicked is not trusted again.
+//! The wrappers around the body of every export. They find the node's state, catch panics, and convert errors.
 //!
 //! After a panic the request gets `-EIO`, the node is poisoned, later calls fail at once, and close still works.
 
@@ -23,12 +23,12 @@ pub(super) struct Node<T> {
 }
 
 impl<T> Node<T> {
-    /// Moves a state to where C can point to it.
+    /// Moves a state to the heap, and returns the pointer for C.
     fn into_raw(state: T) -> *mut c_void {
         Box::into_raw(Box::new(Self { poisoned: AtomicBool::new(false), state })).cast()
     }
 
-    /// The state, of a node that is gone.
+    /// Unwraps the state of a node that is being closed.
     pub(super) fn into_state(self) -> T {
         self.state
     }
@@ -36,7 +36,7 @@ impl<T> Node<T> {
     /// The node behind a state pointer.
     ///
     /// # Safety
-    /// `slot` is NULL or the place of a pointer that is NULL or came from `into_raw` of the same `T`, and stays so for `'a`.
+    /// `slot` is NULL, or points to a pointer that is NULL or came from `into_raw` of the same `T`. This holds for `'a`.
     unsafe fn borrow<'a>(slot: *mut *mut c_void) -> Option<&'a Self> {
         // SAFETY: the caller's promise.
         let slot = unsafe { slot.as_ref() }?;
@@ -45,11 +45,10 @@ impl<T> Node<T> {
     }
 }
 
-/// Puts a state into the place that C keeps for it. A state that is there already is leaked rather than pulled away from
-/// requests that may use it.
+/// Stores a new state in `*slot`. A previous state is leaked, as requests may still use it.
 ///
 /// # Safety
-/// `slot` is NULL or the place of a pointer.
+/// `slot` is NULL or valid for writes.
 pub(super) unsafe fn store<T>(slot: *mut *mut c_void, state: T) {
     // SAFETY: the caller's promise.
     if let Some(slot) = unsafe { slot.as_mut() } {
@@ -57,10 +56,10 @@ pub(super) unsafe fn store<T>(slot: *mut *mut c_void, state: T) {
     }
 }
 
-/// Puts back what [`take`] returned.
+/// Stores a node that [`take`] has returned in `*slot`.
 ///
 /// # Safety
-/// `slot` is NULL or the place of a pointer.
+/// `slot` is NULL or valid for writes.
 pub(super) unsafe fn put<T>(slot: *mut *mut c_void, node: Box<Node<T>>) {
     // SAFETY: the caller's promise.
     if let Some(slot) = unsafe { slot.as_mut() } {
@@ -68,7 +67,7 @@ pub(super) unsafe fn put<T>(slot: *mut *mut c_void, node: Box<Node<T>>) {
     }
 }
 
-/// Takes the state out of its place.
+/// Takes the node out of `*slot`, and leaves NULL there.
 ///
 /// # Safety
 /// As for `Node::borrow`, and nobody uses the node any more.
@@ -76,7 +75,7 @@ pub(super) unsafe fn take<T>(slot: *mut *mut c_void) -> Option<Box<Node<T>>> {
     // SAFETY: the caller's promise.
     let slot = unsafe { slot.as_mut() }?;
     let raw = NonNull::new(std::mem::replace(slot, ptr::null_mut()))?;
-    // SAFETY: it came from `Box::into_raw` in `into_raw`, and was replaced by NULL just now.
+    // SAFETY: the pointer came from `Box::into_raw` in `into_raw`, and the slot no longer holds it.
     Some(unsafe { Box::from_raw(raw.cast::<Node<T>>().as_ptr()) })
 }
 
@@ -89,7 +88,7 @@ pub(super) unsafe fn closing<'a, T>(slot: *mut *mut c_void) -> Option<&'a T> {
     unsafe { Node::<T>::borrow(slot) }.map(|node| &node.state)
 }
 
-/// Runs an export that returns nothing and does something else with its node than a request.
+/// Runs an export that is not a request and returns nothing. `body` also runs if the node is poisoned or not open.
 ///
 /// # Safety
 /// As for `request`.
@@ -105,7 +104,7 @@ pub(super) unsafe fn call<T>(export: &'static CStr, bs: *mut BlockDriverState, b
     }
 }
 
-/// Marks a node as one that is not to be trusted, if it is open.
+/// Poisons a node, if it is open.
 ///
 /// # Safety
 /// As for `request`.
@@ -137,8 +136,7 @@ pub(super) unsafe fn request<T, E: ToErrno>(
     finish(export, Some(node), result)
 }
 
-/// Runs a request of a node that only ever sleeps in operations on children, which run in the request's own coroutine: there is
-/// no future to be polled then.
+/// Runs a request without a future. The request may only sleep in operations on children, which run in its own coroutine.
 ///
 /// # Safety
 /// As for `request`.
@@ -154,7 +152,7 @@ pub(super) unsafe fn direct<T, E: ToErrno>(
     unsafe { direct_at(export, bs.state(), body) }
 }
 
-/// As [`direct`], of the node whose state is at `slot`.
+/// Like [`direct`], for the node whose state is in `*slot`.
 ///
 /// # Safety
 /// As for `Node::borrow`, during the call.
@@ -177,14 +175,14 @@ pub(super) unsafe fn direct_at<T, E: ToErrno>(
     finish(export, Some(node), unwind::catch(|| body(&node.state)))
 }
 
-/// Does what a test has ordered, out of the way of all other calls.
+/// Injects and catches the panic that a test has armed. A separate function keeps this out of the fast path.
 #[cold]
 #[inline(never)]
 fn panic_ordered(export: &'static CStr) -> Result<(), Panicked> {
     unwind::catch(|| panic_if_it_is(export))
 }
 
-/// As [`request`], for an export that sets an error: on failure it is always set, as callers rely on it.
+/// Like [`request`], for an export with an `errp`. Every failure sets `*errp`, as QEMU's callers rely on that.
 ///
 /// # Safety
 /// As for `request`, and `errp` is NULL or points to an error that is not set.
@@ -201,11 +199,11 @@ pub(super) unsafe fn request_errp<T, E: ToErrno + Explain>(
             body(rq, state).await.map_err(|error| keep(&mut failure, error))
         })
     };
-    // SAFETY: the caller's promise; nothing else sets it.
+    // SAFETY: the caller's promise; nothing else sets `*errp`.
     unsafe { explain(export, ret, failure, errp) }
 }
 
-/// Runs work that belongs to no node yet, with the coroutine asleep while it is pending; on failure sets the error.
+/// Runs a future that belongs to no node, such as the creation of an image. A failure sets `*errp`.
 ///
 /// # Safety
 /// `errp` is NULL or points to an error that is not set.
@@ -220,11 +218,11 @@ pub(super) unsafe fn create_errp<E: ToErrno + Explain>(
         body(rq).await.map_err(|error| keep(&mut failure, error))
     });
     let ret = finish::<(), Errno>(export, None, result);
-    // SAFETY: the caller's promise; nothing else sets it.
+    // SAFETY: the caller's promise; nothing else sets `*errp`.
     unsafe { explain(export, ret, failure, errp) }
 }
 
-/// Runs work outside of coroutines that may block, for a node that may or may not be open; on failure sets the error.
+/// Runs a function that may block, outside of coroutines. The node need not be open. A failure sets `*errp`.
 ///
 /// # Safety
 /// As for `request`, and `errp` is NULL or points to an error that is not set.
@@ -244,18 +242,18 @@ pub(super) unsafe fn call_errp<T, E: ToErrno + Explain>(
         unsafe { poison::<T>(bs) }
     }
     let ret = finish::<(), Errno>(export, None, result);
-    // SAFETY: the caller's promise; nothing else sets it.
+    // SAFETY: the caller's promise; nothing else sets `*errp`.
     unsafe { explain(export, ret, failure, errp) }
 }
 
-/// An error that can be told to a user.
+/// An error with a message for the user.
 pub(super) trait Explain: std::fmt::Display {
-    /// What to add to the message.
+    /// A hint to append to the message.
     fn hint(&self) -> Option<&str> {
         None
     }
 
-    /// QEMU's own error, which then says everything that is to be said.
+    /// The wrapped QEMU error, if there is one. It replaces the message and the hint.
     fn into_host(self) -> Option<HostError>
     where
         Self: Sized,
@@ -264,7 +262,7 @@ pub(super) trait Explain: std::fmt::Display {
     }
 }
 
-/// What to tell the user.
+/// The content of `*errp`.
 #[derive(Debug)]
 struct Message {
     text: String,
@@ -275,7 +273,7 @@ struct Message {
 /// Why an export failed.
 type Failure = Option<Message>;
 
-/// Remembers what to tell the user, and reduces the error to its number.
+/// Stores the error's message in `failure`, and returns its errno.
 fn keep<E: ToErrno + Explain>(failure: &mut Failure, error: E) -> Errno {
     let errno = error.errno();
     let (text, hint) = (error.to_string(), error.hint().map(str::to_owned));
@@ -303,8 +301,8 @@ unsafe fn explain(export: &'static CStr, ret: c_int, failure: Failure, errp: *mu
     ret
 }
 
-/// Runs something with a node that sleeps at most in operations on children, which run in the request's own coroutine. `fallback` is
-/// what a panic or a missing node returns.
+/// Runs a function without a future; it may only sleep in operations on children, which run in its own coroutine. After a panic,
+/// or if the node is missing or poisoned, `fallback` converts the errno to the return value.
 ///
 /// # Safety
 /// As for `request`.
@@ -335,7 +333,7 @@ pub(super) unsafe fn query<T, R>(
     }
 }
 
-/// What an export returns.
+/// Converts the result of a body to the export's return value. A panic is reported, and poisons the node.
 fn finish<T, E: ToErrno>(
     export: &'static CStr,
     node: Option<&Node<T>>,
@@ -354,7 +352,7 @@ fn finish<T, E: ToErrno>(
     }
 }
 
-/// The node, if it can be used.
+/// The node, if it is open and not poisoned.
 ///
 /// # Safety
 /// As for `request`.
@@ -366,7 +364,7 @@ unsafe fn usable_node<'a, T>(bs: *mut BlockDriverState) -> Result<&'a Node<T>, E
     unsafe { usable_at(bs.state()) }
 }
 
-/// The node whose state is at `slot`, if it can be used.
+/// The node in `*slot`, if it is open and not poisoned.
 ///
 /// # Safety
 /// As for `Node::borrow`.
@@ -389,9 +387,9 @@ pub(super) unsafe fn state<'a, T>(bs: *mut BlockDriverState) -> Result<&'a T, Er
     unsafe { usable_node::<T>(bs) }.map(|node| &node.state)
 }
 
-/// Says which export panicked. The panic itself has been printed by then.
+/// Reports which export panicked. The panic hook has already printed the panic's message.
 fn report(export: &'static CStr, _: Panicked) {
-    // Reporting must not panic either, and there is nobody left to tell if it does.
+    // A second panic must not escape either, and can't be reported.
     drop(unwind::catch(|| {
         qemu::report_error(&format!(
             "{}: internal error (panic); the request failed, and the node takes no more requests",
@@ -400,7 +398,7 @@ fn report(export: &'static CStr, _: Panicked) {
     }));
 }
 
-/// The export that the next call of panics in; NULL in the life of every process but a test's.
+/// The name of the export whose next call panics. Always NULL outside of tests.
 static ARMED: AtomicPtr<std::ffi::c_char> = AtomicPtr::new(ptr::null_mut());
 
 /// Makes the next call of an export panic.
@@ -408,7 +406,7 @@ pub(super) fn arm_panic(export: Option<&'static CStr>) {
     ARMED.store(export.map_or(ptr::null_mut(), |name| name.as_ptr().cast_mut()), Ordering::Release);
 }
 
-/// Panics if a test wants this export to.
+/// Panics if a test has armed this export.
 #[inline]
 fn panic_if_armed(export: &'static CStr) {
     if is_armed() {
@@ -416,13 +414,13 @@ fn panic_if_armed(export: &'static CStr) {
     }
 }
 
-/// Whether a test wants some export to panic.
+/// Whether a test has armed any export.
 #[inline]
 fn is_armed() -> bool {
     !ARMED.load(Ordering::Relaxed).is_null()
 }
 
-/// The rare part of [`panic_if_armed`].
+/// The slow path of [`panic_if_armed`].
 #[cold]
 fn panic_if_it_is(export: &'static CStr) {
     let armed = ARMED.load(Ordering::Acquire);

@@ -18,7 +18,7 @@ use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::host::{BdrvChild, BlockDriverState, Error, QDict, QEMUIOVector};
 
-/// The options of a node besides its children; what isn't named here stays for the block layer to refuse.
+/// The options that the driver takes, apart from the children. The block layer refuses any that are left over.
 const RUNTIME_OPTIONS: [&CStr; 4] = [c"vote-threshold", c"read-pattern", c"blkverify", c"rewrite-corrupted"];
 
 impl Explain for QuorumError {
@@ -47,13 +47,13 @@ pub unsafe extern "C" fn qbr_quorum_open(
         let dict = arg::not_null(options)?;
         // SAFETY: the block layer passes a valid node.
         let bs = unsafe { Bs::from_raw(arg::not_null(bs)?) };
-        // SAFETY: the dictionary is the block layer's to give, in the main loop.
+        // SAFETY: the block layer lends the dictionary to this call, in the main loop.
         let count = unsafe { array_entries(dict, c"children.") };
         // SAFETY: as above.
         let mut map = unsafe { take_from_qdict(dict, &RUNTIME_OPTIONS) };
         let quorum = Quorum::new(Options::parse(&mut map, count)?);
-        // The block layer asks for permissions while children are attached, so the state must be in its place by then.
-        // SAFETY: the place is the node's own, and NULL before open.
+        // The block layer calls `child_perm` while it attaches the children, so the state must be stored first.
+        // SAFETY: the slot belongs to the node, and is NULL before open.
         unsafe { guard::store(bs.state(), quorum) };
         // SAFETY: stored just now.
         let opened = unsafe { open_children(node, bs, dict, count.unwrap_or(0)) };
@@ -63,7 +63,7 @@ pub unsafe extern "C" fn qbr_quorum_open(
         }
         opened.map(|()| 0)
     };
-    // SAFETY: the block layer's errp.
+    // SAFETY: the block layer passes a valid errp.
     unsafe { guard::call_errp::<Quorum, _>(c"qbr_quorum_open", node, errp, body) }
 }
 
@@ -81,7 +81,7 @@ unsafe fn open_children(
     let quorum = unsafe { guard::state::<Quorum>(node) }?;
     for _ in 0..count {
         let name = quorum.children().get().next_name()?;
-        // SAFETY: the dictionary is the block layer's to give, in the main loop.
+        // SAFETY: the block layer lends the dictionary to this call, in the main loop.
         match unsafe { bs.open_child(dict, &name) } {
             // SAFETY: a node in its open callback has no requests, and no reference to the children is kept here.
             Ok(child) => unsafe { quorum.children().update(|children| children.add(child)) },
@@ -107,12 +107,13 @@ pub unsafe extern "C" fn qbr_quorum_close(bs: *mut BlockDriverState) {
         let Some(bs) = NonNull::new(bs) else { return };
         // SAFETY: the block layer passes a valid node.
         let bs = unsafe { Bs::from_raw(bs) };
-        // SAFETY: open stored a node of this type; it stays in its place while the block layer asks about its children.
+        // SAFETY: open stored a node of this type. The state stays stored, as the block layer calls back while it detaches
+        // children.
         if let Some(quorum) = unsafe { guard::closing::<Quorum>(bs.state()) } {
             // SAFETY: no request uses the children any more.
             unsafe { bs.close_children(quorum.children().get().list()) };
         }
-        // SAFETY: as above, and nothing asks any more.
+        // SAFETY: as above, and no further callback comes.
         drop(unsafe { guard::take::<Quorum>(bs.state()) });
     };
     // SAFETY: the block layer passes a valid node.
@@ -131,21 +132,21 @@ pub unsafe extern "C" fn qbr_quorum_gather_child_options(
 ) {
     let body = |_: Bs, quorum: &Quorum| {
         let Some(target) = NonNull::new(target) else { return };
-        // SAFETY: the dictionary is the block layer's to fill, in the main loop.
+        // SAFETY: the block layer lends the dictionary to this call, in the main loop.
         unsafe { gather_children_options(target, quorum.children().get().list()) }
     };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::query(c"qbr_quorum_gather_child_options", bs, drop, body) }
 }
 
-/// `.bdrv_dirname`. There is none, as the children may be anywhere: NULL with @errp set. Main loop.
+/// `.bdrv_dirname`. Always NULL with @errp set: the children have no common directory. Main loop.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_quorum_dirname(bs: *mut BlockDriverState, errp: *mut *mut Error) -> *mut c_char {
     let body = || Err(QuorumError::NoDirectory);
-    // SAFETY: the block layer's errp.
+    // SAFETY: the block layer passes a valid errp.
     unsafe { guard::call_errp::<Quorum, _>(c"qbr_quorum_dirname", bs, errp, body) };
     std::ptr::null_mut()
 }
@@ -173,8 +174,8 @@ pub unsafe extern "C" fn qbr_quorum_co_truncate(
     unsafe { guard::request_errp(c"qbr_quorum_co_truncate", bs, errp, body) }
 }
 
-/// `.bdrv_co_getlength` (7.2: `.bdrv_getlength`). Length in bytes, which all children have in common, or -errno. In a
-/// coroutine (7.2: or in the main loop).
+/// `.bdrv_co_getlength` (7.2: `.bdrv_getlength`). The greatest length in bytes that at least vote-threshold children reach, or
+/// -errno. In a coroutine (7.2: or in the main loop).
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -204,7 +205,7 @@ pub unsafe extern "C" fn qbr_quorum_co_preadv(
         let range = ByteRange::new(offset, bytes)?;
         // SAFETY: the block layer passes a valid node.
         let bs = unsafe { Bs::from_raw(arg::not_null(bs)?) };
-        // SAFETY: the vector and its memory are valid until the request ends, which `block_on` sees to.
+        // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all operations.
         let iov = unsafe { GuestIov::from_raw(arg::not_null(qiov)?) };
         quorum.read(rq, bs, &iov, range).await.map(|()| 0)
     };
@@ -228,7 +229,7 @@ pub unsafe extern "C" fn qbr_quorum_co_pwritev(
         let range = ByteRange::new(offset, bytes)?;
         // SAFETY: the block layer passes a valid node.
         let bs = unsafe { Bs::from_raw(arg::not_null(bs)?) };
-        // SAFETY: the vector and its memory are valid until the request ends, which `block_on` sees to.
+        // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all operations.
         let iov = unsafe { GuestIov::from_raw(arg::not_null(qiov)?) };
         quorum.write(rq, bs, &iov, range, flags).await.map(|()| 0)
     };
@@ -256,7 +257,7 @@ pub unsafe extern "C" fn qbr_quorum_co_pwrite_zeroes(
     unsafe { guard::request(c"qbr_quorum_co_pwrite_zeroes", bs, body) }
 }
 
-/// `.bdrv_co_pdiscard`. Gives back the space of @bytes bytes from @offset on, on all children. Coroutine. 0 or -errno.
+/// `.bdrv_co_pdiscard`. Discards @bytes bytes from @offset on, on all children. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -286,9 +287,8 @@ pub unsafe extern "C" fn qbr_quorum_co_flush(bs: *mut BlockDriverState) -> c_int
     unsafe { guard::request(c"qbr_quorum_co_flush", bs, body) }
 }
 
-/// `.bdrv_co_block_status`. What the @bytes bytes from @offset on are, and for how many of them (@pnum) that holds. Coroutine.
-/// @mode is `BDRV_WANT_*` of QEMU 10.1 (older: 2 for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno; @map and @file stay as they
-/// are.
+/// `.bdrv_co_block_status`. The status at @offset, which holds for @pnum bytes. Coroutine. @mode is `BDRV_WANT_*` of QEMU 10.1
+/// (older: 2 for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno; @map and @file are not written.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -308,7 +308,7 @@ pub unsafe extern "C" fn qbr_quorum_co_block_status(
             Err(errno) => return errno.to_ret(),
         };
         let status = quorum.block_status(bs, mode, range);
-        // SAFETY: the block layer passes a place to write to.
+        // SAFETY: the block layer passes a valid out-parameter.
         if let Some(place) = unsafe { pnum.as_mut() } {
             *place = status.bytes;
         }
@@ -340,7 +340,7 @@ pub unsafe extern "C" fn qbr_quorum_add_child(
         let quorum = unsafe { guard::state::<Quorum>(bs) }?;
         // SAFETY: the block layer passes a valid node.
         let name = quorum.name_for_another_child(parent, unsafe { Bs::from_raw(node) })?;
-        // SAFETY: the block layer has called to have it attached.
+        // SAFETY: this is the `.bdrv_add_child` callback, and the node is valid.
         let child = unsafe { parent.attach_child(node, &name) }.map_err(QuorumError::Child)?;
         // SAFETY: the block layer holds requests back, and no reference to the children is kept here.
         unsafe { quorum.children().update(|children| children.add(child)) };
@@ -348,7 +348,7 @@ pub unsafe extern "C" fn qbr_quorum_add_child(
         parent.set_flags(quorum.children().get().flags());
         Ok(0)
     };
-    // SAFETY: the block layer's errp.
+    // SAFETY: the block layer passes a valid errp.
     unsafe { guard::call_errp::<Quorum, QuorumError>(c"qbr_quorum_add_child", bs, errp, body) };
 }
 
@@ -374,16 +374,16 @@ pub unsafe extern "C" fn qbr_quorum_del_child(
         // SAFETY: the block layer holds requests back, and no reference to the children is kept here.
         unsafe { quorum.children().update(|children| children.remove(child, &name)) };
         quorum.forget(parent, child);
-        // SAFETY: the block layer has called to have it detached, and it is in no list any more.
+        // SAFETY: this is the `.bdrv_del_child` callback, and the child has been removed from the list.
         unsafe { parent.detach_child(child) };
         parent.set_flags(quorum.children().get().flags());
         Ok(0)
     };
-    // SAFETY: the block layer's errp.
+    // SAFETY: the block layer passes a valid errp.
     unsafe { guard::call_errp::<Quorum, QuorumError>(c"qbr_quorum_del_child", bs, errp, body) };
 }
 
-/// `.bdrv_child_perm`. What the node needs of a child and lets others do with it. Main loop.
+/// `.bdrv_child_perm`. The permissions that the node takes on a child, and those that it shares. Main loop.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -400,19 +400,19 @@ pub unsafe extern "C" fn qbr_quorum_child_perm(
 ) {
     let parents = Permissions { wanted: perm, shared };
     let body = |bs: Bs, quorum: &Quorum| quorum.permissions(bs, parents);
-    // A node that is not to be trusted gets no more than its parents have.
+    // A poisoned node takes no more permissions than its parents have.
     // SAFETY: the block layer passes a valid node.
     let own = unsafe { guard::query(c"qbr_quorum_child_perm", bs, |_| permissions(false, parents), body) };
     for (place, value) in [(nperm, own.wanted), (nshared, own.shared)] {
-        // SAFETY: the block layer passes places to write to.
+        // SAFETY: the block layer passes valid out-parameters.
         if let Some(place) = unsafe { place.as_mut() } {
             *place = value;
         }
     }
 }
 
-/// `.bdrv_recurse_can_replace`. Whether @node, with other data, may take the place of a child: only if it is a child that
-/// nobody else uses. Main loop.
+/// `.bdrv_recurse_can_replace`. Whether a node with other data may replace @node: only if @node is a child and has no other
+/// parent. Main loop.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.

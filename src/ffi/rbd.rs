@@ -32,7 +32,7 @@ use crate::sys::host::{
     QDict, QEMUIOVector, QEMUSnapshotInfo, QemuOpts,
 };
 
-/// The options of a node; what isn't named here stays for the block layer to refuse.
+/// The options that the driver takes. The block layer refuses any that are left over.
 const RUNTIME_OPTIONS: [&CStr; 13] = [
     c"pool",
     c"namespace",
@@ -49,12 +49,13 @@ const RUNTIME_OPTIONS: [&CStr; 13] = [
     c"=secret-keyvalue-pairs",
 ];
 
-/// Options of `qemu-img create` that are members of a structure in other places.
+/// The options of `qemu-img create` that correspond to the structure `encrypt` of `blockdev-create`.
 const ENCRYPTION_OPTIONS: [&CStr; 3] = [c"encrypt.format", c"encrypt.cipher-alg", c"encrypt.key-secret"];
 
-/// The request flags that a node takes. Zeroes are durable when they are written. What an image grows by reads as zeroes in any case.
+/// The request flags that a node supports. Write-zeroes is always durable, and the new part of a grown image always reads as
+/// zeroes.
 fn flags_of(node: &Rbd) -> Flags {
-    // Encrypted zeroes are written as other bytes are.
+    // An encrypted image writes zeroes as ordinary data.
     let quick = if node.is_decrypted() { 0 } else { QBR_REQ_MAY_UNMAP | QBR_REQ_NO_FALLBACK };
     Flags { write: QBR_REQ_FUA, zero: QBR_REQ_FUA | quick, truncate: QBR_REQ_ZERO_WRITE }
 }
@@ -72,19 +73,18 @@ impl Explain for RbdError {
     }
 }
 
-/// What the flags of an open or a reopen ask for. The host's cache is the write-back cache here.
+/// Converts the flags of an open or a reopen. Without `cache.direct` the driver uses its write-back cache.
 fn mode(flags: c_int) -> Mode {
     let access = if flags & QBR_O_RDWR == 0 { Access::Read } else { Access::Write };
     Mode { access, is_cached: flags & QBR_O_NOCACHE == 0 }
 }
 
-/// What a secret object holds, in base64.
+/// The value of a secret object, in base64.
 fn secret(id: &CStr) -> Result<CString, RbdError> {
     Ok(secret_base64(id)?)
 }
 
-/// `.bdrv_parse_filename`. Puts the options that @filename stands for into @options, or leaves them alone and sets @errp.
-/// Main loop.
+/// `.bdrv_parse_filename`. Parses @filename into @options. On failure @options are unchanged and @errp is set. Main loop.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -99,16 +99,16 @@ pub unsafe extern "C" fn qbr_rbd_parse_filename(
         let name = unsafe { arg::text(filename) }?;
         let dict = arg::not_null(options)?;
         let found = rbd::parse_filename(name.to_bytes())?;
-        // SAFETY: the dictionary is the block layer's to fill, in the main loop.
+        // SAFETY: the block layer lends the dictionary to this call, in the main loop.
         unsafe { put_into_qdict(dict, found) }?;
         Ok::<_, RbdError>(0)
     };
-    // SAFETY: the block layer's errp.
+    // SAFETY: the block layer passes a valid errp.
     unsafe { guard::call_errp::<Rbd, _>(c"qbr_rbd_parse_filename", ptr::null_mut(), errp, body) };
 }
 
-/// `.bdrv_open` (7.2: `.bdrv_file_open`). Opens the image that @options name and takes them out of the dictionary.
-/// Main loop, not in a coroutine; blocks on the network. 0, or -errno with @errp set.
+/// `.bdrv_open` (7.2: `.bdrv_file_open`). Opens the image that @options name, and removes the driver's options from the
+/// dictionary. Main loop, not in a coroutine; blocks on the network. 0, or -errno with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -124,10 +124,11 @@ pub unsafe extern "C" fn qbr_rbd_open(
         let dict = arg::not_null(options)?;
         // SAFETY: the block layer passes a valid node.
         let bs = unsafe { Bs::from_raw(arg::not_null(bs)?) };
-        // SAFETY: the dictionary is the block layer's to give, in the main loop.
+        // SAFETY: the block layer lends the dictionary to this call, in the main loop.
         let mut map = unsafe { take_from_qdict(dict, &RUNTIME_OPTIONS) };
         if !map.contains(PAIRS) && !map.contains(SECRET_PAIRS) {
-            // A file name that nobody has parsed yet. Beside the settings of a parsed one it is left over, and refused.
+            // Take a file name that `parse_filename` has not seen. If the options came from a parsed name, "filename" stays in
+            // the dictionary, and the block layer refuses it.
             // SAFETY: as above.
             let name = unsafe { take_from_qdict(dict, &[c"filename"]) };
             map.extend(name);
@@ -137,11 +138,11 @@ pub unsafe extern "C" fn qbr_rbd_open(
             bs.set_encrypted();
         }
         bs.set_flags(flags_of(&state));
-        // SAFETY: the place is the node's own, and NULL before open.
+        // SAFETY: the slot belongs to the node, and is NULL before open.
         unsafe { guard::store(bs.state(), state) };
         Ok::<_, RbdError>(0)
     };
-    // SAFETY: the block layer's errp.
+    // SAFETY: the block layer passes a valid errp.
     unsafe { guard::call_errp::<Rbd, _>(c"qbr_rbd_open", node, errp, body) }
 }
 
@@ -181,7 +182,7 @@ pub unsafe extern "C" fn qbr_rbd_reopen_abort(state: *mut BDRVReopenState) {
     unsafe { reopen::abort(c"qbr_rbd_reopen_abort", state, Rbd::abort) }
 }
 
-/// `.bdrv_close`. Lets go of the image. Main loop; no request is in flight.
+/// `.bdrv_close`. Closes the image. Main loop; no request is in flight.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -216,7 +217,7 @@ pub unsafe extern "C" fn qbr_rbd_co_create(
         let create = CreateOptions::from_blockdev(&mut map)?;
         rbd::create(rq, create, secret).await.map(|()| 0)
     };
-    // SAFETY: the block layer's errp.
+    // SAFETY: the block layer passes a valid errp.
     unsafe { guard::create_errp::<RbdError>(c"qbr_rbd_co_create", errp, body) }
 }
 
@@ -251,12 +252,11 @@ pub unsafe extern "C" fn qbr_rbd_co_create_opts(
         )?;
         rbd::create(rq, create, secret).await.map(|()| 0)
     };
-    // SAFETY: the block layer's errp.
+    // SAFETY: the block layer passes a valid errp.
     unsafe { guard::create_errp::<RbdError>(c"qbr_rbd_co_create_opts", errp, body) }
 }
 
-/// `.bdrv_co_truncate`. Sets the length to @offset bytes; @exact and @flags make no difference. Coroutine.
-/// 0, or -errno with @errp set.
+/// `.bdrv_co_truncate`. Sets the length to @offset bytes; @exact and @flags are ignored. Coroutine. 0, or -errno with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -284,7 +284,7 @@ pub unsafe extern "C" fn qbr_rbd_co_truncate(
 }
 
 /// `.bdrv_co_getlength` (7.2: `.bdrv_getlength`). Length of the image in bytes, or -errno. In a coroutine or in the main loop;
-/// asks nobody.
+/// does no I/O.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -296,7 +296,7 @@ pub unsafe extern "C" fn qbr_rbd_getlength(bs: *mut BlockDriverState) -> i64 {
 }
 
 /// `.bdrv_co_get_allocated_file_size` (7.2: `.bdrv_get_allocated_file_size`). Bytes that the image's objects take, or -errno:
-/// -ENOTSUP if it has no object map that is right. In a coroutine or in the main loop; never waits for the cluster.
+/// -ENOTSUP without a valid object map. In a coroutine or in the main loop; never waits for the cluster.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -308,8 +308,8 @@ pub unsafe extern "C" fn qbr_rbd_get_allocated_file_size(bs: *mut BlockDriverSta
     unsafe { guard::query(c"qbr_rbd_get_allocated_file_size", bs, failed, body) }
 }
 
-/// `.bdrv_co_get_info` (7.2: `.bdrv_get_info`). Tells the size of the image's objects. In a coroutine or in the main loop; asks
-/// nobody. 0 or -errno.
+/// `.bdrv_co_get_info` (7.2: `.bdrv_get_info`). Reports the object size as the cluster size. In a coroutine or in the main loop;
+/// does no I/O. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -317,7 +317,7 @@ pub unsafe extern "C" fn qbr_rbd_get_allocated_file_size(bs: *mut BlockDriverSta
 pub unsafe extern "C" fn qbr_rbd_get_info(bs: *mut BlockDriverState, info: *mut BlockDriverInfo) -> c_int {
     let body = |_, state: &Rbd| {
         let Some(info) = NonNull::new(info) else { return Errno::EINVAL.to_ret() };
-        // SAFETY: the block layer passes a place of its own.
+        // SAFETY: the block layer passes a valid structure, which only this call uses.
         unsafe { set_cluster_size(info, state.object_size()) };
         0
     };
@@ -325,8 +325,8 @@ pub unsafe extern "C" fn qbr_rbd_get_info(bs: *mut BlockDriverState, info: *mut 
     unsafe { guard::query(c"qbr_rbd_get_info", bs, Errno::to_ret, body) }
 }
 
-/// `.bdrv_get_specific_info`. What there is to say about rbd images alone, for the caller to free; NULL with @errp set. Main
-/// loop; asks nobody.
+/// `.bdrv_get_specific_info`. The rbd-specific image information, which the caller frees; or NULL with @errp set. Main loop; does
+/// no I/O.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -336,7 +336,7 @@ pub unsafe extern "C" fn qbr_rbd_get_specific_info(
     errp: *mut *mut Error,
 ) -> *mut ImageInfoSpecific {
     let failed = |errno: Errno| {
-        // SAFETY: the block layer's errp, which is set nowhere else.
+        // SAFETY: the block layer passes a valid errp, which nothing else sets.
         unsafe { set_error(errp, &format!("nothing is known about the image: {errno}"), None) };
         ptr::null_mut()
     };
@@ -365,7 +365,7 @@ pub unsafe extern "C" fn qbr_rbd_co_preadv(
     let (Ok(range), Ok(qiov)) = (ByteRange::new(offset, bytes), arg::not_null(qiov)) else {
         return Errno::EINVAL.to_ret();
     };
-    // SAFETY: the vector and its memory are valid until the request ends, which `block_on` sees to.
+    // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all operations.
     let iov = unsafe { GuestIov::from_raw(qiov) };
     let body = async |rq: &_, state: &Rbd| state.read(rq, &iov, range).await.map(|()| 0);
     // SAFETY: the block layer passes a valid node.
@@ -387,7 +387,7 @@ pub unsafe extern "C" fn qbr_rbd_co_pwritev(
     let (Ok(range), Ok(qiov)) = (ByteRange::new(offset, bytes), arg::not_null(qiov)) else {
         return Errno::EINVAL.to_ret();
     };
-    // SAFETY: the vector and its memory are valid until the request ends, which `block_on` sees to.
+    // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all operations.
     let iov = unsafe { GuestIov::from_raw(qiov) };
     let is_durable = flags & QBR_REQ_FUA != 0;
     let body = async |rq: &_, state: &Rbd| {
@@ -401,8 +401,8 @@ pub unsafe extern "C" fn qbr_rbd_co_pwritev(
     unsafe { guard::request(c"qbr_rbd_co_pwritev", bs, body) }
 }
 
-/// `.bdrv_co_pwrite_zeroes`. Has @bytes bytes from @offset on read as zeroes, and gives their space back; @flags make no difference.
-/// Coroutine. 0 or -errno.
+/// `.bdrv_co_pwrite_zeroes`. Zeroes @bytes bytes from @offset on, and deallocates their space; @flags are ignored. Coroutine. 0
+/// or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -420,7 +420,7 @@ pub unsafe extern "C" fn qbr_rbd_co_pwrite_zeroes(
     unsafe { guard::request(c"qbr_rbd_co_pwrite_zeroes", bs, body) }
 }
 
-/// `.bdrv_co_pdiscard`. Gives back the space of @bytes bytes from @offset on. Coroutine. 0 or -errno.
+/// `.bdrv_co_pdiscard`. Discards @bytes bytes from @offset on. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -444,7 +444,7 @@ pub unsafe extern "C" fn qbr_rbd_co_flush_to_disk(bs: *mut BlockDriverState) -> 
     unsafe { guard::request(c"qbr_rbd_co_flush_to_disk", bs, body) }
 }
 
-/// `.bdrv_co_block_status`. What the range holds: @pnum bytes that are alike, stored at @map in @file. Coroutine.
+/// `.bdrv_co_block_status`. The status at @offset, which holds for @pnum bytes; they are stored at @map in @file. Coroutine.
 /// @mode is `BDRV_WANT_*` of QEMU 10.1 (older: `BDRV_WANT_PRECISE` for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno.
 ///
 /// # Safety
@@ -462,7 +462,8 @@ pub unsafe extern "C" fn qbr_rbd_co_block_status(
     let mut length = 0;
     let body = async |rq: &_, state: &Rbd| -> Result<c_int, RbdError> {
         let range = ByteRange::new(offset, bytes)?;
-        // Who wants to know nothing else leaves out zeroes when it copies to this node. librbd decrypts the holes that stay then to garbage.
+        // A caller that asks only for zeroes will skip them when it copies to this node. In an encrypted image librbd would
+        // decrypt the remaining holes to garbage, so such a caller is not told of zeroes.
         let is_target = mode == QBR_WANT_ZERO && state.is_decrypted();
         let status = state.block_status(rq, mode & QBR_WANT_ZERO != 0 && !is_target, range).await?;
         length = status.bytes;
@@ -473,7 +474,7 @@ pub unsafe extern "C" fn qbr_rbd_co_block_status(
     let ret = unsafe { guard::request(c"qbr_rbd_co_block_status", bs, body) };
     if ret >= 0 {
         for (place, value) in [(pnum, length), (map, offset)] {
-            // SAFETY: the block layer passes places to write to.
+            // SAFETY: the block layer passes valid out-parameters.
             if let Some(place) = unsafe { place.as_mut() } {
                 *place = value;
             }
@@ -486,8 +487,8 @@ pub unsafe extern "C" fn qbr_rbd_co_block_status(
     ret
 }
 
-/// Keeps other requests away from one that blocks the main loop: they may need that to end. QEMU drains only the node that its command
-/// names, and a node below it can have other parents, which write.
+/// Drains the node before a callback blocks the main loop, which requests in flight may need in order to complete. QEMU drains
+/// only the node that its command names, and a node below that one can have other parents that write.
 ///
 /// # Safety
 /// `bs` is NULL, or a node that is valid until the result is dropped.
@@ -496,8 +497,8 @@ unsafe fn drain(bs: *mut BlockDriverState) -> Option<Drained> {
     NonNull::new(bs).map(|bs| unsafe { Bs::from_raw(bs) }.drain())
 }
 
-/// `.bdrv_snapshot_create`. Makes the snapshot that @info names. Main loop, not in a coroutine; blocks on the network. 0, or
-/// -errno with the reason printed, as there is no place for it.
+/// `.bdrv_snapshot_create`. Creates the snapshot that @info names. Main loop, not in a coroutine; blocks on the network. 0 or
+/// -errno; the reason is printed, as the callback has no errp.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -517,8 +518,8 @@ pub unsafe extern "C" fn qbr_rbd_snapshot_create(
     unsafe { guard::request(c"qbr_rbd_snapshot_create", bs, body) }
 }
 
-/// `.bdrv_snapshot_goto`. Gives the image the content that it had in the snapshot @id. Main loop, not in a coroutine; blocks on
-/// the network. 0, or -errno with the reason printed, as there is no place for it.
+/// `.bdrv_snapshot_goto`. Rolls the image back to the snapshot @id. Main loop, not in a coroutine; blocks on the network. 0 or
+/// -errno; the reason is printed, as the callback has no errp.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -560,7 +561,7 @@ pub unsafe extern "C" fn qbr_rbd_snapshot_delete(
     unsafe { guard::request_errp(c"qbr_rbd_snapshot_delete", bs, errp, body) }
 }
 
-/// `.bdrv_snapshot_list`. How many snapshots there are, and in @table (for the caller to free; NULL if there is none) which, or
+/// `.bdrv_snapshot_list`. Stores the snapshots in @table, which the caller frees; NULL if there are none. Their number, or
 /// -errno. Main loop, not in a coroutine; does not block.
 ///
 /// # Safety
@@ -570,7 +571,7 @@ pub unsafe extern "C" fn qbr_rbd_snapshot_list(
     bs: *mut BlockDriverState,
     table: *mut *mut QEMUSnapshotInfo,
 ) -> c_int {
-    // SAFETY: the block layer passes a place to write to.
+    // SAFETY: the block layer passes a valid out-parameter.
     let Some(place) = (unsafe { table.as_mut() }) else { return Errno::EINVAL.to_ret() };
     *place = ptr::null_mut();
     let body = async |_: &_, state: &Rbd| -> Result<c_int, RbdError> {
@@ -584,8 +585,9 @@ pub unsafe extern "C" fn qbr_rbd_snapshot_list(
     unsafe { guard::request(c"qbr_rbd_snapshot_list", bs, body) }
 }
 
-/// `.bdrv_inactivate`. Gives the image's lock back before another process goes on with it. Main loop; waits for the cluster, but not
-/// for ever, and not for requests in flight, which QEMU drains only afterwards. 0 or -errno: then the node stays active.
+/// `.bdrv_inactivate`. Releases the exclusive lock before another process takes the image over. Main loop. Waits for the cluster
+/// with a timeout, but not for requests in flight, which QEMU drains only afterwards. 0 or -errno; after a failure the node stays
+/// active.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -596,7 +598,7 @@ pub unsafe extern "C" fn qbr_rbd_inactivate(bs: *mut BlockDriverState) -> c_int 
     unsafe { guard::query(c"qbr_rbd_inactivate", bs, Errno::to_ret, body) }
 }
 
-/// `.bdrv_co_invalidate_cache`. Asks again what the image is like, which somebody else had until now. Coroutine, but waits for the
+/// `.bdrv_co_invalidate_cache`. Refreshes the image, which another process has owned until now. Coroutine, but waits for the
 /// cluster without yielding, for some seconds at most. On failure @errp is set.
 ///
 /// # Safety
@@ -608,12 +610,12 @@ pub unsafe extern "C" fn qbr_rbd_co_invalidate_cache(bs: *mut BlockDriverState, 
     unsafe { guard::request_errp(c"qbr_rbd_co_invalidate_cache", bs, errp, body) };
 }
 
-/// A way of preallocation, of which Ceph has none.
+/// The error for a preallocation mode: Ceph supports none.
 fn preallocation(mode: &str) -> RbdError {
     OptionsError::Unsupported { key: "preallocation".into(), value: mode.into() }.into()
 }
 
-/// Prints an error that would be a number only where it goes.
+/// Prints an error, for a callback that can only return an errno.
 fn printed(error: RbdError) -> RbdError {
     report_error(&match error.hint() {
         Some(hint) => format!("{error}\n{hint}"),

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The callbacks of a reopen, for drivers that open the node anew and put that in the old one's place. Main loop; the node is drained.
+//! The reopen callbacks of drivers that open a new state and replace the old state with it. Main loop; the node is drained.
 
 use std::ffi::{c_int, CStr};
 use std::ptr::{self, NonNull};
@@ -12,8 +12,8 @@ use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::{Bs, Reopen};
 use crate::sys::host::{BDRVReopenState, BlockDriverState, Error};
 
-/// `.bdrv_reopen_prepare`: has `open` make a new state from the old one and the flags of the reopen. 0, or -errno with @errp set and
-/// nothing to undo.
+/// `.bdrv_reopen_prepare`: calls `open` with the old state and the new flags, and stores the new state in the reopen. 0, or
+/// -errno with @errp set and nothing to undo.
 ///
 /// # Safety
 /// Pointers as the block layer passes them, for a node whose state is a `T`.
@@ -32,7 +32,7 @@ pub(super) unsafe fn prepare<T, E: ToErrno + Explain + From<Errno>>(
         // SAFETY: the node of a reopen is open, and drained.
         let old = unsafe { guard::state::<T>(bs.as_ptr()) }?;
         let new = open(old, reopen.flags())?;
-        // SAFETY: the place is this reopen's own, and NULL before prepare.
+        // SAFETY: the slot belongs to this reopen, and is NULL before prepare.
         unsafe { guard::store(reopen.state(), new) };
         Ok::<_, E>(0)
     };
@@ -40,7 +40,7 @@ pub(super) unsafe fn prepare<T, E: ToErrno + Explain + From<Errno>>(
     unsafe { guard::call_errp::<T, _>(export, node, errp, body) }
 }
 
-/// `.bdrv_reopen_commit`: what prepare has made is the node's state from here on; `close` gets the old one, and the new one.
+/// `.bdrv_reopen_commit`: installs the prepared state in the node, and calls `close` with the old and the new state.
 ///
 /// # Safety
 /// As for [`prepare`].
@@ -54,15 +54,15 @@ pub(super) unsafe fn commit<T>(
         // SAFETY: the caller's promise.
         let reopen = unsafe { Reopen::from_raw(state) };
         let Some(bs) = reopen.bs() else { return };
-        // SAFETY: its node is valid.
+        // SAFETY: the node of a reopen is valid.
         let bs = unsafe { Bs::from_raw(bs) };
         // SAFETY: prepare stored a state of this type, or nothing.
         let Some(new) = (unsafe { guard::take::<T>(reopen.state()) }) else { return };
         // SAFETY: the node is drained, so no request uses the old state.
         let old = unsafe { guard::take::<T>(bs.state()) };
-        // SAFETY: the place is the node's own, and empty since the line above.
+        // SAFETY: the slot belongs to the node, and the line above has emptied it.
         unsafe { guard::put(bs.state(), new) };
-        // SAFETY: its state is the new one.
+        // SAFETY: the node holds the new state, which is a `T`.
         let new = unsafe { guard::state::<T>(bs.as_raw()) };
         if let (Some(old), Ok(new)) = (old, new) {
             close(bs, old.into_state(), new);
@@ -74,7 +74,7 @@ pub(super) unsafe fn commit<T>(
     unsafe { guard::call::<T>(export, node, body) }
 }
 
-/// `.bdrv_reopen_abort`: closes what prepare has made.
+/// `.bdrv_reopen_abort`: closes the prepared state.
 ///
 /// # Safety
 /// As for [`prepare`].
@@ -94,7 +94,7 @@ pub(super) unsafe fn abort<T>(export: &'static CStr, state: *mut BDRVReopenState
     unsafe { guard::call::<T>(export, node, body) }
 }
 
-/// The node that a reopen is about; NULL if there is none.
+/// The node that is being reopened; NULL if there is none.
 ///
 /// # Safety
 /// `state` is NULL or valid.

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Exports of the replication driver: the callbacks of `struct BlockDriver`, in their order there, those of QEMU's replication
-//! core, and the ends of jobs.
+//! Exports of the replication driver: the callbacks of `struct BlockDriver` in their order there, the callbacks of QEMU's
+//! replication core, and the completion callbacks of jobs.
 
 use std::ffi::{c_int, c_uint, c_void, CStr};
 use std::ptr::NonNull;
@@ -22,11 +22,11 @@ use crate::sys::host::{
     QBR_REPLICATION_SECONDARY,
 };
 
-/// The options of a node besides its child; what isn't named here stays for the block layer to refuse.
+/// The options that the driver takes, apart from the child. The block layer refuses any that are left over.
 const RUNTIME_OPTIONS: [&CStr; 2] = [c"mode", c"top-id"];
 
-/// The request flags that a node takes; a child that doesn't have one of them has the block layer do without. Zeroes that are to
-/// be written quickly or not at all are not among them: of a primary and the disk beside it, only one might do it.
+/// The request flags that a node supports. The block layer drops a flag that a child lacks. `BDRV_REQ_NO_FALLBACK` is left out:
+/// of a primary and the local disk beside it in the quorum, only one might write the zeroes.
 const FLAGS: Flags =
     Flags { write: QBR_REQ_WRITE_UNCHANGED, zero: QBR_REQ_WRITE_UNCHANGED | QBR_REQ_MAY_UNMAP, truncate: 0 };
 
@@ -56,7 +56,7 @@ pub unsafe extern "C" fn qbr_replication_open(
         let dict = arg::not_null(options)?;
         // SAFETY: the block layer passes a valid node.
         let bs = unsafe { Bs::from_raw(arg::not_null(bs)?) };
-        // SAFETY: the dictionary is the block layer's to give, in the main loop.
+        // SAFETY: the block layer lends the dictionary to this call, in the main loop.
         let mut map = unsafe { take_from_qdict(dict, &RUNTIME_OPTIONS) };
         let options = Options::parse(&mut map)?;
         // SAFETY: as above.
@@ -64,15 +64,15 @@ pub unsafe extern "C" fn qbr_replication_open(
         let replication = Replication::new(options, file);
         replication.set_registration(bs.register_replication());
         bs.set_flags(FLAGS);
-        // SAFETY: the place is the node's own, and NULL before open.
+        // SAFETY: the slot belongs to the node, and is NULL before open.
         unsafe { guard::store(bs.state(), replication) };
         Ok(0)
     };
-    // SAFETY: the block layer's errp.
+    // SAFETY: the block layer passes a valid errp.
     unsafe { guard::call_errp::<Replication, ReplicationError>(c"qbr_replication_open", node, errp, body) }
 }
 
-/// `.bdrv_close`. Ends what runs; what the disks hold stays there. Main loop; no request is in flight.
+/// `.bdrv_close`. Cancels running jobs; the disks keep their content. Main loop; no request is in flight.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -84,16 +84,17 @@ pub unsafe extern "C" fn qbr_replication_close(bs: *mut BlockDriverState) {
     // SAFETY: the block layer passes a valid node.
     let bs = unsafe { Bs::from_raw(bs) };
     let close = || {
-        // SAFETY: open stored a node of this type; it stays in its place while jobs tell their end.
+        // SAFETY: open stored a node of this type. The state stays stored while the completion callbacks of jobs run.
         if let Some(replication) = unsafe { guard::closing::<Replication>(bs.state()) } {
             replication.close(bs);
         }
     };
     let go = || {
-        // SAFETY: as above, and nothing is left that could tell.
+        // SAFETY: as above, and no job is left that could call back.
         drop(unsafe { guard::take::<Replication>(bs.state()) });
     };
-    // Jobs and QEMU's core know the node, which goes now, whatever panics. What was ended already isn't ended twice.
+    // Jobs and QEMU's replication core point to the node, which QEMU frees after this call. So `close` runs twice, in case the
+    // first run panics. The second run skips what the first has released.
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::call::<Replication>(EXPORT, node, close) };
     // SAFETY: as above.
@@ -115,7 +116,8 @@ pub unsafe extern "C" fn qbr_replication_co_truncate(
     _flags: c_uint,
     errp: *mut *mut Error,
 ) -> c_int {
-    // DIVERGES: a resize is refused; the C driver has no say, and QEMU aborts as nobody may resize the child.
+    // DIVERGES: a resize is refused; the C driver has no such callback, and QEMU aborts as it lacks the permission to resize the
+    // child.
     let body = async |_: &_, _: &Replication| Err(ReplicationError::Resize);
     // SAFETY: the block layer passes a valid node, and its errp.
     unsafe { guard::request_errp(c"qbr_replication_co_truncate", bs, errp, body) }
@@ -133,8 +135,8 @@ pub unsafe extern "C" fn qbr_replication_getlength(bs: *mut BlockDriverState) ->
     unsafe { guard::query(c"qbr_replication_getlength", bs, failed, body) }
 }
 
-/// `.bdrv_co_preadv_part` of the node whose state is at @state. Reads @bytes bytes from @offset on into @qiov, from its byte
-/// @skip on. Coroutine. 0 or -errno.
+/// `.bdrv_co_preadv_part` of the node whose state is at @state. Reads @bytes bytes at @offset into @qiov, starting at byte @skip
+/// of the vector. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them to the adapter.
@@ -149,16 +151,16 @@ pub unsafe extern "C" fn qbr_replication_co_preadv_part(
 ) -> c_int {
     let body = move |replication: &Replication| -> Result<c_int, Errno> {
         let range = ByteRange::new(offset, bytes)?;
-        // SAFETY: the vector and its memory are valid until the request ends, which is in this very call.
+        // SAFETY: the vector and its memory are valid until the request ends, within this call.
         let part = unsafe { GuestPart::from_raw(arg::not_null(qiov)?, skip) };
         replication.read(part, range).map(|()| 0)
     };
-    // SAFETY: the adapter passes the place of the state of a valid node.
+    // SAFETY: the adapter passes the state slot of a valid node.
     unsafe { guard::direct_at(c"qbr_replication_co_preadv_part", state, body) }
 }
 
-/// `.bdrv_co_pwritev_part` of the node whose state is at @state. Writes @bytes bytes of @qiov, from its byte @skip on, from
-/// @offset on. Coroutine. 0 or -errno.
+/// `.bdrv_co_pwritev_part` of the node whose state is at @state. Writes @bytes bytes at @offset from @qiov, starting at byte
+/// @skip of the vector. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them to the adapter.
@@ -173,11 +175,11 @@ pub unsafe extern "C" fn qbr_replication_co_pwritev_part(
 ) -> c_int {
     let body = move |replication: &Replication| -> Result<c_int, Errno> {
         let range = ByteRange::new(offset, bytes)?;
-        // SAFETY: the vector and its memory are valid until the request ends, which is in this very call.
+        // SAFETY: the vector and its memory are valid until the request ends, within this call.
         let part = unsafe { GuestPart::from_raw(arg::not_null(qiov)?, skip) };
         replication.write(part, range, flags).map(|()| 0)
     };
-    // SAFETY: the adapter passes the place of the state of a valid node.
+    // SAFETY: the adapter passes the state slot of a valid node.
     unsafe { guard::direct_at(c"qbr_replication_co_pwritev_part", state, body) }
 }
 
@@ -199,7 +201,7 @@ pub unsafe extern "C" fn qbr_replication_co_pwrite_zeroes(
     unsafe { guard::direct(c"qbr_replication_co_pwrite_zeroes", bs, body) }
 }
 
-/// `.bdrv_co_pdiscard`. Gives back the space of @bytes bytes from @offset on. Coroutine. 0 or -errno.
+/// `.bdrv_co_pdiscard`. Discards @bytes bytes from @offset on. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -232,7 +234,7 @@ pub unsafe extern "C" fn qbr_replication_co_flush(bs: *mut BlockDriverState) -> 
     unsafe { guard::direct(c"qbr_replication_co_flush", node, body) }
 }
 
-/// `.bdrv_child_perm`. What the node needs of a child and lets others do with it. Main loop.
+/// `.bdrv_child_perm`. The permissions that the node takes on a child, and those that it shares. Main loop.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -247,7 +249,7 @@ pub unsafe extern "C" fn qbr_replication_child_perm(
     nperm: *mut u64,
     nshared: *mut u64,
 ) {
-    // The block layer asks also while the child is attached, before there is a state, so none is needed.
+    // The block layer also calls this while open attaches the child, so the answer must not depend on the state.
     let is_writable = NonNull::new(bs).is_some_and(|bs| {
         // SAFETY: the block layer passes a valid node.
         unsafe { Bs::from_raw(bs) }.is_writable()
@@ -257,14 +259,14 @@ pub unsafe extern "C" fn qbr_replication_child_perm(
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::query(c"qbr_replication_child_perm", bs, drop, body) }
     for (place, value) in [(nperm, own.wanted), (nshared, own.shared)] {
-        // SAFETY: the block layer passes places to write to.
+        // SAFETY: the block layer passes valid out-parameters.
         if let Some(place) = unsafe { place.as_mut() } {
             *place = value;
         }
     }
 }
 
-/// An operation of the replication core, with the node that it is about. On failure sets the error.
+/// Runs a callback of the replication core with the node's state. A failure sets `*errp`.
 ///
 /// # Safety
 /// Pointers as the replication core passes them.
@@ -281,12 +283,12 @@ unsafe fn operation(
         let replication = unsafe { guard::state::<Replication>(bs) }?;
         body(node, replication).map(|()| 0)
     };
-    // SAFETY: the core's errp.
+    // SAFETY: the replication core passes a valid errp.
     unsafe { guard::call_errp::<Replication, ReplicationError>(export, bs, errp, work) };
 }
 
-/// Starts the replication of @bs, as @mode (`QBR_REPLICATION_*`) if that is its side. Main loop. On failure @errp is set, and what was
-/// taken for it is given back.
+/// Starts the replication of @bs, if @mode (`QBR_REPLICATION_*`) is the node's mode. Main loop. On failure @errp is set, and all
+/// that the start has acquired is released.
 ///
 /// # Safety
 /// Pointers as the replication core passes them.
@@ -308,7 +310,8 @@ pub unsafe extern "C" fn qbr_replication_start(
     unsafe { operation(c"qbr_replication_start", bs, errp, body) }
 }
 
-/// Makes a checkpoint: a secondary's guest goes on with what the primary's has written. Main loop. On failure @errp is set.
+/// Makes a checkpoint: a secondary drops its own guest's writes, and shows the primary's data. Main loop. On failure @errp is
+/// set.
 ///
 /// # Safety
 /// Pointers as the replication core passes them.
@@ -330,7 +333,8 @@ pub unsafe extern "C" fn qbr_replication_get_error(bs: *mut BlockDriverState, er
     unsafe { operation(c"qbr_replication_get_error", bs, errp, body) }
 }
 
-/// Stops the replication; with @failover a secondary takes over, which may go on for a while. Main loop. On failure @errp is set.
+/// Stops the replication. With @failover a secondary takes over, in a job that may outlast the call. Main loop. On failure @errp
+/// is set.
 ///
 /// # Safety
 /// Pointers as the replication core passes them.
@@ -345,7 +349,7 @@ pub unsafe extern "C" fn qbr_replication_stop(
     unsafe { operation(c"qbr_replication_stop", bs, errp, body) }
 }
 
-/// The job that `qbr_host_backup_start()` started has ended with @ret. Main loop, also during a call of the driver's.
+/// The job that `qbr_host_backup_start()` started has ended with @ret. Main loop, possibly nested in another export.
 ///
 /// # Safety
 /// Pointers as they were passed to that service.
@@ -355,7 +359,7 @@ pub unsafe extern "C" fn qbr_replication_backup_ended(bs: *mut BlockDriverState,
     unsafe { job_ended(c"qbr_replication_backup_ended", bs, |_, replication| replication.backup_ended()) }
 }
 
-/// The job that `qbr_host_commit_start()` started has ended with @ret. Main loop, also during a call of the driver's.
+/// The job that `qbr_host_commit_start()` started has ended with @ret. Main loop, possibly nested in another export.
 ///
 /// # Safety
 /// Pointers as they were passed to that service.
@@ -370,7 +374,7 @@ pub unsafe extern "C" fn qbr_replication_commit_ended(bs: *mut BlockDriverState,
     }
 }
 
-/// The end of a job of a node, which must be noted also if the node is poisoned.
+/// Runs the completion callback of a job. The driver must record the job's end even if the node is poisoned.
 ///
 /// # Safety
 /// As for the exports.
