@@ -7,14 +7,10 @@
 
 mod blocking;
 mod buffer;
-mod child;
-mod children;
 mod claims;
 mod error;
-mod graph;
 mod join;
 mod memory;
-mod operation_count;
 mod park;
 mod pool;
 mod reader_count;
@@ -25,10 +21,10 @@ mod thread;
 mod token;
 mod turn;
 
+pub mod graph;
 pub mod image;
 pub mod options;
 pub mod qemu;
-pub mod replication;
 pub mod unwind;
 
 #[cfg(any(test, feature = "fuzzing"))]
@@ -36,13 +32,11 @@ mod fake;
 
 pub use blocking::{spawn_blocking, spawn_waiting};
 pub use buffer::{Buffer, Lent};
-pub use child::{Child, Flags, Image, Length, Permissions};
-pub use children::{ChildOperations, Op};
 pub use claims::{Claim, Claims};
 pub use error::{set_error, HostError};
-pub use graph::GraphLocked;
 pub use memory::trim_heap;
 pub use pool::{Loan, Pool, Pooled};
+pub use qemu::Flags;
 pub use request::{block_on, Request};
 pub use rw_lock::{ReadGuard, ReadShare, RwLock, WriteGuard};
 pub use thread::{run_behind, run_together, spawn as spawn_thread};

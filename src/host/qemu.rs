@@ -6,12 +6,10 @@
 use std::ffi::{c_char, c_void, CStr, CString};
 use std::ptr::{self, NonNull};
 
-use super::child::{Child, Flags};
-use super::error::HostError;
 use super::text::c_text;
 use crate::errno::Errno;
 use crate::sys::host as raw;
-use crate::sys::host::{BDRVReopenState, BdrvChild, BlockDriverState, QDict, QbrFlags, QbrLimits};
+use crate::sys::host::{BDRVReopenState, BlockDriverState, QbrFlags, QbrLimits};
 
 /// Copies and frees a string that a service has returned; `None` for NULL.
 ///
@@ -29,6 +27,17 @@ pub(super) unsafe fn take_string(text: *mut c_char) -> Option<CString> {
     // SAFETY: the caller owns the string, which is not used again.
     unsafe { raw::qbr_host_free(text.cast()) }
     Some(copy)
+}
+
+/// The request flags (`BDRV_REQ_*`) that a node supports.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Flags {
+    /// For writes.
+    pub write: u32,
+    /// For write-zeroes.
+    pub zero: u32,
+    /// For truncates.
+    pub truncate: u32,
 }
 
 /// A node, as an opaque handle.
@@ -136,89 +145,6 @@ impl Bs {
         unsafe { raw::qbr_host_bs_set_flags(self.0.as_ptr(), &raw const flags) }
     }
 
-    /// Opens the node that `options` describe under `name`, as a child that holds data.
-    ///
-    /// # Errors
-    /// The block layer's.
-    ///
-    /// # Safety
-    /// The caller is in the main loop. `options` is a valid dictionary that nobody else uses during the call.
-    pub unsafe fn open_child(self, options: NonNull<QDict>, name: &str) -> Result<Child, HostError> {
-        attached(|errp| {
-            let name = c_text(name);
-            // SAFETY: the caller's promise; the name lives until the call returns.
-            unsafe {
-                raw::qbr_host_child_open(
-                    self.0.as_ptr(),
-                    options.as_ptr(),
-                    name.as_ptr(),
-                    raw::QBR_CHILD_DATA,
-                    errp,
-                )
-            }
-        })
-    }
-
-    /// Opens the node that `options` describe under "file", as the filtered child.
-    ///
-    /// # Errors
-    /// The block layer's.
-    ///
-    /// # Safety
-    /// As for [`Bs::open_child`].
-    pub unsafe fn open_filtered(self, options: NonNull<QDict>) -> Result<Child, HostError> {
-        attached(|errp| {
-            // SAFETY: the caller's promise.
-            unsafe { raw::qbr_host_filtered_open(self.0.as_ptr(), options.as_ptr(), errp) }
-        })
-    }
-
-    /// Attaches a node as a child that holds data.
-    ///
-    /// # Errors
-    /// The block layer's.
-    ///
-    /// # Safety
-    /// `node` is valid, and the caller is the `.bdrv_add_child` callback.
-    pub unsafe fn attach_child(
-        self,
-        node: NonNull<BlockDriverState>,
-        name: &str,
-    ) -> Result<Child, HostError> {
-        attached(|errp| {
-            let name = c_text(name);
-            // SAFETY: the caller's promise; the name lives until the call returns.
-            unsafe {
-                raw::qbr_host_child_attach(
-                    self.0.as_ptr(),
-                    node.as_ptr(),
-                    name.as_ptr(),
-                    raw::QBR_CHILD_DATA,
-                    errp,
-                )
-            }
-        })
-    }
-
-    /// Detaches a child.
-    ///
-    /// # Safety
-    /// The caller is the `.bdrv_del_child` callback, and the child is not used any more.
-    pub unsafe fn detach_child(self, child: Child) {
-        // SAFETY: the caller's promise.
-        unsafe { raw::qbr_host_child_detach(self.0.as_ptr(), child.as_raw()) }
-    }
-
-    /// Detaches children at close, or in an open that failed.
-    ///
-    /// # Safety
-    /// The children are not used any more. The caller is in the main loop, and doesn't hold the graph lock.
-    pub unsafe fn close_children(self, children: &[Child]) {
-        let list = raw_children(children);
-        // SAFETY: the caller's promise; the list lives until the call returns.
-        unsafe { raw::qbr_host_children_close(self.0.as_ptr(), list.as_ptr(), list.len()) }
-    }
-
     /// Makes the node read-only if its user allowed that.
     ///
     /// # Errors
@@ -280,73 +206,6 @@ impl Reopen {
     pub fn flags(self) -> i32 {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_reopen_flags(self.0.as_ptr()) }
-    }
-}
-
-/// Calls a service that returns a child or sets an error.
-fn attached(service: impl FnOnce(*mut *mut raw::Error) -> *mut BdrvChild) -> Result<Child, HostError> {
-    let mut error = ptr::null_mut();
-    let child = service(&raw mut error);
-    // SAFETY: the service passes the ownership of any error to its caller.
-    let error = unsafe { HostError::from_raw(error) };
-    // SAFETY: the service has attached the child.
-    NonNull::new(child).map(|child| unsafe { Child::from_raw(child) }).ok_or(error)
-}
-
-/// The raw pointers of the children.
-fn raw_children(children: &[Child]) -> Vec<*mut BdrvChild> {
-    children.iter().map(|child| child.as_raw()).collect()
-}
-
-/// Adds the complete options of children to `target`, as the list "children".
-///
-/// # Safety
-/// `target` is a valid dictionary that nobody else uses during the call.
-pub unsafe fn gather_children_options(target: NonNull<QDict>, children: &[Child]) {
-    let list = raw_children(children);
-    // SAFETY: the caller's promise; the list lives until the call returns.
-    unsafe { raw::qbr_host_children_options(target.as_ptr(), list.as_ptr(), list.len()) }
-}
-
-/// What a child was doing when it failed or lost a vote.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum QuorumOp {
-    /// Reading.
-    Read,
-    /// Writing data or zeroes, or discarding.
-    Write,
-    /// Flushing.
-    Flush,
-}
-
-/// The fields that describe a request in a quorum's QMP events.
-#[derive(Debug, Clone, Copy)]
-pub struct QuorumEvent {
-    /// The kind of request.
-    pub op: QuorumOp,
-    /// The first sector of 512 bytes.
-    pub sector: i64,
-    /// The number of sectors.
-    pub sectors: i64,
-}
-
-impl QuorumEvent {
-    /// Sends `QUORUM_REPORT_BAD`. An `error` of `None` means that the child has lost a vote.
-    pub fn bad(&self, child: Child, error: Option<Errno>) {
-        let op = match self.op {
-            QuorumOp::Read => raw::QBR_QUORUM_READ,
-            QuorumOp::Write => raw::QBR_QUORUM_WRITE,
-            QuorumOp::Flush => raw::QBR_QUORUM_FLUSH,
-        };
-        let error = error.map_or(0, Errno::to_ret);
-        // SAFETY: the child is attached.
-        unsafe { raw::qbr_host_quorum_report_bad(op, error, child.as_raw(), self.sector, self.sectors) }
-    }
-
-    /// Sends `QUORUM_FAILURE` of a node.
-    pub fn failure(&self, bs: Bs) {
-        // SAFETY: valid by the constructor's contract of `Bs`.
-        unsafe { raw::qbr_host_quorum_failure(bs.0.as_ptr(), self.sector, self.sectors) }
     }
 }
 

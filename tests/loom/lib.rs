@@ -3,7 +3,7 @@
 
 //! The sources that loom model-checks, in a package of their own: so nothing else has to be built for it.
 
-#[path = "../../src/host/operation_count.rs"]
+#[path = "../../src/host/graph/operation_count.rs"]
 mod operation_count;
 #[path = "../../src/host/park.rs"]
 mod park;

@@ -7,7 +7,8 @@ use super::error::Error;
 use crate::abi::{
     QBR_REQ_FUA, QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK, QBR_REQ_WRITE_UNCHANGED, QBR_REQ_ZERO_WRITE,
 };
-use crate::host::{Child, Flags};
+use crate::host::graph::Child;
+use crate::host::Flags;
 
 /// The children of a node, in the order in which they vote.
 #[derive(Debug, Default)]

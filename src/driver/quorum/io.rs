@@ -10,8 +10,9 @@ use super::state::Quorum;
 use super::vote;
 use crate::abi::{QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK};
 use crate::errno::Errno;
-use crate::host::qemu::{Bs, QuorumEvent, QuorumOp};
-use crate::host::{Child, ChildOperations, Op, Request};
+use crate::host::graph::{Child, ChildOperations, Op, QuorumEvent, QuorumOp};
+use crate::host::qemu::Bs;
+use crate::host::Request;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 

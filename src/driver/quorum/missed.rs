@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::record::{Limits, Record, Section};
-use crate::host::{Child, Image};
+use crate::host::graph::{Child, Image};
 use crate::range::ByteRange;
 
 /// Up to this many missed ranges of a child are recorded exactly. Each takes at most about 40 bytes.

@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering;
 
 use super::state::Quorum;
 use crate::abi::{QBR_PERM_CONSISTENT_READ, QBR_PERM_RESIZE, QBR_PERM_WRITE, QBR_PERM_WRITE_UNCHANGED};
+use crate::host::graph::Permissions;
 use crate::host::qemu::{report_warning, Bs};
-use crate::host::Permissions;
 
 impl Quorum {
     /// Warns of children that are shorter or longer than the node, and records the difference as missed. Runs once, when the node

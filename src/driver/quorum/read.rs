@@ -13,8 +13,9 @@ use super::repair::Tracked;
 use super::state::Quorum;
 use super::vote;
 use crate::errno::Errno;
-use crate::host::qemu::{exit_with, Bs, QuorumEvent, QuorumOp};
-use crate::host::{Child, ChildOperations, Loan, Op, Request};
+use crate::host::graph::{Child, ChildOperations, Op, QuorumEvent, QuorumOp};
+use crate::host::qemu::{exit_with, Bs};
+use crate::host::{Loan, Request};
 use crate::iov::{GuestIov, GuestPart};
 use crate::range::ByteRange;
 

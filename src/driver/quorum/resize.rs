@@ -7,8 +7,9 @@ use super::error::Error;
 use super::io::event_of;
 use super::state::Quorum;
 use crate::errno::Errno;
-use crate::host::qemu::{Bs, QuorumOp};
-use crate::host::{Child, Length, Request};
+use crate::host::graph::{Child, Length, QuorumOp};
+use crate::host::qemu::Bs;
+use crate::host::Request;
 use crate::range::ByteRange;
 
 impl Quorum {

@@ -12,8 +12,9 @@ use super::options::Options;
 use super::repair::{Repairs, Tracked};
 use super::slow_zeroes::SlowZeroes;
 use crate::errno::Errno;
+use crate::host::graph::{Child, ChildOperations, GraphLocked};
 use crate::host::qemu::{report_warning, Bs};
-use crate::host::{Child, ChildOperations, GraphLocked, Pool, Request};
+use crate::host::{Pool, Request};
 use crate::range::ByteRange;
 
 /// An open node. All requests share it, on any thread.

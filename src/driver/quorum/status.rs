@@ -11,8 +11,8 @@ use super::state::Quorum;
 use super::vote;
 use crate::abi::QBR_BLOCK_ZERO;
 use crate::errno::Errno;
-use crate::host::qemu::{Bs, QuorumOp};
-use crate::host::Child;
+use crate::host::graph::{Child, QuorumOp};
+use crate::host::qemu::Bs;
 use crate::range::ByteRange;
 
 /// The block status at the start of a range.

@@ -8,8 +8,9 @@
 use super::machine::{DiskAccess, Mode};
 use super::state::Replication;
 use crate::errno::Errno;
+use crate::host::block_on;
+use crate::host::graph::Child;
 use crate::host::qemu::Bs;
-use crate::host::{block_on, Child};
 use crate::iov::GuestPart;
 use crate::range::ByteRange;
 

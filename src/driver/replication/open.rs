@@ -4,7 +4,7 @@
 //! The node's permissions on its children.
 
 use crate::abi::{QBR_PERM_CONSISTENT_READ, QBR_PERM_WRITE, QBR_PERM_WRITE_UNCHANGED};
-use crate::host::Permissions;
+use crate::host::graph::Permissions;
 
 /// The permissions on a child, which don't depend on the node's parents. `is_filtered` is true for the active disk, and false for
 /// the hidden and the secondary disk. `is_writable` tells whether the node is active and open for writing. Resizing is never

@@ -11,9 +11,9 @@ use super::machine::{Action, Mode, StageError, Status};
 use super::options::Options;
 use super::state::{Held, Replication};
 use crate::errno::{Errno, ToErrno};
+use crate::host::graph::replication::{Disks, Job};
+use crate::host::graph::Child;
 use crate::host::qemu::{report_error, report_warning, Bs};
-use crate::host::replication::{Disks, Job};
-use crate::host::Child;
 
 impl Replication {
     /// Starts the replication as `wanted`.

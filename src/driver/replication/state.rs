@@ -8,8 +8,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use super::machine::Mode;
 use super::options::Options;
 use super::status::SharedStatus;
-use crate::host::replication::{Blocker, Job, Registration};
-use crate::host::{Child, RwLock};
+use crate::host::graph::replication::{Blocker, Job, Registration};
+use crate::host::graph::Child;
+use crate::host::RwLock;
 
 /// The resources of a started secondary. Only the main loop accesses them, with one exception: after a failed failover requests
 /// use `secondary`, which then stays attached until close.

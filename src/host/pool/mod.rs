@@ -229,7 +229,7 @@ impl<T: Pooled> Drop for Loan<'_, T> {
 mod tests {
     use super::*;
     use crate::host::block_on;
-    use crate::host::ChildOperations;
+    use crate::host::graph::ChildOperations;
     use std::sync::mpsc;
     use std::thread;
 

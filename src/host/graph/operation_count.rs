@@ -46,8 +46,9 @@ impl OperationCount {
 
 #[cfg(all(test, loom))]
 mod models {
-    use super::super::park::Park;
     use super::*;
+    // Only `tests/loom` builds the models, and there `park` is a sibling of this file.
+    use super::super::park::Park;
     use loom::sync::atomic::AtomicBool;
     use loom::sync::Arc;
     use loom::thread;

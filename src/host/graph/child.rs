@@ -6,8 +6,9 @@
 use std::ffi::{c_char, c_int, CStr};
 use std::ptr::{self, NonNull};
 
-use super::error::HostError;
 use crate::errno::Errno;
+use crate::host::error::HostError;
+use crate::host::qemu::Flags;
 use crate::iov::GuestPart;
 use crate::range::ByteRange;
 use crate::sys::host as raw;
@@ -25,17 +26,6 @@ unsafe impl Sync for Child {}
 /// Identifies the image of a child. The value changes when another node replaces the child's node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Image(usize);
-
-/// The request flags (`BDRV_REQ_*`) that a node supports.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Flags {
-    /// For writes.
-    pub write: u32,
-    /// For write-zeroes.
-    pub zero: u32,
-    /// For truncates.
-    pub truncate: u32,
-}
 
 /// The arguments of a truncate.
 #[derive(Debug, Clone, Copy)]

@@ -14,12 +14,12 @@ use std::sync::atomic::{AtomicI64, AtomicPtr, Ordering};
 use std::task::Poll;
 
 use super::child::Child;
-use super::memory::Memory;
+use super::event::QuorumEvent;
 use super::operation_count::OperationCount;
-use super::pool::Pooled;
-use super::qemu::QuorumEvent;
-use super::request::Request;
 use crate::errno::Errno;
+use crate::host::memory::Memory;
+use crate::host::pool::Pooled;
+use crate::host::request::Request;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::host::{

@@ -6,10 +6,10 @@
 use std::ptr::{self, NonNull};
 
 use super::child::Child;
-use super::error::HostError;
-use super::qemu::Bs;
-use super::text::c_text;
 use crate::errno::Errno;
+use crate::host::error::HostError;
+use crate::host::qemu::Bs;
+use crate::host::text::c_text;
 use crate::sys::host as raw;
 use crate::sys::host::{BlockJob, QbrBlocker, ReplicationState};
 

@@ -1,0 +1,19 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Host services for nodes that have children in QEMU's block graph. Only quorum and replication use them.
+
+mod attach;
+mod child;
+mod event;
+mod locked;
+mod operation_count;
+mod operations;
+
+pub mod replication;
+
+pub use attach::gather_children_options;
+pub use child::{Child, Image, Length, Permissions};
+pub use event::{QuorumEvent, QuorumOp};
+pub use locked::GraphLocked;
+pub use operations::{ChildOperations, Op};
