@@ -17,7 +17,7 @@ use crate::errno::Errno;
 /// Further calls wait in the queue. The limit is independent of the number of CPUs, as the calls block on the network.
 const MAX_THREADS: usize = 16;
 /// How long an idle thread waits for a job before it exits.
-const LINGER: Duration = Duration::from_secs(5);
+const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// A queued blocking call.
 type Job = Box<dyn FnOnce() + Send>;
@@ -29,10 +29,10 @@ struct Pool {
     idle: usize,
     threads: usize,
     /// The number of queued or running jobs of [`spawn_waiting`]. Each raises the thread limit by one.
-    waits: usize,
+    long_waits: usize,
 }
 
-static POOL: Mutex<Pool> = Mutex::new(Pool { jobs: VecDeque::new(), idle: 0, threads: 0, waits: 0 });
+static POOL: Mutex<Pool> = Mutex::new(Pool { jobs: VecDeque::new(), idle: 0, threads: 0, long_waits: 0 });
 static WORK: Condvar = Condvar::new();
 
 /// Starts `call` on a pool thread at once, and returns a future of its value.
@@ -48,15 +48,15 @@ where
     F: FnOnce() -> T + Send + 'static,
 {
     let value = Arc::new(Mutex::new(None));
-    let place = Arc::clone(&value);
+    let result = Arc::clone(&value);
     let done = request.submit(move |token| {
         // The signal also completes the operation if the job is dropped without having run.
-        let landing = token.signal();
+        let signal = token.signal();
         enqueue(Box::new(move || {
             if let Ok(value) = unwind::catch(call) {
-                *place.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
+                *result.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
             }
-            drop(landing);
+            drop(signal);
         }))
     });
     async move {
@@ -76,7 +76,7 @@ where
     T: Send + 'static,
     F: FnOnce() -> T + Send + 'static,
 {
-    let wait = Wait::new();
+    let wait = LongWaitGuard::new();
     spawn_blocking(request, move || {
         let _wait = wait;
         call()
@@ -85,27 +85,27 @@ where
 }
 
 /// Counts a call of [`spawn_waiting`], from before it is queued until it has returned.
-struct Wait;
+struct LongWaitGuard;
 
-impl Wait {
+impl LongWaitGuard {
     fn new() -> Self {
         let mut pool = POOL.lock().unwrap_or_else(PoisonError::into_inner);
-        pool.waits = pool.waits.saturating_add(1);
+        pool.long_waits = pool.long_waits.saturating_add(1);
         Self
     }
 }
 
-impl Drop for Wait {
+impl Drop for LongWaitGuard {
     fn drop(&mut self) {
         let mut pool = POOL.lock().unwrap_or_else(PoisonError::into_inner);
-        pool.waits = pool.waits.saturating_sub(1);
+        pool.long_waits = pool.long_waits.saturating_sub(1);
     }
 }
 
 /// Queues a job, and starts a thread if none is idle.
 fn enqueue(job: Job) -> Result<(), Errno> {
     let mut pool = POOL.lock().unwrap_or_else(PoisonError::into_inner);
-    if pool.idle <= pool.jobs.len() && pool.threads < MAX_THREADS.saturating_add(pool.waits) {
+    if pool.idle <= pool.jobs.len() && pool.threads < MAX_THREADS.saturating_add(pool.long_waits) {
         match thread::spawn("qbr-blocking", work) {
             Ok(()) => pool.threads = pool.threads.saturating_add(1),
             // An existing thread will run the job.
@@ -130,7 +130,7 @@ fn work() {
             continue;
         }
         pool.idle = pool.idle.saturating_add(1);
-        let (guard, timeout) = WORK.wait_timeout(pool, LINGER).unwrap_or_else(PoisonError::into_inner);
+        let (guard, timeout) = WORK.wait_timeout(pool, KEEP_ALIVE).unwrap_or_else(PoisonError::into_inner);
         pool = guard;
         pool.idle = pool.idle.saturating_sub(1);
         if timeout.timed_out() && pool.jobs.is_empty() {
@@ -185,7 +185,7 @@ mod tests {
                 })
             })
             .collect();
-        while POOL.lock().unwrap().waits < MAX_THREADS * 2 {
+        while POOL.lock().unwrap().long_waits < MAX_THREADS * 2 {
             std::thread::yield_now();
         }
         let called = block_on(async |rq| spawn_blocking(rq, || 42).await);

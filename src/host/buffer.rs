@@ -132,7 +132,7 @@ impl Lent<'_> {
 
     /// Waits until `rq` has no operation in flight, and makes the buffer accessible again.
     pub async fn returned(self, rq: &Request) {
-        rq.settled().await;
+        rq.wait_all().await;
         if !rq.in_flight() {
             self.0.lent.store(false, Ordering::Relaxed);
         }

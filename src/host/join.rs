@@ -15,7 +15,7 @@ use super::request::Request;
 use super::unwind::{self, Panicked};
 
 /// After polling for this long, the request yields to the event loop.
-const SLICE: Duration = Duration::from_millis(1);
+const TIME_SLICE: Duration = Duration::from_millis(1);
 
 impl Request {
     /// Runs `work` for all `items` concurrently, and returns the results in the order of the items. Each item gets a sub-request,
@@ -27,41 +27,41 @@ impl Request {
     ) -> Vec<T> {
         let items: Vec<I> = items.collect();
         // If this future is dropped early, the sub-requests and their futures are leaked: their operations may be in flight.
-        let requests = ManuallyDrop::new(items.iter().map(|_| self.part()).collect::<Vec<_>>());
+        let requests = ManuallyDrop::new(items.iter().map(|_| self.sub_request()).collect::<Vec<_>>());
         let started = requests.iter().zip(items).map(|(request, item)| Box::pin(work(request, item)));
-        let mut works = ManuallyDrop::new(started.collect::<Vec<_>>());
+        let mut futures = ManuallyDrop::new(started.collect::<Vec<_>>());
         let mut results: Vec<_> = requests.iter().map(|_| None).collect();
-        let mut begun = Instant::now();
+        let mut slice_start = Instant::now();
         loop {
-            let (mut is_over, mut may_sleep) = (true, true);
-            for ((request, work), result) in requests.iter().zip(works.iter_mut()).zip(&mut results) {
+            let (mut all_done, mut may_sleep) = (true, true);
+            for ((request, work), result) in requests.iter().zip(futures.iter_mut()).zip(&mut results) {
                 if result.is_none() {
                     *result = poll_fn(|context| Poll::Ready(poll(work, context))).await;
-                    if begun.elapsed() > SLICE {
-                        self.next_turn().await;
-                        begun = Instant::now();
+                    if slice_start.elapsed() > TIME_SLICE {
+                        self.yield_now().await;
+                        slice_start = Instant::now();
                         // Futures that were polled earlier in this round may have become ready during the yield.
                         may_sleep = false;
                     }
                 }
-                is_over &= result.is_some() && !request.in_flight();
+                all_done &= result.is_some() && !request.in_flight();
             }
-            if is_over {
+            if all_done {
                 break;
             }
             if may_sleep {
-                self.news().await;
-                begun = Instant::now();
+                self.next_completion().await;
+                slice_start = Instant::now();
             }
         }
-        drop(ManuallyDrop::into_inner(works));
+        drop(ManuallyDrop::into_inner(futures));
         drop(ManuallyDrop::into_inner(requests));
         let results: Result<_, _> = results.into_iter().flatten().collect();
         results.unwrap_or_else(|panicked| resume_unwind(Box::new(panicked)))
     }
 
     /// Returns `Pending` once. The request then sleeps, unless an operation has completed since the current poll began.
-    async fn news(&self) {
+    async fn next_completion(&self) {
         let mut is_woken = false;
         poll_fn(|_| if mem::replace(&mut is_woken, true) { Poll::Ready(()) } else { Poll::Pending }).await;
     }
@@ -113,7 +113,7 @@ mod tests {
                     });
                     return told.await.unwrap();
                 }
-                rq.settled().await;
+                rq.wait_all().await;
                 let promise = waiting.take();
                 promise.unwrap().complete(7);
                 8

@@ -19,7 +19,7 @@ mod rw_lock;
 mod text;
 mod thread;
 mod token;
-mod turn;
+mod yield_now;
 
 pub mod graph;
 pub mod image;
@@ -39,5 +39,5 @@ pub use pool::{Loan, Pool, Pooled};
 pub use qemu::Flags;
 pub use request::{block_on, Request};
 pub use rw_lock::{ReadGuard, ReadShare, RwLock, WriteGuard};
-pub use thread::{run_behind, run_together, spawn as spawn_thread};
+pub use thread::{run_at_idle_priority, run_parallel, spawn as spawn_thread};
 pub use token::{Completion, Promise, Signal, Token};

@@ -22,7 +22,7 @@ const NOTIFIED: usize = 1;
 /// The owner sleeps, or is about to, and must be woken.
 const PARKED: usize = 2;
 /// The owner wants to be woken only when no operation is in flight.
-const PATIENT: usize = 4;
+const WAITS_FOR_ALL: usize = 4;
 /// One operation in flight. The count is in the bits above the flags.
 const IN_FLIGHT: usize = 8;
 
@@ -47,18 +47,18 @@ impl Park {
     /// not access the request afterwards.
     pub(crate) fn complete_operation(&self, wake: impl FnOnce()) {
         let mut word = self.word.load(Ordering::Relaxed);
-        let mut sleeps_on;
+        let mut stays_parked;
         loop {
             let completed = word.wrapping_sub(IN_FLIGHT) | NOTIFIED;
-            sleeps_on = word & PATIENT != 0 && completed >= IN_FLIGHT;
-            let next = if sleeps_on { completed } else { completed & !(PARKED | PATIENT) };
+            stays_parked = word & WAITS_FOR_ALL != 0 && completed >= IN_FLIGHT;
+            let next = if stays_parked { completed } else { completed & !(PARKED | WAITS_FOR_ALL) };
             // Release publishes the result; Acquire makes the parked task's identity visible to `wake`.
             match self.word.compare_exchange_weak(word, next, Ordering::AcqRel, Ordering::Relaxed) {
                 Ok(_) => break,
                 Err(now) => word = now,
             }
         }
-        if word & PARKED != 0 && !sleeps_on {
+        if word & PARKED != 0 && !stays_parked {
             wake();
         }
     }
@@ -75,8 +75,8 @@ impl Park {
     }
 
     /// Marks the owner as parked until all operations have completed. Returns false if none is in flight.
-    pub(crate) fn try_park_until_settled(&self) -> bool {
-        self.try_set(PARKED | PATIENT, |word| word >= IN_FLIGHT)
+    pub(crate) fn try_park_for_all(&self) -> bool {
+        self.try_set(PARKED | WAITS_FOR_ALL, |word| word >= IN_FLIGHT)
     }
 
     /// Sets `flags` atomically if `allowed` accepts the current word.
@@ -138,8 +138,8 @@ mod models {
             self.owner.clone()
         }
 
-        fn wait(&self, patient: bool) {
-            let parked = if patient { self.park.try_park_until_settled() } else { self.park.try_park() };
+        fn wait(&self, waits_for_all: bool) {
+            let parked = if waits_for_all { self.park.try_park_for_all() } else { self.park.try_park() };
             if parked {
                 self.parks.fetch_add(1, Ordering::Relaxed);
                 while self.park.is_parked() {
@@ -154,7 +154,7 @@ mod models {
     }
 
     /// An owner that waits for all operations sleeps at most once.
-    fn run_as(operations: usize, before_submit_returns: bool, patient: bool) {
+    fn run_as(operations: usize, before_submit_returns: bool, waits_for_all: bool) {
         let mut builder = loom::model::Builder::new();
         // All interleavings with up to three preemptions; without a bound it takes hours.
         builder.preemption_bound = Some(3);
@@ -182,12 +182,12 @@ mod models {
                 if (0..operations).all(|i| model.done[i].load(Ordering::Relaxed)) {
                     break;
                 }
-                model.wait(patient);
+                model.wait(waits_for_all);
             }
             while model.park.in_flight() {
                 model.park.begin_poll();
                 if model.park.in_flight() {
-                    model.wait(patient);
+                    model.wait(waits_for_all);
                 }
             }
             model.gone.store(true, Ordering::Release);
@@ -196,7 +196,7 @@ mod models {
             }
             let parks = model.parks.load(Ordering::Relaxed);
             assert_eq!(model.wakes.load(Ordering::Relaxed), parks);
-            assert!(!patient || parks <= 1);
+            assert!(!waits_for_all || parks <= 1);
         });
     }
 
@@ -206,7 +206,7 @@ mod models {
     }
 
     #[test]
-    fn an_operation_that_lands_before_submit_returns_needs_no_park() {
+    fn an_operation_that_completes_before_submit_returns_needs_no_park() {
         run(1, true);
     }
 
@@ -221,12 +221,12 @@ mod models {
     }
 
     #[test]
-    fn a_patient_owner_of_two_operations_is_woken_once() {
+    fn an_owner_that_waits_for_all_of_two_operations_is_woken_once() {
         run_as(2, false, true);
     }
 
     #[test]
-    fn a_patient_owner_of_an_operation_that_landed_in_submit_and_another_is_woken_once() {
+    fn an_owner_that_waits_for_an_operation_inside_submit_and_another_is_woken_once() {
         run_as(2, true, true);
     }
 }

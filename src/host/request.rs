@@ -29,7 +29,7 @@ use crate::sys::host::{
 pub struct Request {
     park: Park,
     /// Whether the next park lasts until all operations have completed. Only the owner accesses this.
-    patient: AtomicBool,
+    waits_for_all: AtomicBool,
     owner: Owner,
 }
 
@@ -41,7 +41,7 @@ enum Owner {
     /// A thread outside of coroutines, as in open and close. The thread blocks, as in the C drivers' synchronous calls.
     Thread(Thread),
     /// The parent of this sub-request. An operation of a sub-request counts as in flight for both requests.
-    Whole(AtomicPtr<Request>),
+    Parent(AtomicPtr<Request>),
 }
 
 impl Request {
@@ -54,26 +54,26 @@ impl Request {
         } else {
             Owner::Thread(thread::current())
         };
-        Self { park: Park::new(), patient: AtomicBool::new(false), owner }
+        Self { park: Park::new(), waits_for_all: AtomicBool::new(false), owner }
     }
 
     /// Creates a sub-request.
-    pub(super) fn part(&self) -> Self {
-        let whole = Owner::Whole(AtomicPtr::new(ptr::from_ref(self).cast_mut()));
-        Self { park: Park::new(), patient: AtomicBool::new(false), owner: whole }
+    pub(super) fn sub_request(&self) -> Self {
+        let parent = Owner::Parent(AtomicPtr::new(ptr::from_ref(self).cast_mut()));
+        Self { park: Park::new(), waits_for_all: AtomicBool::new(false), owner: parent }
     }
 
     /// The parent, if this is a sub-request.
-    fn whole(&self) -> Option<&Self> {
-        let Owner::Whole(whole) = &self.owner else { return None };
+    fn parent(&self) -> Option<&Self> {
+        let Owner::Parent(parent) = &self.owner else { return None };
         // SAFETY: `join_all` keeps the parent alive until all its sub-requests have ended.
-        Some(unsafe { &*whole.load(Ordering::Relaxed) })
+        Some(unsafe { &*parent.load(Ordering::Relaxed) })
     }
 
     /// Counts an operation that is about to be submitted.
     pub(super) fn begin_operation(&self) {
-        if let Some(whole) = self.whole() {
-            whole.begin_operation();
+        if let Some(parent) = self.parent() {
+            parent.begin_operation();
         }
         self.park.begin_operation();
     }
@@ -91,11 +91,11 @@ impl Request {
                 let thread = thread.clone();
                 self.park.complete_operation(move || thread.unpark());
             }
-            Owner::Whole(whole) => {
-                let whole = whole.load(Ordering::Relaxed);
+            Owner::Parent(parent) => {
+                let parent = parent.load(Ordering::Relaxed);
                 self.park.complete_operation(|| ());
                 // SAFETY: the parent is alive, as it still counts this operation as in flight.
-                unsafe { (*whole).complete_operation() }
+                unsafe { (*parent).complete_operation() }
             }
         }
     }
@@ -103,7 +103,7 @@ impl Request {
     /// Whether the request runs in a coroutine, so that other coroutines run while it sleeps.
     #[must_use]
     pub fn is_coroutine(&self) -> bool {
-        matches!(self.whole().unwrap_or(self).owner, Owner::Coroutine { .. })
+        matches!(self.parent().unwrap_or(self).owner, Owner::Coroutine { .. })
     }
 
     /// Whether the request has an operation in flight.
@@ -113,12 +113,12 @@ impl Request {
     }
 
     /// Waits until every operation of the request has completed, with one wake-up for all of them.
-    pub async fn settled(&self) {
+    pub async fn wait_all(&self) {
         poll_fn(|_| {
             if !self.park.in_flight() {
                 return Poll::Ready(());
             }
-            self.patient.store(true, Ordering::Relaxed);
+            self.waits_for_all.store(true, Ordering::Relaxed);
             Poll::Pending
         })
         .await;
@@ -126,14 +126,14 @@ impl Request {
 
     /// Marks the owner as parked. Returns false if the owner should poll again instead of sleeping.
     fn try_park(&self) -> bool {
-        if self.patient.swap(false, Ordering::Relaxed) {
-            self.park.try_park_until_settled()
+        if self.waits_for_all.swap(false, Ordering::Relaxed) {
+            self.park.try_park_for_all()
         } else {
             self.park.try_park()
         }
     }
 
-    /// Sleeps until an operation has completed since the last `begin_poll`. If the future is in [`Request::settled`], sleeps
+    /// Sleeps until an operation has completed since the last `begin_poll`. If the future is in [`Request::wait_all`], sleeps
     /// until all have completed.
     fn wait(&self) {
         match &self.owner {
@@ -163,7 +163,7 @@ impl Request {
                 }
             }
             // The parent request sleeps instead.
-            Owner::Whole(_) => {}
+            Owner::Parent(_) => {}
         }
     }
 }

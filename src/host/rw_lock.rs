@@ -19,7 +19,7 @@ use crate::errno::Errno;
 
 /// The requests that wait for the lock. Dropping a signal wakes its request.
 #[derive(Debug, Default)]
-struct Waiting {
+struct Waiters {
     /// The writer that has closed the lock and waits for the readers to leave.
     next_writer: Option<Signal>,
     /// Further writers, in FIFO order.
@@ -30,13 +30,13 @@ struct Waiting {
 
 /// The lock without its value: the reader count and the waiters.
 #[derive(Debug)]
-struct Gate {
+struct RawLock {
     readers: ReaderCount,
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<Waiters>,
 }
 
-impl Gate {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+impl RawLock {
+    fn lock(&self) -> MutexGuard<'_, Waiters> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -54,7 +54,7 @@ impl Gate {
 
 /// The lock and its value.
 pub struct RwLock<T> {
-    gate: Arc<Gate>,
+    raw: Arc<RawLock>,
     value: UnsafeCell<T>,
 }
 
@@ -65,15 +65,15 @@ unsafe impl<T: Send + Sync> Sync for RwLock<T> {}
 
 impl<T> fmt::Debug for RwLock<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RwLock").field("readers", &self.gate.readers).finish_non_exhaustive()
+        f.debug_struct("RwLock").field("readers", &self.raw.readers).finish_non_exhaustive()
     }
 }
 
 impl<T> RwLock<T> {
     /// A lock that nobody holds.
     pub fn new(value: T) -> Self {
-        let gate = Gate { readers: ReaderCount::new(), waiting: Mutex::new(Waiting::default()) };
-        Self { gate: Arc::new(gate), value: UnsafeCell::new(value) }
+        let raw = RawLock { readers: ReaderCount::new(), waiting: Mutex::new(Waiters::default()) };
+        Self { raw: Arc::new(raw), value: UnsafeCell::new(value) }
     }
 
     /// Takes the lock for reading. Waits while a writer holds the lock or waits for it.
@@ -86,9 +86,9 @@ impl<T> RwLock<T> {
                 return Ok(guard);
             }
             let opened = rq.submit(|token| {
-                let mut waiting = self.gate.lock();
+                let mut waiting = self.raw.lock();
                 let signal = token.signal();
-                if self.gate.readers.is_closed() {
+                if self.raw.readers.is_closed() {
                     waiting.readers.push(signal);
                 } else {
                     drop(waiting);
@@ -102,10 +102,10 @@ impl<T> RwLock<T> {
 
     /// Takes the lock for reading; `None` if a writer holds the lock or waits for it.
     pub fn try_read(&self) -> Option<ReadGuard<'_, T>> {
-        if self.gate.readers.enter() {
+        if self.raw.readers.enter() {
             return Some(ReadGuard(self));
         }
-        self.gate.leave();
+        self.raw.leave();
         None
     }
 
@@ -117,12 +117,12 @@ impl<T> RwLock<T> {
     /// # Errors
     /// `ENOMEM`.
     pub async fn write(&self, rq: &Request) -> Result<WriteGuard<'_, T>, Errno> {
-        let alone = rq.submit(|token| {
-            let mut waiting = self.gate.lock();
+        let acquired = rq.submit(|token| {
+            let mut waiting = self.raw.lock();
             let signal = token.signal();
-            if self.gate.readers.is_closed() {
+            if self.raw.readers.is_closed() {
                 waiting.writers.push_back(signal);
-            } else if self.gate.readers.close() {
+            } else if self.raw.readers.close() {
                 drop(waiting);
                 drop(signal);
             } else {
@@ -130,29 +130,29 @@ impl<T> RwLock<T> {
             }
             Ok(())
         });
-        alone.await?;
+        acquired.await?;
         Ok(WriteGuard(self))
     }
 
     /// Takes the lock for writing, if nobody holds it or waits for it.
     pub fn try_write(&self) -> Option<WriteGuard<'_, T>> {
         // Under the mutex, so that no other writer closes the lock at the same time.
-        let waiting = self.gate.lock();
-        let alone = self.gate.readers.try_close().then(|| WriteGuard(self));
+        let waiting = self.raw.lock();
+        let acquired = self.raw.readers.try_close().then(|| WriteGuard(self));
         drop(waiting);
-        alone
+        acquired
     }
 
     /// Releases the write lock: hands it to the next writer, or else admits the readers.
     fn open(&self) {
-        let mut waiting = self.gate.lock();
+        let mut waiting = self.raw.lock();
         if let Some(next) = waiting.writers.pop_front() {
             // A reader that was not admitted may still be counted, but none holds the lock.
             drop(waiting);
             drop(next);
             return;
         }
-        self.gate.readers.open();
+        self.raw.readers.open();
         let readers = std::mem::take(&mut waiting.readers);
         drop(waiting);
         drop(readers);
@@ -174,7 +174,7 @@ impl<T> Deref for ReadGuard<'_, T> {
 
 impl<T> Drop for ReadGuard<'_, T> {
     fn drop(&mut self) {
-        self.0.gate.leave();
+        self.0.raw.leave();
     }
 }
 
@@ -183,14 +183,14 @@ impl<T> ReadGuard<'_, T> {
     #[must_use]
     pub fn share(&self) -> ReadShare {
         // Ignore whether the lock is closed: a writer is still waiting for this guard, so it will wait for the share, too.
-        self.0.gate.readers.enter();
-        ReadShare(Arc::clone(&self.0.gate))
+        self.0.raw.readers.enter();
+        ReadShare(Arc::clone(&self.0.raw))
     }
 }
 
 /// A read lock without access to the value. It may outlive the lock.
 #[derive(Debug)]
-pub struct ReadShare(Arc<Gate>);
+pub struct ReadShare(Arc<RawLock>);
 
 impl Drop for ReadShare {
     fn drop(&mut self) {

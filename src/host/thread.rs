@@ -22,7 +22,7 @@ pub fn spawn(name: &str, main: impl FnOnce() + Send + 'static) -> Result<(), Err
 
 /// Runs `work` on `count` threads in parallel, including the calling thread, and waits for all of them. Uses fewer threads if the
 /// system can't create more.
-pub fn run_together(name: &str, count: usize, work: impl Fn() + Sync) {
+pub fn run_parallel(name: &str, count: usize, work: impl Fn() + Sync) {
     std::thread::scope(|scope| {
         for _ in 1..count {
             if without_signals(|| Builder::new().name(name.to_owned()).spawn_scoped(scope, &work)).is_err() {
@@ -51,13 +51,13 @@ fn without_signals<T>(start: impl FnOnce() -> T) -> T {
 /// be raised again. If no thread can be created, the caller runs `work` at its normal priority.
 ///
 /// Call this only on the drivers' own threads: the new thread inherits the signal mask.
-pub fn run_behind(name: &str, mut work: impl FnMut() + Send) {
+pub fn run_at_idle_priority(name: &str, mut work: impl FnMut() + Send) {
     let started = std::thread::scope(|scope| {
-        let behind = || {
-            step_back();
+        let idle = || {
+            set_idle_priority();
             work();
         };
-        Builder::new().name(name.to_owned()).spawn_scoped(scope, behind).is_ok()
+        Builder::new().name(name.to_owned()).spawn_scoped(scope, idle).is_ok()
     });
     if !started {
         work();
@@ -65,7 +65,7 @@ pub fn run_behind(name: &str, mut work: impl FnMut() + Send) {
 }
 
 /// Moves the calling thread to `SCHED_IDLE`. A failure is ignored.
-fn step_back() {
+fn set_idle_priority() {
     let parameters = libc::sched_param { sched_priority: 0 };
     // SAFETY: 0 means the calling thread, and `parameters` is a local variable. QEMU's sandbox allows no other way to lower the
     // priority.
@@ -79,9 +79,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn run_together_has_that_many_threads_and_waits_for_them() {
+    fn run_parallel_has_that_many_threads_and_waits_for_them() {
         let all = Barrier::new(5);
-        run_together("test", 5, || {
+        run_parallel("test", 5, || {
             all.wait();
         });
     }

@@ -54,7 +54,7 @@ static STRAY: AtomicU64 = AtomicU64::new(0);
 
 impl Slot {
     /// Takes a free slot from the pool, which grows if it is empty.
-    fn take() -> Result<&'static Self, Errno> {
+    fn acquire() -> Result<&'static Self, Errno> {
         let mut free = FREE.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(slot) = free.pop_front() {
             return Ok(slot);
@@ -200,7 +200,7 @@ enum Stage {
     /// The operation is in flight, or its result is in the slot.
     Submitted(&'static Slot),
     /// The future has returned the result.
-    Taken,
+    Consumed,
 }
 
 impl Request {
@@ -208,7 +208,7 @@ impl Request {
     ///
     /// If `submit` fails, the library is not expected to call back. A callback that comes nevertheless is ignored.
     pub fn submit(&self, submit: impl FnOnce(&Token) -> Result<(), Errno>) -> Completion {
-        let slot = match Slot::take() {
+        let slot = match Slot::acquire() {
             Ok(slot) => slot,
             Err(errno) => return Completion(Stage::Failed(errno)),
         };
@@ -238,13 +238,13 @@ impl Future for Completion {
     fn poll(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Self::Output> {
         match self.0 {
             Stage::Failed(errno) => Poll::Ready(Err(errno)),
-            Stage::Taken => Poll::Ready(Err(Errno::EIO)),
+            Stage::Consumed => Poll::Ready(Err(Errno::EIO)),
             Stage::Submitted(slot) => {
                 if slot.state.load(Ordering::Acquire) & DONE == 0 {
                     return Poll::Pending;
                 }
                 let result = slot.result.load(Ordering::Relaxed);
-                self.0 = Stage::Taken;
+                self.0 = Stage::Consumed;
                 slot.release();
                 Poll::Ready(Ok(result))
             }
@@ -281,7 +281,7 @@ mod tests {
 
     #[test]
     fn pool_has_room_for_its_slots_and_little_more() {
-        let slots: Vec<&'static Slot> = (0..40 * CHUNK).map(|_| Slot::take().unwrap()).collect();
+        let slots: Vec<&'static Slot> = (0..40 * CHUNK).map(|_| Slot::acquire().unwrap()).collect();
 
         let room = FREE.lock().unwrap().capacity();
         slots.into_iter().for_each(Slot::release);

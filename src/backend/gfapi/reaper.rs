@@ -13,7 +13,7 @@ use once_cell::sync::OnceCell;
 
 use super::registry::{registry, Registry, CHANGED};
 use super::volume::{settle_deadline, Volume};
-use crate::host::{run_behind, spawn_thread};
+use crate::host::{run_at_idle_priority, spawn_thread};
 
 /// How long an idle connection waits for its next user.
 // DIVERGES: the C driver ends the connection when its last node closes, so every command waits 5 to 10 seconds for `glfs_fini`.
@@ -115,7 +115,7 @@ fn reap() {
                 // reaper keeps its own priority: it takes the registry's mutex again, for which the main loop may wait, and the reapers
                 // that it starts inherit its priority.
                 let mut volume = Some(volume);
-                run_behind(THREAD, || {
+                run_at_idle_priority(THREAD, || {
                     if let Some(volume) = volume.take() {
                         volume.fini();
                     }

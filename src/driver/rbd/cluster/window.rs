@@ -61,7 +61,7 @@ impl<T> Window<T> {
         rq: &Request,
         mut completed: impl FnMut(&T, i64) -> Result<(), E>,
     ) -> Result<(), E> {
-        rq.settled().await;
+        rq.wait_all().await;
         let mut result = Ok(());
         for slot in self.slots() {
             let Some((item, operation)) = slot else { break };

@@ -68,7 +68,7 @@ impl Scheduler {
         match woken.await {
             Ok(BEGIN) => return Ok(Role::Single(Some(slot(false)))),
             Ok(LEAD) => {}
-            Ok(GATHER) => rq.next_turn().await,
+            Ok(GATHER) => rq.yield_now().await,
             Ok(RESTART) => return Err(Error::Again),
             Ok(ret) => return Ok(Errno::check(ret).map(|_| Role::Member)?),
             // Without memory for a copy the write goes out as it is.

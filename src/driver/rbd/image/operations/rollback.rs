@@ -16,7 +16,7 @@ use crate::driver::rbd::image::chain::{read_start, Ancestry, ParentLink, Parents
 use crate::driver::rbd::image::state::{WhenFull, WriteContext};
 use crate::driver::rbd::owner::snapshot_maps;
 use crate::errno::Errno;
-use crate::host::run_together;
+use crate::host::run_parallel;
 
 /// Gives the image the size and the objects of the snapshot with that name.
 // DIVERGES: going to a snapshot asks for the lock; the C driver fails while another client has it.
@@ -112,7 +112,7 @@ fn roll_objects_back(layers: Layers<'_>, context: &WriteContext, snapshot: u64) 
         let (objects, result) = &mut *progress();
         result.is_ok().then(|| objects.next()).flatten()
     };
-    run_together("qbr-rbd-goto", objects().take(WINDOW).count(), || {
+    run_parallel("qbr-rbd-goto", objects().take(WINDOW).count(), || {
         while let Some(object) = next() {
             if let Err(errno) = sender.roll_back(pool, object, snapshot) {
                 progress().1 = Err(errno);
