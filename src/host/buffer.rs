@@ -7,7 +7,7 @@ use std::mem::{self, ManuallyDrop};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::memory::Memory;
-use super::pool::{Loan, Pool, Pooled};
+use super::pool::{Pool, PoolGuard, Pooled};
 use super::request::Request;
 use crate::errno::Errno;
 use crate::iov::{GuestIov, Span};
@@ -42,10 +42,10 @@ impl Pool<Buffer> {
     ///
     /// # Errors
     /// `ENOMEM`; `EINVAL` for more than 2 GiB.
-    pub async fn borrow(&self, rq: &Request, bytes: usize) -> Result<Loan<'_, Buffer>, Errno> {
-        match self.take(1, bytes)? {
+    pub async fn borrow(&self, rq: &Request, bytes: usize) -> Result<PoolGuard<'_, Buffer>, Errno> {
+        match self.try_acquire(1, bytes)? {
             Some(buffer) => Ok(buffer),
-            None => self.take_in_turn(rq, 1, bytes).await,
+            None => self.acquire(rq, 1, bytes).await,
         }
     }
 }

@@ -35,7 +35,7 @@ pub use buffer::{Buffer, Lent};
 pub use claims::{Claim, Claims};
 pub use error::{set_error, HostError};
 pub use memory::trim_heap;
-pub use pool::{Loan, Pool, Pooled};
+pub use pool::{Pool, PoolGuard, Pooled};
 pub use qemu::Flags;
 pub use request::{block_on, Request};
 pub use rw_lock::{ReadGuard, ReadShare, RwLock, WriteGuard};

@@ -126,7 +126,7 @@ impl Quorum {
     ) -> Result<(), Error> {
         let event = event_of(QuorumOp::Write, range);
         let children = self.list();
-        let mut operations = self.pool.take_bare(children.len())?;
+        let mut operations = self.pool.acquire_empty(children.len())?;
         operations.run(rq, children, Op::WriteZeroes(flags), range, None, |_| true).await?;
         let unable: Vec<bool> =
             (0..children.len()).map(|index| operations.result(index) == Err(Errno::ENOTSUP)).collect();
@@ -158,7 +158,7 @@ impl Quorum {
     pub async fn flush(&self, rq: &Request, bs: Bs) -> Result<(), Error> {
         let event = event_of(QuorumOp::Flush, ByteRange::EMPTY);
         let children = self.list();
-        let mut operations = self.pool.take_bare(children.len())?;
+        let mut operations = self.pool.acquire_empty(children.len())?;
         let to_flush = self.missed.begin_flush();
         operations.run(rq, children, Op::Flush, ByteRange::EMPTY, Some(event), |_| true).await?;
         // DIVERGES: a flush that fails sends QUORUM_FAILURE too; in the C driver it does not.
@@ -177,7 +177,7 @@ impl Quorum {
         let event = event_of(QuorumOp::Write, range);
         let _write = self.begin_write(rq, bs, range).await?;
         let children = self.list();
-        let mut operations = self.pool.take_bare(children.len())?;
+        let mut operations = self.pool.acquire_empty(children.len())?;
         operations.run(rq, children, op, range, Some(event), |_| true).await?;
         self.check_threshold(&operations, children, bs, event)?;
         self.note_missed(&operations, children, range);

@@ -15,7 +15,7 @@ use super::vote;
 use crate::errno::Errno;
 use crate::host::graph::{Child, ChildOperations, Op, QuorumEvent, QuorumOp};
 use crate::host::qemu::{exit_with, Bs};
-use crate::host::{Loan, Request};
+use crate::host::{PoolGuard, Request};
 use crate::iov::{GuestIov, GuestPart};
 use crate::range::ByteRange;
 
@@ -28,7 +28,7 @@ const WINNER: usize = 0;
 /// The results of reading all children.
 #[derive(Debug)]
 struct Answers<'a> {
-    operations: Loan<'a, ChildOperations>,
+    operations: PoolGuard<'a, ChildOperations>,
     /// Tracks overlapping writes. Only with `rewrite-corrupted`.
     reading: Option<Tracked<'a>>,
     /// The outdated children when the read began; `None` if all children were in sync in the range.
@@ -109,9 +109,9 @@ impl Quorum {
         let children = self.list();
         // Look this up before reading: a write that reaches a child during the read may be missing from the child's result.
         let missed = self.missed.may_overlap(range).then(|| self.missed.sections(children, range));
-        let mut operations = match self.pool.take(children.len(), range.len())? {
+        let mut operations = match self.pool.try_acquire(children.len(), range.len())? {
             Some(operations) => operations,
-            None => self.pool.take_in_turn(rq, children.len(), range.len()).await?,
+            None => self.pool.acquire(rq, children.len(), range.len()).await?,
         };
         operations.run(rq, children, Op::Read, range, event, |_| true).await?;
         Ok(Answers { operations, reading, missed })

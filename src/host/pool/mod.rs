@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use self::class::{capacity_of, class_of};
 pub use self::state::Pooled;
-use self::state::{State, Waiting};
+use self::state::{State, Waiter};
 use super::request::Request;
 use super::thread::spawn as spawn_thread;
 use crate::errno::Errno;
@@ -26,7 +26,7 @@ use crate::errno::Errno;
 /// The pool's limit in bytes if each request takes one buffer. It allows 64 concurrent reads of 1 MiB.
 const LIMIT_PER_BUFFER: usize = 64 << 20;
 /// The interval at which the reclaim thread frees idle buffers.
-const PERIOD: Duration = Duration::from_secs(1);
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A node's buffers.
 #[derive(Debug)]
@@ -57,66 +57,66 @@ impl<T: Pooled> Pool<T> {
     ///
     /// # Errors
     /// `ENOMEM`.
-    pub fn take_bare(&self, count: usize) -> Result<Loan<'_, T>, Errno> {
-        self.loan(count, 0, 0, self.0.pop(0, count))
+    pub fn acquire_empty(&self, count: usize) -> Result<PoolGuard<'_, T>, Errno> {
+        self.guard(count, 0, 0, self.0.pop(0, count))
     }
 
     /// Acquires `count` buffers of at least `bytes` bytes each. Returns `None` if the caller has to wait with
-    /// [`Pool::take_in_turn`]. This separate function saves the cost of a future when there is no need to wait.
+    /// [`Pool::acquire`]. This separate function saves the cost of a future when there is no need to wait.
     ///
     /// # Errors
     /// `ENOMEM`, and `EINVAL` for more than 2 GiB.
-    pub fn take(&self, count: usize, bytes: usize) -> Result<Option<Loan<'_, T>>, Errno> {
+    pub fn try_acquire(&self, count: usize, bytes: usize) -> Result<Option<PoolGuard<'_, T>>, Errno> {
         let class = class_of(bytes)?;
         let need = count.saturating_mul(capacity_of(class));
-        match self.0.try_take(class, count, need, count.saturating_mul(LIMIT_PER_BUFFER)) {
-            Some(buffers) => self.loan(count, class, need, buffers).map(Some),
+        match self.0.try_admit(class, count, need, count.saturating_mul(LIMIT_PER_BUFFER)) {
+            Some(buffers) => self.guard(count, class, need, buffers).map(Some),
             None => Ok(None),
         }
     }
 
-    /// Like [`Pool::take`], but waits in FIFO order until the limit allows the buffers.
+    /// Like [`Pool::try_acquire`], but waits in FIFO order until the limit allows the buffers.
     ///
     /// # Errors
     /// `ENOMEM`, and `EINVAL` for more than 2 GiB.
-    pub async fn take_in_turn(&self, rq: &Request, count: usize, bytes: usize) -> Result<Loan<'_, T>, Errno> {
+    pub async fn acquire(&self, rq: &Request, count: usize, bytes: usize) -> Result<PoolGuard<'_, T>, Errno> {
         let class = class_of(bytes)?;
         let need = count.saturating_mul(capacity_of(class));
         self.wait_for(rq, need).await?;
-        self.loan(count, class, need, self.0.pop(class, count))
+        self.guard(count, class, need, self.0.pop(class, count))
     }
 
     /// Wraps `buffers` in a guard, or allocates new ones for `None`. The guard releases the `need` admitted bytes, also if the
     /// allocation fails.
-    fn loan(
+    fn guard(
         &self,
         count: usize,
         class: usize,
         need: usize,
         buffers: Option<T>,
-    ) -> Result<Loan<'_, T>, Errno> {
+    ) -> Result<PoolGuard<'_, T>, Errno> {
         let is_new = buffers.is_none();
-        let mut loan = Loan { pool: self, class, need, buffers: buffers.unwrap_or_default() };
+        let mut guard = PoolGuard { pool: self, class, need, buffers: buffers.unwrap_or_default() };
         if is_new {
-            loan.buffers = T::new(count, capacity_of(class))?;
+            guard.buffers = T::new(count, capacity_of(class))?;
         }
-        Ok(loan)
+        Ok(guard)
     }
 
     /// Waits until the limit allows `bytes` more bytes, and counts them as in use.
     async fn wait_for(&self, rq: &Request, bytes: usize) -> Result<(), Errno> {
-        let turn = rq.submit(|token| {
+        let admitted = rq.submit(|token| {
             let mut state = self.0.lock();
-            let admitted = token.signal();
+            let signal = token.signal();
             if state.admit(bytes) {
                 drop(state);
-                drop(admitted);
+                drop(signal);
             } else {
-                state.waiting.push_back(Waiting::new(bytes, admitted));
+                state.waiting.push_back(Waiter::new(bytes, signal));
             }
             Ok(())
         });
-        turn.await.map(drop)
+        admitted.await.map(drop)
     }
 }
 
@@ -134,7 +134,7 @@ impl<T: Pooled> Shared<T> {
 
     /// Sets the pool's limit, and admits a request for `need` bytes. Returns `None` if the request has to wait, and `Some(None)`
     /// if it is admitted but the class has no free buffers.
-    fn try_take(&self, class: usize, count: usize, need: usize, limit: usize) -> Option<Option<T>> {
+    fn try_admit(&self, class: usize, count: usize, need: usize, limit: usize) -> Option<Option<T>> {
         let mut state = self.lock();
         state.limit = limit;
         if !state.admit(need) {
@@ -151,38 +151,38 @@ impl<T: Pooled> Shared<T> {
     /// Like [`Shared::pop`], for a caller that holds the mutex.
     fn pop_from(mut state: MutexGuard<'_, State<T>>, class: usize, count: usize) -> Option<T> {
         let buffers = state.pop_for(class, count);
-        let surplus = if buffers.is_none() { state.make_room() } else { Vec::new() };
+        let evicted = if buffers.is_none() { state.evict() } else { Vec::new() };
         // Unmapping is slow, so release the mutex first.
         drop(state);
-        drop(surplus);
+        drop(evicted);
         buffers
     }
 
     /// Returns a request's buffers to the pool, and wakes the waiting requests that fit now.
-    fn give_back(self: &Arc<Self>, class: usize, need: usize, buffers: T) {
+    fn release(self: &Arc<Self>, class: usize, need: usize, buffers: T) {
         let mut state = self.lock();
         state.in_use = state.in_use.saturating_sub(need);
         state.push(class, buffers);
-        let needs_thread = !state.has_thread && state.kept > 0;
-        state.has_thread |= needs_thread;
+        let needs_thread = !state.has_reclaim_thread && state.free_bytes > 0;
+        state.has_reclaim_thread |= needs_thread;
         let admitted = if state.waiting.is_empty() { Vec::new() } else { state.admit_waiting() };
         drop(state);
         drop(admitted);
         if needs_thread {
             let shared = Arc::clone(self);
             // Without the thread the memory stays allocated until the pool is dropped, or a later release starts the thread.
-            if spawn_thread("qbr-pool", move || shared.watch()).is_err() {
-                self.lock().has_thread = false;
+            if spawn_thread("qbr-pool", move || shared.reclaim()).is_err() {
+                self.lock().has_reclaim_thread = false;
             }
         }
     }
 
     /// The main loop of the reclaim thread. Ends when the pool has no memory left, or is dropped.
-    fn watch(&self) {
+    fn reclaim(&self) {
         let mut state = self.lock();
-        while !state.closed && (state.kept > 0 || state.in_use > 0) {
+        while !state.closed && (state.free_bytes > 0 || state.in_use > 0) {
             let (guard, timeout) =
-                self.closing.wait_timeout(state, PERIOD).unwrap_or_else(PoisonError::into_inner);
+                self.closing.wait_timeout(state, RECLAIM_INTERVAL).unwrap_or_else(PoisonError::into_inner);
             state = guard;
             if timeout.timed_out() {
                 let idle = state.take_idle();
@@ -192,20 +192,20 @@ impl<T: Pooled> Shared<T> {
                 state = self.lock();
             }
         }
-        state.has_thread = false;
+        state.has_reclaim_thread = false;
     }
 }
 
 /// Buffers from a pool. The drop returns them to the pool.
 #[derive(Debug)]
-pub struct Loan<'a, T: Pooled> {
+pub struct PoolGuard<'a, T: Pooled> {
     pool: &'a Pool<T>,
     class: usize,
     need: usize,
     buffers: T,
 }
 
-impl<T: Pooled> Deref for Loan<'_, T> {
+impl<T: Pooled> Deref for PoolGuard<'_, T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -213,15 +213,15 @@ impl<T: Pooled> Deref for Loan<'_, T> {
     }
 }
 
-impl<T: Pooled> DerefMut for Loan<'_, T> {
+impl<T: Pooled> DerefMut for PoolGuard<'_, T> {
     fn deref_mut(&mut self) -> &mut T {
         &mut self.buffers
     }
 }
 
-impl<T: Pooled> Drop for Loan<'_, T> {
+impl<T: Pooled> Drop for PoolGuard<'_, T> {
     fn drop(&mut self) {
-        self.pool.0.give_back(self.class, self.need, std::mem::take(&mut self.buffers));
+        self.pool.0.release(self.class, self.need, std::mem::take(&mut self.buffers));
     }
 }
 
@@ -235,49 +235,49 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    async fn take<'a>(
+    async fn acquire<'a>(
         pool: &'a Pool<ChildOperations>,
         rq: &Request,
         count: usize,
         bytes: usize,
-    ) -> Loan<'a, ChildOperations> {
-        match pool.take(count, bytes).unwrap() {
-            Some(loan) => loan,
-            None => pool.take_in_turn(rq, count, bytes).await.unwrap(),
+    ) -> PoolGuard<'a, ChildOperations> {
+        match pool.try_acquire(count, bytes).unwrap() {
+            Some(guard) => guard,
+            None => pool.acquire(rq, count, bytes).await.unwrap(),
         }
     }
 
-    fn kept(pool: &Pool<ChildOperations>) -> usize {
-        pool.0.lock().kept
+    fn free_bytes(pool: &Pool<ChildOperations>) -> usize {
+        pool.0.lock().free_bytes
     }
 
     #[test]
-    fn take_again_gets_the_same_memory() {
+    fn acquire_again_gets_the_same_memory() {
         let pool = Pool::<ChildOperations>::new();
         let address = |pool: &Pool<ChildOperations>| {
-            block_on(async |rq| take(pool, rq, 3, 5000).await.bytes(0, 1).as_ptr().addr()).unwrap()
+            block_on(async |rq| acquire(pool, rq, 3, 5000).await.bytes(0, 1).as_ptr().addr()).unwrap()
         };
         assert_eq!(address(&pool), address(&pool));
-        assert_eq!(kept(&pool), 3 * 8192);
+        assert_eq!(free_bytes(&pool), 3 * 8192);
     }
 
     #[test]
-    fn take_for_another_number_of_children_than_before_gets_as_many_lanes() {
+    fn acquire_for_another_number_of_children_than_before_gets_as_many_lanes() {
         let pool = Pool::<ChildOperations>::new();
-        let count = |want| block_on(async |rq| take(&pool, rq, want, 4096).await.count()).unwrap();
+        let count = |want| block_on(async |rq| acquire(&pool, rq, want, 4096).await.count()).unwrap();
         assert_eq!((count(2), count(3), count(2)), (2, 3, 2));
     }
 
     #[test]
-    fn take_beyond_the_limit_waits_for_its_turn() {
+    fn acquire_beyond_the_limit_waits_for_its_turn() {
         let pool = Pool::<ChildOperations>::new();
         let (send, receive) = mpsc::channel();
         thread::scope(|scope| {
             block_on(async |rq| {
-                let first = take(&pool, rq, 1, LIMIT_PER_BUFFER).await;
+                let first = acquire(&pool, rq, 1, LIMIT_PER_BUFFER).await;
                 let waiter = scope.spawn(|| {
                     block_on(async |rq| {
-                        let _second = take(&pool, rq, 1, 4096).await;
+                        let _second = acquire(&pool, rq, 1, 4096).await;
                         send.send(()).unwrap();
                     })
                 });
@@ -295,31 +295,31 @@ mod tests {
     }
 
     #[test]
-    fn take_of_more_than_the_limit_is_granted_alone() {
+    fn acquire_of_more_than_the_limit_is_granted_alone() {
         let pool = Pool::<ChildOperations>::new();
         let footprint =
-            block_on(async |rq| take(&pool, rq, 2, LIMIT_PER_BUFFER * 2).await.footprint()).unwrap();
+            block_on(async |rq| acquire(&pool, rq, 2, LIMIT_PER_BUFFER * 2).await.footprint()).unwrap();
         assert_eq!(footprint, LIMIT_PER_BUFFER * 4);
     }
 
     #[test]
-    fn take_without_memory_never_waits() {
+    fn acquire_without_memory_never_waits() {
         let pool = Pool::<ChildOperations>::new();
         block_on(async |rq| {
-            let _all = take(&pool, rq, 1, LIMIT_PER_BUFFER).await;
-            assert_eq!(pool.take_bare(1).unwrap().footprint(), 0);
+            let _all = acquire(&pool, rq, 1, LIMIT_PER_BUFFER).await;
+            assert_eq!(pool.acquire_empty(1).unwrap().footprint(), 0);
         })
         .unwrap();
     }
 
     #[test]
-    fn take_of_another_size_gives_up_what_is_kept_beyond_the_limit() {
+    fn acquire_of_another_size_gives_up_what_is_kept_beyond_the_limit() {
         let pool = Pool::<ChildOperations>::new();
         block_on(async |rq| {
-            drop(take(&pool, rq, 1, LIMIT_PER_BUFFER).await);
-            assert_eq!(kept(&pool), LIMIT_PER_BUFFER);
-            let _other = take(&pool, rq, 1, MIB).await;
-            assert_eq!(kept(&pool), 0);
+            drop(acquire(&pool, rq, 1, LIMIT_PER_BUFFER).await);
+            assert_eq!(free_bytes(&pool), LIMIT_PER_BUFFER);
+            let _other = acquire(&pool, rq, 1, MIB).await;
+            assert_eq!(free_bytes(&pool), 0);
         })
         .unwrap();
     }
@@ -328,15 +328,15 @@ mod tests {
     fn take_idle_takes_what_nobody_has_used_since_the_last_time() {
         let pool = Pool::<ChildOperations>::new();
         block_on(async |rq| {
-            let both = (take(&pool, rq, 1, MIB).await, take(&pool, rq, 1, MIB).await);
+            let both = (acquire(&pool, rq, 1, MIB).await, acquire(&pool, rq, 1, MIB).await);
             drop(both);
             assert_eq!(pool.0.lock().take_idle().len(), 0);
-            drop(take(&pool, rq, 1, MIB).await);
+            drop(acquire(&pool, rq, 1, MIB).await);
             // One of the two was used; the other one was not.
             assert_eq!(pool.0.lock().take_idle().len(), 1);
-            assert_eq!(kept(&pool), MIB);
+            assert_eq!(free_bytes(&pool), MIB);
             assert_eq!(pool.0.lock().take_idle().len(), 1);
-            assert_eq!(kept(&pool), 0);
+            assert_eq!(free_bytes(&pool), 0);
         })
         .unwrap();
     }
@@ -344,7 +344,7 @@ mod tests {
     #[test]
     fn drop_of_the_pool_ends_its_thread() {
         let pool = Pool::<ChildOperations>::new();
-        block_on(async |rq| drop(take(&pool, rq, 1, MIB).await)).unwrap();
+        block_on(async |rq| drop(acquire(&pool, rq, 1, MIB).await)).unwrap();
         let shared = Arc::downgrade(&pool.0);
         drop(pool);
         while shared.strong_count() > 0 {

@@ -33,24 +33,24 @@ pub(super) struct State<T> {
     pub(super) idle: [usize; CLASSES],
     /// The bytes that requests use, and the bytes in free buffers.
     pub(super) in_use: usize,
-    pub(super) kept: usize,
+    pub(super) free_bytes: usize,
     /// Bytes that requests may use together.
     pub(super) limit: usize,
     /// Requests that wait for memory, in FIFO order.
-    pub(super) waiting: VecDeque<Waiting>,
-    pub(super) has_thread: bool,
+    pub(super) waiting: VecDeque<Waiter>,
+    pub(super) has_reclaim_thread: bool,
     pub(super) closed: bool,
 }
 
 /// A request that waits for memory.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct Waiter {
     bytes: usize,
     /// Dropping the signal wakes the request.
     _admitted: Signal,
 }
 
-impl Waiting {
+impl Waiter {
     /// Dropping the result wakes the request.
     pub(super) fn new(bytes: usize, admitted: Signal) -> Self {
         Self { bytes, _admitted: admitted }
@@ -63,10 +63,10 @@ impl<T> Default for State<T> {
             free: std::array::from_fn(|_| Vec::new()),
             idle: [0; CLASSES],
             in_use: 0,
-            kept: 0,
+            free_bytes: 0,
             limit: 0,
             waiting: VecDeque::new(),
-            has_thread: false,
+            has_reclaim_thread: false,
             closed: false,
         }
     }
@@ -88,7 +88,7 @@ impl<T: Pooled> State<T> {
     }
 
     /// Admits the waiting requests that fit now, in FIFO order. Dropping the result wakes them.
-    pub(super) fn admit_waiting(&mut self) -> Vec<Waiting> {
+    pub(super) fn admit_waiting(&mut self) -> Vec<Waiter> {
         let mut admitted = Vec::new();
         while self.waiting.front().is_some_and(|first| self.has_room_for(first.bytes)) {
             if let Some(first) = self.waiting.pop_front() {
@@ -102,8 +102,8 @@ impl<T: Pooled> State<T> {
     /// Pops free buffers of a class.
     pub(super) fn pop(&mut self, class: usize) -> Option<T> {
         let buffers = self.free.get_mut(class)?.pop()?;
-        self.kept = self.kept.saturating_sub(buffers.footprint());
-        self.note_idle(class);
+        self.free_bytes = self.free_bytes.saturating_sub(buffers.footprint());
+        self.update_idle(class);
         Some(buffers)
     }
 
@@ -116,7 +116,7 @@ impl<T: Pooled> State<T> {
     /// Keeps buffers for the next request.
     pub(super) fn push(&mut self, class: usize, buffers: T) {
         if buffers.count() > 0 {
-            self.kept = self.kept.saturating_add(buffers.footprint());
+            self.free_bytes = self.free_bytes.saturating_add(buffers.footprint());
             if let Some(free) = self.free.get_mut(class) {
                 free.push(buffers);
             }
@@ -124,7 +124,7 @@ impl<T: Pooled> State<T> {
     }
 
     /// Lowers the idle count of a class to its number of free buffers.
-    fn note_idle(&mut self, class: usize) {
+    fn update_idle(&mut self, class: usize) {
         let free = self.free.get(class).map_or(0, Vec::len);
         if let Some(idle) = self.idle.get_mut(class) {
             *idle = free.min(*idle);
@@ -132,10 +132,10 @@ impl<T: Pooled> State<T> {
     }
 
     /// Removes free buffers, the largest first, until used and free memory together are within the limit. The caller drops them.
-    pub(super) fn make_room(&mut self) -> Vec<T> {
+    pub(super) fn evict(&mut self) -> Vec<T> {
         let mut dropped = Vec::new();
         for class in (1..CLASSES).rev() {
-            while self.in_use.saturating_add(self.kept) > self.limit {
+            while self.in_use.saturating_add(self.free_bytes) > self.limit {
                 let Some(buffers) = self.pop(class) else { break };
                 dropped.push(buffers);
             }
@@ -152,7 +152,7 @@ impl<T: Pooled> State<T> {
             *idle = free.len();
         }
         let bytes = taken.iter().map(T::footprint).fold(0, usize::saturating_add);
-        self.kept = self.kept.saturating_sub(bytes);
+        self.free_bytes = self.free_bytes.saturating_sub(bytes);
         taken
     }
 }
