@@ -7,12 +7,12 @@
 
 mod blocking;
 mod buffer;
-mod claims;
 mod error;
 mod join;
 mod memory;
 mod park;
 mod pool;
+mod range_lock;
 mod reader_count;
 mod request;
 mod rw_lock;
@@ -32,11 +32,11 @@ mod fake;
 
 pub use blocking::{spawn_blocking, spawn_waiting};
 pub use buffer::{Buffer, Lent};
-pub use claims::{Claim, Claims};
 pub use error::{set_error, HostError};
 pub use memory::trim_heap;
 pub use pool::{Pool, PoolGuard, Pooled};
 pub use qemu::Flags;
+pub use range_lock::{RangeGuard, RangeLock};
 pub use request::{block_on, Request};
 pub use rw_lock::{ReadGuard, ReadShare, RwLock, WriteGuard};
 pub use thread::{run_at_idle_priority, run_parallel, spawn as spawn_thread};

@@ -25,7 +25,7 @@ use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::owner::lock::{Event, State as Lock};
 use crate::driver::rbd::refusal::{self, Access};
 use crate::errno::{Errno, ToErrno};
-use crate::host::{spawn_blocking, spawn_waiting, Claims, Request};
+use crate::host::{spawn_blocking, spawn_waiting, RangeLock, Request};
 
 /// How long the other clients have to acknowledge `HeaderUpdate`, in milliseconds.
 const NOTIFY_TIMEOUT: u64 = 5000;
@@ -43,7 +43,7 @@ pub(super) struct Refresh {
     /// The last check that the image, or the snapshot, still exists.
     revalidation: Revalidation,
     /// Lets one request at a time reopen the parents.
-    reopening: Claims,
+    reopening: RangeLock,
     /// How many `HeaderUpdate` notifications of this client are in flight.
     notifying: AtomicU32,
 }
@@ -51,7 +51,14 @@ pub(super) struct Refresh {
 impl Refresh {
     pub(super) fn new(state: Arc<ImageState>, chain: Arc<Chain>, cache: Arc<Cache>) -> Self {
         let revalidation = Revalidation::new(Instant::now());
-        Self { state, chain, cache, revalidation, reopening: Claims::default(), notifying: AtomicU32::new(0) }
+        Self {
+            state,
+            chain,
+            cache,
+            revalidation,
+            reopening: RangeLock::default(),
+            notifying: AtomicU32::new(0),
+        }
     }
 
     /// Records that another client may have changed the header, the lock and the object map. Any thread; does not block.
@@ -213,7 +220,7 @@ impl Refresh {
     /// # Errors
     /// As [`Refresh::refresh`]; `ENOENT` if a parent names a removed image for longer than [`REOPEN_TIMEOUT`].
     pub(super) async fn reopen_parents(&self, rq: &Request) -> Result<(), Error> {
-        let _claim = self.reopening.claim(rq, 0..1).await?;
+        let _range_guard = self.reopening.lock(rq, 0..1).await?;
         loop {
             let mut guard = self.state.context().block_writes(rq).await?;
             let outdated_for = self.try_reopen_parents(rq, &mut guard).await?;

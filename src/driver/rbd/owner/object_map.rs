@@ -25,7 +25,7 @@ use crate::driver::rbd::format::features::Flags;
 use crate::driver::rbd::format::lock;
 use crate::driver::rbd::format::object_map::{self, ObjectMap, State};
 use crate::errno::Errno;
-use crate::host::{Claims, Request};
+use crate::host::{RangeLock, Request};
 
 /// The number of counters for writes in flight: enough that few requests share a counter.
 const COUNTERS: usize = 1024;
@@ -42,7 +42,7 @@ pub(crate) struct LockedMap {
     /// Whether an object that is absent in the map does not exist.
     is_valid: AtomicBool,
     /// Ranges of objects whose states are being updated.
-    changing: Claims,
+    changing: RangeLock,
     /// How many writes are in flight, by the numbers of their objects modulo [`COUNTERS`].
     in_flight: Arc<[AtomicU32; COUNTERS]>,
 }
@@ -116,7 +116,7 @@ impl LockedMap {
                 object,
                 states: RwLock::new(states),
                 is_valid: AtomicBool::new(is_valid),
-                changing: Claims::default(),
+                changing: RangeLock::default(),
                 in_flight: Arc::new([const { AtomicU32::new(0) }; COUNTERS]),
             })),
             Err(errno) if errno.code() == libc::ESHUTDOWN => Err(errno.into()),
@@ -165,7 +165,7 @@ impl LockedMap {
         rq: &Request,
         range: Range<u64>,
     ) -> Result<(), Error> {
-        let _claim = self.changing.claim(rq, range.clone()).await?;
+        let _range_guard = self.changing.lock(rq, range.clone()).await?;
         self.update(owner, rq, &range, State::Exists, None).await
     }
 
@@ -203,7 +203,7 @@ impl LockedMap {
         range: Range<u64>,
         remove: impl AsyncFnOnce(bool) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let _claim = self.changing.claim(rq, range.clone()).await?;
+        let _range_guard = self.changing.lock(rq, range.clone()).await?;
         self.update(owner, rq, &range, State::Pending, Some(State::Exists)).await?;
         // From here on no write of these objects is submitted.
         let overtakes = self.is_any_in_flight(&range);
@@ -212,7 +212,7 @@ impl LockedMap {
         self.update(owner, rq, &range, new, Some(State::Pending)).await
     }
 
-    /// Changes the states of objects that the caller has claimed: first in the cluster, then in memory.
+    /// Changes the states of objects that the caller has locked: first in the cluster, then in memory.
     async fn update(
         &self,
         owner: &Owner,

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::driver::rbd::error::Error;
 use crate::errno::{Errno, ToErrno};
-use crate::host::{Claims, Request};
+use crate::host::{RangeLock, Request};
 
 /// The shortest validity. In this time no client can flatten a parent, remove the grandparent's snapshot, and write to the grandparent: the
 /// monitors alone collect changes for 50 ms (`paxos_min_wait`).
@@ -26,7 +26,7 @@ const WATCHED: Duration = Duration::from_secs(5);
 pub(crate) struct Revalidation {
     last: Mutex<Check>,
     /// Lets one request at a time check for all.
-    checking: Claims,
+    checking: RangeLock,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -41,7 +41,7 @@ impl Revalidation {
     /// The caller has read the headers, beginning at `begun`.
     pub(crate) fn new(begun: Instant) -> Self {
         let last = Check { begun, deadline: deadline(begun, begun), result: Ok(()) };
-        Self { last: Mutex::new(last), checking: Claims::default() }
+        Self { last: Mutex::new(last), checking: RangeLock::default() }
     }
 
     /// Runs `check`, which reads the headers, and sets the next deadline.
@@ -70,7 +70,7 @@ impl Revalidation {
         if came < self.last().deadline {
             return Ok(());
         }
-        let _claim = self.checking.claim(rq, 0..1).await?;
+        let _range_guard = self.checking.lock(rq, 0..1).await?;
         let last = self.last();
         if last.begun >= came || Instant::now() < last.deadline {
             return Ok(last.result?);

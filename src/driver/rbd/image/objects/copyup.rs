@@ -26,7 +26,7 @@ use crate::driver::rbd::image::chain::{read_raw, Ancestry, Chain};
 use crate::driver::rbd::image::state::{ImageState, Purpose, WhenFull, WriteContext};
 use crate::driver::rbd::owner::snapshot_maps;
 use crate::errno::Errno;
-use crate::host::{Buffer, Claims, Pool, Request};
+use crate::host::{Buffer, Pool, RangeLock, Request};
 use crate::range::{as_len, as_u64, ByteRange};
 
 /// The most bytes of a parent that one operation reads. The client receives one piece while the OSD reads the next.
@@ -52,7 +52,7 @@ pub(crate) struct Copyup {
     chain: Arc<Chain>,
     sender: Arc<Sender>,
     /// The objects that are being copied up.
-    claims: Claims,
+    locks: RangeLock,
     generations: Generations,
     /// Buffers for parent data. A request takes them after the bounce buffer of its write, and before those of the chain.
     buffers: Pool<Buffer>,
@@ -60,8 +60,8 @@ pub(crate) struct Copyup {
 
 impl Copyup {
     pub(super) fn new(state: Arc<ImageState>, chain: Arc<Chain>, sender: Arc<Sender>) -> Self {
-        let (claims, generations, buffers) = Default::default();
-        Self { state, chain, sender, claims, generations, buffers }
+        let (locks, generations, buffers) = Default::default();
+        Self { state, chain, sender, locks, generations, buffers }
     }
 
     /// The number of the newest copyup.
@@ -88,10 +88,10 @@ impl Copyup {
         miss: Miss,
     ) -> Result<(), Error> {
         let (object, pool) = (range.object, context.pool(miss.when_full));
-        let _claim = match miss.purpose {
-            Purpose::Write => Some(self.claims.claim(rq, one(object)).await?),
-            // The owner of the claim may be waiting for space. Then both requests copy the object, as two clients would.
-            Purpose::Discard => self.claims.try_claim(one(object)),
+        let _range_guard = match miss.purpose {
+            Purpose::Write => Some(self.locks.lock(rq, one(object)).await?),
+            // The holder of the lock may be waiting for space. Then both requests copy the object, as two clients would.
+            Purpose::Discard => self.locks.try_lock(one(object)),
         };
         let change_existing = async || self.change_existing(rq, context, pool, range, change).await;
         let is_copied = self.generations.is_newer(object, miss.generation) && !context.is_absent(object);
@@ -164,7 +164,7 @@ impl Copyup {
         context: &WriteContext,
         object: u64,
     ) -> Result<(), Error> {
-        let _claim = self.claims.claim(rq, one(object)).await?;
+        let _range_guard = self.locks.lock(rq, one(object)).await?;
         let content = self.read_parent(rq, &self.chain.ancestry(), object, 0..0).await?;
         self.create_for_snapshots(rq, context, WhenFull::Wait, object, content).await
     }

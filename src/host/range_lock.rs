@@ -12,24 +12,24 @@ use crate::errno::Errno;
 
 /// The locked ranges, and the requests that wait.
 #[derive(Debug, Default)]
-pub struct Claims(Mutex<State>);
+pub struct RangeLock(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    taken: Vec<Range<u64>>,
+    held: Vec<Range<u64>>,
     /// Dropping a signal wakes its request, which then tries again.
     waiting: Vec<Signal>,
 }
 
 /// Holds a range until it is dropped.
 #[derive(Debug)]
-pub struct Claim<'a> {
-    claims: &'a Claims,
+pub struct RangeGuard<'a> {
+    ranges: &'a RangeLock,
     range: Range<u64>,
 }
 
-impl Claims {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl RangeLock {
+    fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -37,51 +37,51 @@ impl Claims {
     ///
     /// # Errors
     /// `ENOMEM`.
-    pub async fn claim(&self, rq: &Request, range: Range<u64>) -> Result<Claim<'_>, Errno> {
+    pub async fn lock(&self, rq: &Request, range: Range<u64>) -> Result<RangeGuard<'_>, Errno> {
         loop {
-            let mut is_taken = false;
-            let turn = rq.submit(|token| {
-                let mut state = self.lock();
+            let mut is_acquired = false;
+            let woken = rq.submit(|token| {
+                let mut state = self.state();
                 let signal = token.signal();
-                if state.is_taken(&range) {
+                if state.is_held(&range) {
                     state.waiting.push(signal);
                 } else {
-                    state.taken.push(range.clone());
-                    is_taken = true;
+                    state.held.push(range.clone());
+                    is_acquired = true;
                     drop(state);
                     drop(signal);
                 }
                 Ok(())
             });
-            turn.await?;
-            if is_taken {
-                return Ok(Claim { claims: self, range });
+            woken.await?;
+            if is_acquired {
+                return Ok(RangeGuard { ranges: self, range });
             }
         }
     }
 
     /// Locks a range; `None` if another request holds an overlapping range.
-    pub fn try_claim(&self, range: Range<u64>) -> Option<Claim<'_>> {
-        let mut state = self.lock();
-        if state.is_taken(&range) {
+    pub fn try_lock(&self, range: Range<u64>) -> Option<RangeGuard<'_>> {
+        let mut state = self.state();
+        if state.is_held(&range) {
             return None;
         }
-        state.taken.push(range.clone());
-        Some(Claim { claims: self, range })
+        state.held.push(range.clone());
+        Some(RangeGuard { ranges: self, range })
     }
 }
 
 impl State {
-    fn is_taken(&self, range: &Range<u64>) -> bool {
-        self.taken.iter().any(|other| other.start < range.end && range.start < other.end)
+    fn is_held(&self, range: &Range<u64>) -> bool {
+        self.held.iter().any(|other| other.start < range.end && range.start < other.end)
     }
 }
 
-impl Drop for Claim<'_> {
+impl Drop for RangeGuard<'_> {
     fn drop(&mut self) {
-        let mut state = self.claims.lock();
-        if let Some(index) = state.taken.iter().position(|range| *range == self.range) {
-            state.taken.swap_remove(index);
+        let mut state = self.ranges.state();
+        if let Some(index) = state.held.iter().position(|range| *range == self.range) {
+            state.held.swap_remove(index);
         }
         let waiting = std::mem::take(&mut state.waiting);
         drop(state);
@@ -96,20 +96,20 @@ mod tests {
     use std::sync::mpsc;
 
     #[test]
-    fn claim_of_a_taken_range_waits_and_others_do_not() {
-        let claims = Claims::default();
+    fn lock_of_a_held_range_waits_and_others_do_not() {
+        let ranges = RangeLock::default();
         let (send, receive) = mpsc::channel();
         std::thread::scope(|scope| {
             block_on(async |rq| {
-                let first = claims.claim(rq, 2..5).await.unwrap();
-                drop(claims.claim(rq, 5..6).await.unwrap());
+                let first = ranges.lock(rq, 2..5).await.unwrap();
+                drop(ranges.lock(rq, 5..6).await.unwrap());
                 let second = scope.spawn(|| {
                     block_on(async |rq| {
-                        let _claim = claims.claim(rq, 4..9).await.unwrap();
+                        let _guard = ranges.lock(rq, 4..9).await.unwrap();
                         send.send(()).unwrap();
                     })
                 });
-                while claims.lock().waiting.is_empty() {
+                while ranges.state().waiting.is_empty() {
                     std::thread::yield_now();
                 }
                 assert!(receive.try_recv().is_err());
