@@ -11,7 +11,7 @@ use super::guard::{self, Explain};
 use crate::abi::{BlockReopenQueue, QBR_BLOCK_DATA, QBR_BLOCK_ZERO};
 use crate::driver::quorum::{permissions, Error as QuorumError, Options, Quorum};
 use crate::errno::Errno;
-use crate::host::graph::{gather_children_options, Child, Length, Permissions};
+use crate::host::graph::{gather_children_options, Child, NewLength, Permissions};
 use crate::host::options::{array_entries, take_from_qdict};
 use crate::host::qemu::Bs;
 use crate::host::HostError;
@@ -169,7 +169,7 @@ pub unsafe extern "C" fn qbr_quorum_co_truncate(
         let bytes = ByteRange::new(0, offset)?.bytes();
         // SAFETY: the block layer passes a valid node.
         let bs = unsafe { Bs::from_raw(arg::not_null(bs)?) };
-        quorum.truncate(rq, bs, Length { bytes, exact, preallocation: prealloc, flags }).await.map(|()| 0)
+        quorum.truncate(rq, bs, NewLength { bytes, exact, preallocation: prealloc, flags }).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node, and its errp.
     unsafe { guard::request_errp(c"qbr_quorum_co_truncate", bs, errp, body) }

@@ -22,7 +22,7 @@ use crate::host::image::{
     rbd_info, secret_base64, set_cluster_size, snapshot_name, snapshot_table, RbdEncryption,
 };
 use crate::host::options::{from_create_options, put_into_qdict, take_from_qdict, CreateOpts};
-use crate::host::qemu::{report_error, Bs, Drained};
+use crate::host::qemu::{report_error, Bs, DrainedSection};
 use crate::host::{set_error, Flags, HostError};
 use crate::iov::GuestIov;
 use crate::options::OptionMap;
@@ -492,7 +492,7 @@ pub unsafe extern "C" fn qbr_rbd_co_block_status(
 ///
 /// # Safety
 /// `bs` is NULL, or a node that is valid until the result is dropped.
-unsafe fn drain(bs: *mut BlockDriverState) -> Option<Drained> {
+unsafe fn drain(bs: *mut BlockDriverState) -> Option<DrainedSection> {
     // SAFETY: the caller's promise.
     NonNull::new(bs).map(|bs| unsafe { Bs::from_raw(bs) }.drain())
 }

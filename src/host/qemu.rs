@@ -102,10 +102,10 @@ impl Bs {
 
     /// Drains the node: waits for the requests of all its parents, and blocks new requests until the result is dropped. Main
     /// loop, outside of coroutines.
-    pub fn drain(self) -> Drained {
+    pub fn drain(self) -> DrainedSection {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_bs_drained_begin(self.as_raw()) }
-        Drained(self)
+        DrainedSection(self)
     }
 
     /// Sets the node's request limits in the block layer.
@@ -164,9 +164,9 @@ impl Bs {
 /// A drained section of a node. The drop ends the section.
 #[derive(Debug)]
 #[must_use = "requests come again when it is dropped"]
-pub struct Drained(Bs);
+pub struct DrainedSection(Bs);
 
-impl Drop for Drained {
+impl Drop for DrainedSection {
     fn drop(&mut self) {
         // SAFETY: `Bs::drain` has started the section, and the service has kept the node alive since.
         unsafe { raw::qbr_host_bs_drained_end(self.0.as_raw()) }

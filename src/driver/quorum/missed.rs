@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::record::{Limits, Record, Section};
-use crate::host::graph::{Child, Image};
+use crate::host::graph::{Child, ImageId};
 use crate::range::ByteRange;
 
 /// Up to this many missed ranges of a child are recorded exactly. Each takes at most about 40 bytes.
@@ -47,7 +47,7 @@ struct State {
 struct ChildImage {
     child: Child,
     /// The image that the child had when the mutex was last locked.
-    image: Image,
+    image: ImageId,
     /// Whether the child's next image is a copy of the whole quorum node.
     copy_follows: bool,
 }
@@ -56,7 +56,7 @@ impl ChildImage {
     /// Whether a copy of the whole node has replaced the image. Any other new image is an overlay on the old one, or a copy of the old one,
     /// and lacks the same ranges.
     fn was_replaced_by_copy(&mut self) -> bool {
-        let old = mem::replace(&mut self.image, self.child.image());
+        let old = mem::replace(&mut self.image, self.child.image_id());
         mem::take(&mut self.copy_follows) && old != self.image
     }
 }
@@ -78,7 +78,7 @@ impl State {
     /// Records that the child has missed a change of a range, which is not empty.
     fn add(&mut self, child: Child, range: ByteRange, is_write: bool) {
         if self.missed.ranges(child).is_none() {
-            self.images.push(ChildImage { child, image: child.image(), copy_follows: false });
+            self.images.push(ChildImage { child, image: child.image_id(), copy_follows: false });
         }
         self.missed.add(child, range);
         if is_write {

@@ -7,7 +7,7 @@ use super::error::Error;
 use super::io::event_of;
 use super::state::Quorum;
 use crate::errno::Errno;
-use crate::host::graph::{Child, Length, QuorumOp};
+use crate::host::graph::{Child, NewLength, QuorumOp};
 use crate::host::qemu::Bs;
 use crate::host::Request;
 use crate::range::ByteRange;
@@ -18,7 +18,7 @@ impl Quorum {
     /// # Errors
     /// The error of the first child that failed, with the child's name.
     // DIVERGES: a quorum can be resized; the C driver can't.
-    pub async fn truncate(&self, rq: &Request, bs: Bs, length: Length) -> Result<(), Error> {
+    pub async fn truncate(&self, rq: &Request, bs: Bs, length: NewLength) -> Result<(), Error> {
         // Use the node's length: a failed write may have grown some children.
         let old = bs.known_length();
         let is_shrink = length.bytes < old;
@@ -67,8 +67,8 @@ impl Quorum {
 }
 
 /// A length without preallocation and flags.
-fn exactly(bytes: i64) -> Length {
-    Length { bytes, exact: true, preallocation: 0, flags: 0 }
+fn exactly(bytes: i64) -> NewLength {
+    NewLength { bytes, exact: true, preallocation: 0, flags: 0 }
 }
 
 /// Restores a child to the quorum's length `old`, if an earlier failure has left it with another. Before a shrink, tests whether
@@ -90,7 +90,7 @@ fn prepare(child: Child, old: i64, is_shrink: bool) -> Result<(), Failure> {
 }
 
 /// Resizes one child.
-fn resize(child: Child, length: Length) -> Result<(), Failure> {
+fn resize(child: Child, length: NewLength) -> Result<(), Failure> {
     child.truncate(length).map_err(|(errno, error)| Failure {
         child,
         errno,
@@ -107,16 +107,16 @@ struct Failure {
 
 impl Failure {
     /// Converts this to the error of the whole resize. `outcome` describes the state of the children.
-    fn of(self, length: Length, outcome: String) -> Error {
+    fn of(self, length: NewLength, outcome: String) -> Error {
         Error::Resize { bytes: length.bytes, reason: self.reason, outcome, errno: self.errno }
     }
 }
 
 /// Resizes the children in order, and stops when fewer than `needed` can still succeed. Returns the resized children and the
 /// failures.
-fn resize_each(children: &[Child], length: Length, needed: usize) -> (Vec<Child>, Vec<Failure>) {
+fn resize_each(children: &[Child], length: NewLength, needed: usize) -> (Vec<Child>, Vec<Failure>) {
     // All children must have the same length, so none may be longer than asked for.
-    let length = Length { exact: true, ..length };
+    let length = NewLength { exact: true, ..length };
     let (mut done, mut failures) = (Vec::new(), Vec::new());
     for child in children {
         if children.len().saturating_sub(failures.len()) < needed {
@@ -132,7 +132,7 @@ fn resize_each(children: &[Child], length: Length, needed: usize) -> (Vec<Child>
 
 /// Restores the old length of the resized children, and of the failed children, which may have been resized nevertheless. Returns
 /// a description of the outcome for the error message.
-fn put_back(done: &[Child], failures: &[Failure], length: Length, old: i64) -> String {
+fn put_back(done: &[Child], failures: &[Failure], length: NewLength, old: i64) -> String {
     let changed = || done.iter().copied().chain(failures.iter().map(|failure| failure.child));
     let stuck: Vec<String> = changed()
         .filter_map(|child| resize(child, exactly(old)).err())

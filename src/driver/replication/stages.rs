@@ -80,7 +80,7 @@ impl Replication {
     // DIVERGES: with another disk in between a checkpoint or stop is refused; the C driver empties the wrong disks.
     fn check_chain(&self, bs: Bs) -> Result<Child, Error> {
         let hidden = self.held().hidden.ok_or(Errno::ENOMEDIUM)?;
-        if bs.is_behind(hidden) {
+        if bs.is_hidden_disk(hidden) {
             return Ok(hidden);
         }
         let error = Error::Disks("The active disk has another backing file than at the start");
@@ -229,7 +229,7 @@ impl Replication {
         if let Some(blocker) = blocker {
             blocker.unblock();
         }
-        let is_the_chain = hidden.is_none_or(|hidden| bs.is_behind(hidden));
+        let is_the_chain = hidden.is_none_or(|hidden| bs.is_hidden_disk(hidden));
         let children: Vec<Child> = secondary.into_iter().chain(hidden).collect();
         if !children.is_empty() {
             bs.detach_disks(&children);

@@ -21,7 +21,7 @@ impl Bs {
     /// # Safety
     /// The caller is in the main loop. `options` is a valid dictionary that nobody else uses during the call.
     pub unsafe fn open_child(self, options: NonNull<QDict>, name: &str) -> Result<Child, HostError> {
-        attached(|errp| {
+        child_or_error(|errp| {
             let name = c_text(name);
             // SAFETY: the caller's promise; the name lives until the call returns.
             unsafe {
@@ -44,7 +44,7 @@ impl Bs {
     /// # Safety
     /// As for [`Bs::open_child`].
     pub unsafe fn open_filtered(self, options: NonNull<QDict>) -> Result<Child, HostError> {
-        attached(|errp| {
+        child_or_error(|errp| {
             // SAFETY: the caller's promise.
             unsafe { raw::qbr_host_filtered_open(self.as_raw(), options.as_ptr(), errp) }
         })
@@ -62,7 +62,7 @@ impl Bs {
         node: NonNull<BlockDriverState>,
         name: &str,
     ) -> Result<Child, HostError> {
-        attached(|errp| {
+        child_or_error(|errp| {
             let name = c_text(name);
             // SAFETY: the caller's promise; the name lives until the call returns.
             unsafe {
@@ -98,7 +98,7 @@ impl Bs {
 }
 
 /// Calls a service that returns a child or sets an error.
-fn attached(service: impl FnOnce(*mut *mut raw::Error) -> *mut BdrvChild) -> Result<Child, HostError> {
+fn child_or_error(service: impl FnOnce(*mut *mut raw::Error) -> *mut BdrvChild) -> Result<Child, HostError> {
     let mut error = ptr::null_mut();
     let child = service(&raw mut error);
     // SAFETY: the service passes the ownership of any error to its caller.

@@ -25,11 +25,11 @@ unsafe impl Sync for Child {}
 
 /// Identifies the image of a child. The value changes when another node replaces the child's node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Image(usize);
+pub struct ImageId(usize);
 
 /// The arguments of a truncate.
 #[derive(Debug, Clone, Copy)]
-pub struct Length {
+pub struct NewLength {
     /// The new length in bytes.
     pub bytes: i64,
     /// Whether the child must have exactly this length; otherwise it may be longer.
@@ -50,9 +50,9 @@ pub struct Permissions {
 }
 
 /// A drained section of a child. The drop ends the section, also during a panic.
-struct Drained(Child);
+struct DrainedSection(Child);
 
-impl Drained {
+impl DrainedSection {
     fn begin(child: Child) -> Self {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_child_drained_begin(child.as_raw()) }
@@ -60,7 +60,7 @@ impl Drained {
     }
 }
 
-impl Drop for Drained {
+impl Drop for DrainedSection {
     fn drop(&mut self) {
         // SAFETY: `begin` has started the section, and the child is still attached.
         unsafe { raw::qbr_host_child_drained_end(self.0.as_raw()) }
@@ -89,7 +89,7 @@ impl Child {
         // SAFETY: valid by the constructor's contract.
         let name = unsafe { raw::qbr_host_child_name(self.as_raw()) };
         // SAFETY: the string is valid as long as the child.
-        unsafe { owned(name) }
+        unsafe { copy_string(name) }
     }
 
     /// The name of the child's node.
@@ -98,7 +98,7 @@ impl Child {
         // SAFETY: valid by the constructor's contract.
         let name = unsafe { raw::qbr_host_child_node_name(self.as_raw()) };
         // SAFETY: the string is valid until the next graph change.
-        unsafe { owned(name) }
+        unsafe { copy_string(name) }
     }
 
     /// The length of the child's node in bytes, as the block layer has cached it: a multiple of 512. Does no I/O.
@@ -110,9 +110,9 @@ impl Child {
 
     /// The identity of the child's current image.
     #[must_use]
-    pub fn image(self) -> Image {
+    pub fn image_id(self) -> ImageId {
         // SAFETY: valid by the constructor's contract.
-        Image(unsafe { raw::qbr_host_child_image(self.as_raw()) }.addr())
+        ImageId(unsafe { raw::qbr_host_child_image(self.as_raw()) }.addr())
     }
 
     /// The request flags that the child's node supports.
@@ -155,7 +155,7 @@ impl Child {
     /// Runs `work` while the child's node and all nodes above it are drained. `work` must not detach the child. Call this in the
     /// main loop, which may process events meanwhile.
     pub fn drained<T>(self, work: impl FnOnce() -> T) -> T {
-        let _section = Drained::begin(self);
+        let _section = DrainedSection::begin(self);
         work()
     }
 
@@ -167,7 +167,9 @@ impl Child {
     pub fn read(self, to: GuestPart<'_>, range: ByteRange) -> Result<(), Errno> {
         let (qiov, skip) = to.as_raw();
         // SAFETY: child and vector are valid until the call returns, and the block layer stays within the vector.
-        done(unsafe { raw::qbr_host_child_read(self.as_raw(), range.offset(), range.bytes(), qiov, skip, 0) })
+        to_result(unsafe {
+            raw::qbr_host_child_read(self.as_raw(), range.offset(), range.bytes(), qiov, skip, 0)
+        })
     }
 
     /// Writes guest memory. The coroutine may sleep.
@@ -178,7 +180,7 @@ impl Child {
     pub fn write(self, from: GuestPart<'_>, range: ByteRange, flags: u32) -> Result<(), Errno> {
         let (qiov, skip) = from.as_raw();
         // SAFETY: as in `read`.
-        done(unsafe {
+        to_result(unsafe {
             raw::qbr_host_child_write(self.as_raw(), range.offset(), range.bytes(), qiov, skip, flags)
         })
     }
@@ -188,7 +190,7 @@ impl Child {
     /// # Errors
     /// The child's.
     pub fn write_zeroes(self, range: ByteRange, flags: u32) -> Result<(), Errno> {
-        let mut io = QbrChildIo { op: raw::QBR_CHILD_WRITE_ZEROES, flags, ..of_range(range) };
+        let mut io = QbrChildIo { op: raw::QBR_CHILD_WRITE_ZEROES, flags, ..range_io(range) };
         self.run(&mut io).map(drop)
     }
 
@@ -197,7 +199,7 @@ impl Child {
     /// # Errors
     /// The child's.
     pub fn discard(self, range: ByteRange) -> Result<(), Errno> {
-        let mut io = QbrChildIo { op: raw::QBR_CHILD_DISCARD, ..of_range(range) };
+        let mut io = QbrChildIo { op: raw::QBR_CHILD_DISCARD, ..range_io(range) };
         self.run(&mut io).map(drop)
     }
 
@@ -207,15 +209,15 @@ impl Child {
     /// # Errors
     /// The child's.
     pub fn allocated_above(self, base: Self, range: ByteRange) -> Result<(bool, i64), Errno> {
-        let mut reach = 0;
+        let mut pnum = 0;
         let mut io = QbrChildIo {
             op: raw::QBR_CHILD_ALLOCATED_ABOVE,
             base: base.as_raw(),
-            pnum: &raw mut reach,
-            ..of_range(range)
+            pnum: &raw mut pnum,
+            ..range_io(range)
         };
         let answer = self.run(&mut io)?;
-        Ok((answer > 0, reach))
+        Ok((answer > 0, pnum))
     }
 
     /// The child's length in bytes. The coroutine may sleep.
@@ -231,24 +233,24 @@ impl Child {
     /// # Errors
     /// The child's.
     pub fn block_status(self, mode: u32, range: ByteRange) -> Result<(i32, i64), Errno> {
-        let mut reach = 0;
+        let mut pnum = 0;
         let mut io = QbrChildIo {
             op: raw::QBR_CHILD_BLOCK_STATUS,
             flags: mode,
             offset: range.offset(),
             bytes: range.bytes(),
-            pnum: &raw mut reach,
+            pnum: &raw mut pnum,
             ..QbrChildIo::default()
         };
         let status = self.run(&mut io)?;
-        Ok((i32::try_from(status).unwrap_or(0), reach))
+        Ok((i32::try_from(status).unwrap_or(0), pnum))
     }
 
     /// Sets the child's length. The coroutine may sleep.
     ///
     /// # Errors
     /// The child's errno and message.
-    pub fn truncate(self, length: Length) -> Result<(), (Errno, HostError)> {
+    pub fn truncate(self, length: NewLength) -> Result<(), (Errno, HostError)> {
         let mut error = ptr::null_mut();
         let mut io = QbrChildIo {
             op: raw::QBR_CHILD_TRUNCATE,
@@ -275,21 +277,21 @@ impl Child {
 
 /// Converts the return value of a read or write.
 #[inline]
-fn done(ret: c_int) -> Result<(), Errno> {
+fn to_result(ret: c_int) -> Result<(), Errno> {
     if ret >= 0 {
         return Ok(());
     }
-    Err(failed(ret))
+    Err(to_errno(ret))
 }
 
 /// A separate function keeps the error path out of the inlined fast path.
 #[cold]
-fn failed(ret: c_int) -> Errno {
+fn to_errno(ret: c_int) -> Errno {
     Errno::from_code(ret.saturating_neg())
 }
 
 /// A descriptor with only the offset and length set.
-fn of_range(range: ByteRange) -> QbrChildIo {
+fn range_io(range: ByteRange) -> QbrChildIo {
     QbrChildIo { offset: range.offset(), bytes: range.bytes(), ..QbrChildIo::default() }
 }
 
@@ -297,7 +299,7 @@ fn of_range(range: ByteRange) -> QbrChildIo {
 ///
 /// # Safety
 /// `text` is NULL or a valid string.
-unsafe fn owned(text: *const c_char) -> String {
+unsafe fn copy_string(text: *const c_char) -> String {
     if text.is_null() {
         return String::new();
     }

@@ -13,7 +13,7 @@ mod operations;
 pub mod replication;
 
 pub use attach::gather_children_options;
-pub use child::{Child, Image, Length, Permissions};
+pub use child::{Child, ImageId, NewLength, Permissions};
 pub use event::{QuorumEvent, QuorumOp};
 pub use locked::GraphLocked;
 pub use operations::{ChildOperations, Op};

@@ -56,7 +56,7 @@ mod models {
     /// A request whose owner starts two operations and sleeps until both have ended.
     struct Model {
         park: Park,
-        join: OperationCount,
+        count: OperationCount,
         done: [AtomicBool; 2],
         wakes: AtomicUsize,
         owner: thread::Thread,
@@ -72,7 +72,7 @@ mod models {
 
         fn operation(&self, index: usize) {
             self.done[index].store(true, Ordering::Relaxed);
-            if self.join.end() {
+            if self.count.end() {
                 self.complete();
             }
         }
@@ -84,13 +84,13 @@ mod models {
         builder.check(move || {
             let model = Arc::new(Model {
                 park: Park::new(),
-                join: OperationCount::new(),
+                count: OperationCount::new(),
                 done: [AtomicBool::new(false), AtomicBool::new(false)],
                 wakes: AtomicUsize::new(0),
                 owner: thread::current(),
             });
             let mut parks = 0;
-            model.join.begin(2);
+            model.count.begin(2);
             let mut threads = Vec::new();
             for index in 0..2 {
                 if index < inside_start {
@@ -100,14 +100,14 @@ mod models {
                 let model = Arc::clone(&model);
                 threads.push(thread::spawn(move || model.operation(index)));
             }
-            if !model.join.only_starter_left() {
+            if !model.count.only_starter_left() {
                 model.park.begin_operation();
-                if model.join.end() {
+                if model.count.end() {
                     model.complete();
                 }
                 loop {
                     model.park.begin_poll();
-                    if model.join.all_ended() {
+                    if model.count.all_ended() {
                         break;
                     }
                     if model.park.try_park() {

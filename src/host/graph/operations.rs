@@ -55,21 +55,21 @@ struct Slot {
     io: UnsafeCell<QbrChildIo>,
     result: AtomicI64,
     /// Valid while the operation is in flight.
-    run: AtomicPtr<Run>,
+    group: AtomicPtr<Group>,
     /// The next slot in the queue of operations that have not started.
     next: AtomicPtr<Slot>,
 }
 
 /// The state that the operations of one [`ChildOperations::run`] share.
 #[derive(Debug)]
-struct Run {
-    join: OperationCount,
+struct Group {
+    pending: OperationCount,
     /// Valid while operations are in flight: `host::block_on` waits for them.
     request: AtomicPtr<Request>,
     /// The event to send if a child fails. Written only while no operation is in flight.
     event: UnsafeCell<Option<QuorumEvent>>,
     /// The head of the queue of operations to be started.
-    waiting: AtomicPtr<Slot>,
+    queued: AtomicPtr<Slot>,
     /// The slot whose operation was started last, while `start` is running. If a completion finds its own slot here, its
     /// coroutine has not yielded.
     starting: AtomicPtr<Slot>,
@@ -77,7 +77,7 @@ struct Run {
 
 /// Buffers and state for one operation on each child. A pool reuses them.
 #[derive(Debug, Default)]
-pub struct ChildOperations(Option<Box<Set>>);
+pub struct ChildOperations(Option<Box<Inner>>);
 
 /// The heap allocation that operations in flight point to.
 ///
@@ -85,8 +85,8 @@ pub struct ChildOperations(Option<Box<Set>>);
 /// While operations are in flight, [`ChildOperations::run`] borrows this value or has leaked it. So it neither moves nor is
 /// freed.
 #[derive(Debug)]
-struct Set {
-    run: Run,
+struct Inner {
+    group: Group,
     slots: Vec<Slot>,
     memory: Memory,
     /// The size of each slot's buffer in bytes.
@@ -116,22 +116,22 @@ impl ChildOperations {
     ) -> Result<(), Errno> {
         // The slots must stay untouched until all operations have completed, even if this future is dropped.
         let guard = LeakOnDrop(self);
-        let Some(set) = guard.0 .0.as_deref() else { return Err(Errno::EINVAL) };
+        let Some(inner) = guard.0 .0.as_deref() else { return Err(Errno::EINVAL) };
         let private = matches!(op, Op::Read | Op::Copy { .. });
-        if children.len() > set.slots.len() || (private && range.len() > set.capacity) {
+        if children.len() > inner.slots.len() || (private && range.len() > inner.capacity) {
             guard.disarm();
             return Err(Errno::EINVAL);
         }
         // SAFETY: no operation is in flight, so this function has exclusive access.
-        unsafe { set.run.event.get().write(event) }
+        unsafe { inner.group.event.get().write(event) }
         let chosen = (0..children.len()).filter(|index| wanted(*index));
         if let Some(last) = chosen.clone().next_back() {
-            set.run.request.store(ptr::from_ref(rq).cast_mut(), Ordering::Relaxed);
-            set.run.join.begin(chosen.count().saturating_sub(1));
-            set.queue(children, op, range, |index| index < last && wanted(index));
-            set.run.start();
-            set.run_here(children, op, range, last);
-            set.run.all_ended(rq).await;
+            inner.group.request.store(ptr::from_ref(rq).cast_mut(), Ordering::Relaxed);
+            inner.group.pending.begin(chosen.count().saturating_sub(1));
+            inner.queue(children, op, range, |index| index < last && wanted(index));
+            inner.group.start();
+            inner.run_here(children, op, range, last);
+            inner.group.all_ended(rq).await;
         }
         guard.disarm();
         Ok(())
@@ -142,18 +142,18 @@ impl ChildOperations {
     /// # Errors
     /// The child's error.
     pub fn result(&self, slot: usize) -> Result<i64, Errno> {
-        let slot = self.0.as_ref().and_then(|set| set.slots.get(slot));
+        let slot = self.0.as_ref().and_then(|inner| inner.slots.get(slot));
         Errno::check(slot.map_or(0, |slot| slot.result.load(Ordering::Relaxed)))
     }
 
     /// The first `bytes` bytes of a slot's buffer; empty if the buffer is shorter.
     #[must_use]
     pub fn bytes(&self, slot: usize, bytes: usize) -> &[u8] {
-        let Some(set) = &self.0 else { return &[] };
-        if slot >= set.slots.len() || bytes > set.capacity {
+        let Some(inner) = &self.0 else { return &[] };
+        if slot >= inner.slots.len() || bytes > inner.capacity {
             return &[];
         }
-        let start = set.memory.base().as_ptr().wrapping_add(slot.saturating_mul(set.capacity));
+        let start = inner.memory.base().as_ptr().wrapping_add(slot.saturating_mul(inner.capacity));
         // Neither the guest nor a child can write here: the memory is private, and no operation is in flight during this borrow.
         #[expect(clippy::disallowed_methods, reason = "private memory")]
         // SAFETY: within the mapping of `count * capacity` bytes, which was initialised by the system; see above.
@@ -164,13 +164,13 @@ impl ChildOperations {
 
     /// Copies `bytes` bytes at offset `at` from one slot's buffer to the same offset in another slot's buffer.
     pub fn copy(&mut self, from: usize, to: usize, at: usize, bytes: usize) {
-        let Some(set) = &mut self.0 else { return };
-        let fits = at.checked_add(bytes).is_some_and(|end| end <= set.capacity);
-        if from == to || from.max(to) >= set.slots.len() || !fits {
+        let Some(inner) = &mut self.0 else { return };
+        let fits = at.checked_add(bytes).is_some_and(|end| end <= inner.capacity);
+        if from == to || from.max(to) >= inner.slots.len() || !fits {
             return;
         }
         let place = |slot: usize| {
-            set.memory.base().as_ptr().wrapping_add(slot.saturating_mul(set.capacity).saturating_add(at))
+            inner.memory.base().as_ptr().wrapping_add(slot.saturating_mul(inner.capacity).saturating_add(at))
         };
         // SAFETY: both ranges are within the mapping, and in different slots. The mutable borrow excludes all other access.
         unsafe { place(to).copy_from_nonoverlapping(place(from), bytes) }
@@ -182,27 +182,27 @@ impl Pooled for ChildOperations {
         let mut slots = Vec::new();
         slots.try_reserve_exact(count).map_err(|_| Errno::ENOMEM)?;
         let memory = Memory::new(count.checked_mul(capacity).ok_or(Errno::ENOMEM)?)?;
-        let run = Run {
-            join: OperationCount::new(),
+        let group = Group {
+            pending: OperationCount::new(),
             request: AtomicPtr::default(),
             event: UnsafeCell::new(None),
-            waiting: AtomicPtr::default(),
+            queued: AtomicPtr::default(),
             starting: AtomicPtr::default(),
         };
         slots.resize_with(count, Slot::default);
-        Ok(Self(Some(Box::new(Set { run, slots, memory, capacity }))))
+        Ok(Self(Some(Box::new(Inner { group, slots, memory, capacity }))))
     }
 
     fn count(&self) -> usize {
-        self.0.as_ref().map_or(0, |set| set.slots.len())
+        self.0.as_ref().map_or(0, |inner| inner.slots.len())
     }
 
     fn footprint(&self) -> usize {
-        self.0.as_ref().map_or(0, |set| set.memory.bytes())
+        self.0.as_ref().map_or(0, |inner| inner.memory.bytes())
     }
 }
 
-impl Set {
+impl Inner {
     /// Fills in the descriptor of a slot, which must have no operation in flight.
     fn describe(
         &self,
@@ -214,7 +214,7 @@ impl Set {
         let (slot, child) = self.slots.get(index).zip(children.get(index))?;
         let from = if let Op::Copy { from } = op { from } else { index };
         let buffer = self.memory.base().as_ptr().wrapping_add(from.saturating_mul(self.capacity));
-        slot.run.store(ptr::from_ref(&self.run).cast_mut(), Ordering::Relaxed);
+        slot.group.store(ptr::from_ref(&self.group).cast_mut(), Ordering::Relaxed);
         let io = slot.io.get();
         // SAFETY: no operation is in flight, so this function has exclusive access to the descriptor.
         unsafe { io.write(describe(op, *child, range, buffer.cast())) }
@@ -230,7 +230,7 @@ impl Set {
                 first = ptr::from_ref(slot).cast_mut();
             }
         }
-        self.run.waiting.store(first, Ordering::Release);
+        self.group.queued.store(first, Ordering::Release);
     }
 
     /// Runs one operation in the calling coroutine.
@@ -238,12 +238,12 @@ impl Set {
         if let Some((slot, io)) = self.describe(children, op, range, index) {
             // SAFETY: the slot is valid and unchanged until the call returns.
             let result = unsafe { qbr_host_child_run(io) };
-            self.run.end(slot, result);
+            self.group.end(slot, result);
         }
     }
 }
 
-impl Run {
+impl Group {
     /// Starts the queued operations. Each gets a new coroutine, unless it reuses the coroutine of the previous operation.
     fn start(&self) {
         while let Some(slot) = self.next_slot() {
@@ -256,14 +256,14 @@ impl Run {
 
     /// Pops the next slot from the queue. Each slot is popped once, by `start` or by `completed`.
     fn next_slot(&self) -> Option<*mut Slot> {
-        let mut slot = self.waiting.load(Ordering::Acquire);
+        let mut slot = self.queued.load(Ordering::Acquire);
         loop {
             if slot.is_null() {
                 return None;
             }
             // SAFETY: a queued slot is valid until its operation has completed.
             let next = unsafe { (*slot).next.load(Ordering::Relaxed) };
-            match self.waiting.compare_exchange(slot, next, Ordering::AcqRel, Ordering::Acquire) {
+            match self.queued.compare_exchange(slot, next, Ordering::AcqRel, Ordering::Acquire) {
                 Ok(_) => return Some(slot),
                 Err(now) => slot = now,
             }
@@ -287,14 +287,14 @@ impl Run {
     /// Waits until all started operations have completed.
     async fn all_ended(&self, rq: &Request) {
         // Children that answer at once, from a cache for example, are done by now.
-        if self.join.only_starter_left() {
+        if self.pending.only_starter_left() {
             return;
         }
         rq.begin_operation();
-        if self.join.end() {
+        if self.pending.end() {
             rq.complete_operation();
         }
-        poll_fn(|_| if self.join.all_ended() { Poll::Ready(()) } else { Poll::Pending }).await;
+        poll_fn(|_| if self.pending.all_ended() { Poll::Ready(()) } else { Poll::Pending }).await;
     }
 }
 
@@ -344,20 +344,20 @@ unsafe extern "C" fn completed(io: *mut QbrChildIo, result: i64) -> *mut QbrChil
     // SAFETY: `start` passed the address of a slot, which is valid until this callback has run; `io` is the slot's first field.
     let slot = unsafe { &*raw };
     // SAFETY: the pointer is valid until this operation decrements the count below.
-    let run = unsafe { &*slot.run.load(Ordering::Relaxed) };
-    run.end(slot, result);
-    let request = run.request.load(Ordering::Relaxed);
+    let group = unsafe { &*slot.group.load(Ordering::Relaxed) };
+    group.end(slot, result);
+    let request = group.request.load(Ordering::Relaxed);
     let mut next = ptr::null_mut();
-    if run.starting.load(Ordering::Relaxed) == raw {
+    if group.starting.load(Ordering::Relaxed) == raw {
         // The operation has not yielded, so `start` is still waiting for it. This coroutine can run the next operation, which
         // saves creating another.
-        if let Some(slot) = run.next_slot() {
-            run.starting.store(slot, Ordering::Relaxed);
+        if let Some(slot) = group.next_slot() {
+            group.starting.store(slot, Ordering::Relaxed);
             next = slot;
         }
     }
     // Unless this was the last operation, the slot and the request may be freed after the decrement.
-    if run.join.end() {
+    if group.pending.end() {
         // SAFETY: the request still counts the group as one operation in flight, so `block_on` keeps the request alive.
         unsafe { (*request).complete_operation() }
     }

@@ -48,7 +48,7 @@ impl Job {
     /// # Errors
     /// The block layer's.
     pub fn checkpoint(self) -> Result<(), HostError> {
-        done(|errp| {
+        ok_or_error(|errp| {
             // SAFETY: the job is valid, as its completion callback has not run yet.
             unsafe { raw::qbr_host_backup_checkpoint(self.0.as_ptr(), errp) }
         })
@@ -71,7 +71,7 @@ impl Blocker {
 }
 
 /// Calls a service that returns at least 0, or sets an error.
-fn done(service: impl FnOnce(*mut *mut raw::Error) -> i32) -> Result<(), HostError> {
+fn ok_or_error(service: impl FnOnce(*mut *mut raw::Error) -> i32) -> Result<(), HostError> {
     let mut error = ptr::null_mut();
     let ret = service(&raw mut error);
     // SAFETY: the service passes the ownership of any error to its caller.
@@ -83,7 +83,7 @@ fn done(service: impl FnOnce(*mut *mut raw::Error) -> i32) -> Result<(), HostErr
 }
 
 /// Calls a service that starts a job, or sets an error.
-fn started(service: impl FnOnce(*mut *mut raw::Error) -> *mut BlockJob) -> Result<Job, HostError> {
+fn job_or_error(service: impl FnOnce(*mut *mut raw::Error) -> *mut BlockJob) -> Result<Job, HostError> {
     let mut error = ptr::null_mut();
     let job = service(&raw mut error);
     // SAFETY: the service passes the ownership of any error to its caller.
@@ -124,7 +124,7 @@ impl Bs {
         if !hidden && !secondary {
             return Ok(());
         }
-        done(|errp| {
+        ok_or_error(|errp| {
             // SAFETY: valid by the constructor's contract.
             unsafe { raw::qbr_host_disks_reopen(self.as_raw(), hidden, secondary, writable, errp) }
         })
@@ -136,7 +136,7 @@ impl Bs {
     /// The block layer's; none is attached then.
     pub fn attach_disks(self) -> Result<(Child, Child), HostError> {
         let (mut hidden, mut secondary) = (ptr::null_mut(), ptr::null_mut());
-        done(|errp| {
+        ok_or_error(|errp| {
             // SAFETY: valid by the constructor's contract; the out-parameters are local variables.
             unsafe { raw::qbr_host_disks_attach(self.as_raw(), &raw mut hidden, &raw mut secondary, errp) }
         })?;
@@ -152,7 +152,7 @@ impl Bs {
 
     /// Whether `hidden` is still the backing file of the active disk.
     #[must_use]
-    pub fn is_behind(self, hidden: Child) -> bool {
+    pub fn is_hidden_disk(self, hidden: Child) -> bool {
         // SAFETY: valid by the constructors' contracts.
         unsafe { raw::qbr_host_disk_is_behind(self.as_raw(), hidden.as_raw()) }
     }
@@ -187,7 +187,7 @@ impl Bs {
     /// # Errors
     /// The block layer's.
     pub fn start_backup(self, secondary: Child, hidden: Child) -> Result<Job, HostError> {
-        started(|errp| {
+        job_or_error(|errp| {
             // SAFETY: valid by the constructors' contracts.
             unsafe { raw::qbr_host_backup_start(self.as_raw(), secondary.as_raw(), hidden.as_raw(), errp) }
         })
@@ -198,7 +198,7 @@ impl Bs {
     /// # Errors
     /// The block layer's.
     pub fn start_commit(self, active: Child, secondary: Child) -> Result<Job, HostError> {
-        started(|errp| {
+        job_or_error(|errp| {
             // SAFETY: valid by the constructors' contracts.
             unsafe { raw::qbr_host_commit_start(self.as_raw(), active.as_raw(), secondary.as_raw(), errp) }
         })
@@ -212,7 +212,7 @@ impl Child {
     /// The block layer's errno and message; `ENOMEDIUM` without a message if there is no medium.
     pub fn make_empty(self) -> Result<(), (Errno, HostError)> {
         let mut ret = 0;
-        let result = done(|errp| {
+        let result = ok_or_error(|errp| {
             // SAFETY: valid by the constructor's contract.
             ret = unsafe { raw::qbr_host_child_make_empty(self.as_raw(), errp) };
             ret
