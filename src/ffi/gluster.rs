@@ -4,18 +4,16 @@
 //! Exports of the gluster driver: the callbacks of `struct BlockDriver`, in their order there.
 
 use std::ffi::{c_char, c_int, c_uint, CStr};
-use std::ptr::NonNull;
 
 use super::arg;
 use super::guard::{self, Explain};
+use super::out;
 use super::reopen;
 use crate::abi::{
-    QBR_BLOCK_DATA, QBR_BLOCK_OFFSET_VALID, QBR_BLOCK_ZERO, QBR_O_NOCACHE, QBR_O_NO_FLUSH, QBR_O_RDWR,
-    QBR_PREALLOC_FALLOC, QBR_PREALLOC_FULL, QBR_PREALLOC_METADATA, QBR_PREALLOC_OFF, QBR_REQ_FUA,
-    QBR_WANT_ZERO,
+    QBR_O_NOCACHE, QBR_O_NO_FLUSH, QBR_O_RDWR, QBR_PREALLOC_FALLOC, QBR_PREALLOC_FULL, QBR_PREALLOC_METADATA,
+    QBR_PREALLOC_OFF, QBR_REQ_FUA, QBR_WANT_ZERO,
 };
 use crate::driver::gluster::{self, Access, Error as GlusterError, Gluster, Preallocation, Truncate};
-use crate::errno::Errno;
 use crate::host::options::{from_create_options, take_from_qdict, CreateOpts};
 use crate::host::qemu::Bs;
 use crate::host::Flags;
@@ -61,11 +59,7 @@ pub unsafe extern "C" fn qbr_gluster_open(
     flags: c_int,
     errp: *mut *mut Error,
 ) -> c_int {
-    let node = bs;
-    let body = || {
-        let dict = arg::not_null(options)?;
-        // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { Bs::from_raw(arg::not_null(bs)?) };
+    let body = |bs: Bs, dict| {
         // SAFETY: the block layer lends the dictionary to this call, in the main loop.
         let mut map = unsafe { take_from_qdict(dict, &URI_OPTIONS) };
         if !map.contains("filename") {
@@ -79,10 +73,10 @@ pub unsafe extern "C" fn qbr_gluster_open(
         bs.set_flags(Flags { write: QBR_REQ_FUA, zero: QBR_REQ_FUA, truncate: 0 });
         // SAFETY: the slot belongs to the node, and is NULL before open.
         unsafe { guard::store(bs.state(), state) };
-        Ok::<_, GlusterError>(0)
+        Ok(())
     };
-    // SAFETY: the block layer passes a valid errp.
-    unsafe { guard::call_errp::<Gluster, _>(c"qbr_gluster_open", node, errp, body) }
+    // SAFETY: the block layer passes a valid node, and its errp.
+    unsafe { guard::open::<Gluster, GlusterError>(c"qbr_gluster_open", bs, options, errp, body) }
 }
 
 /// `.bdrv_reopen_prepare`. Opens the node's file anew with the flags of the reopen; options can't be changed.
@@ -128,11 +122,7 @@ pub unsafe extern "C" fn qbr_gluster_reopen_abort(state: *mut BDRVReopenState) {
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_gluster_close(bs: *mut BlockDriverState) {
-    let node = bs;
-    let body = || {
-        let Some(bs) = NonNull::new(bs) else { return };
-        // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { Bs::from_raw(bs) };
+    let body = |bs: Bs| {
         // SAFETY: open stored a node of this type, and no request uses it any more.
         let node = unsafe { guard::take::<Gluster>(bs.state()) };
         if let Some(node) = node {
@@ -140,7 +130,7 @@ pub unsafe extern "C" fn qbr_gluster_close(bs: *mut BlockDriverState) {
         }
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::call::<Gluster>(c"qbr_gluster_close", node, body) }
+    unsafe { guard::call_with_bs::<Gluster>(c"qbr_gluster_close", bs, body) }
 }
 
 /// `.bdrv_co_create`. Creates an image as blockdev-create asks. Coroutine; does not block. 0, or -errno with @errp set.
@@ -245,10 +235,9 @@ pub unsafe extern "C" fn qbr_gluster_getlength(bs: *mut BlockDriverState) -> i64
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_gluster_get_allocated_file_size(bs: *mut BlockDriverState) -> i64 {
-    let failed = |errno: Errno| i64::from(errno.to_ret());
-    let body = |_, state: &Gluster| state.allocated();
+    let body = |_, state: &Gluster| Ok(state.allocated());
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::query(c"qbr_gluster_get_allocated_file_size", bs, failed, body) }
+    unsafe { guard::query_bytes(c"qbr_gluster_get_allocated_file_size", bs, body) }
 }
 
 /// `.bdrv_co_preadv`. Reads @bytes bytes from @offset on into @qiov. Coroutine. 0 or -errno.
@@ -365,7 +354,7 @@ pub unsafe extern "C" fn qbr_gluster_co_flush_to_os(bs: *mut BlockDriverState) -
 /// `bs` is NULL or a valid node.
 unsafe fn name(bs: *mut BlockDriverState) -> String {
     // SAFETY: the caller's promise.
-    NonNull::new(bs).map_or_else(String::new, |bs| unsafe { Bs::from_raw(bs) }.name())
+    unsafe { arg::bs(bs) }.map(Bs::name).unwrap_or_default()
 }
 
 /// `.bdrv_co_block_status`. The status at @offset, which holds for @pnum bytes; they are stored at @map in @file. Coroutine.
@@ -383,29 +372,14 @@ pub unsafe extern "C" fn qbr_gluster_co_block_status(
     map: *mut i64,
     file: *mut *mut BlockDriverState,
 ) -> c_int {
-    let mut length = 0;
     let body = async |rq: &_, state: &Gluster| -> Result<c_int, GlusterError> {
         let range = ByteRange::new(offset, bytes)?;
         let status = state.block_status(rq, mode & QBR_WANT_ZERO != 0, range).await?;
-        length = status.bytes;
-        let kind = if status.zero { QBR_BLOCK_ZERO } else { QBR_BLOCK_DATA };
-        Ok(kind | QBR_BLOCK_OFFSET_VALID)
+        // SAFETY: the block layer passes valid out-parameters.
+        Ok(unsafe { out::BlockStatus { pnum, map, file }.set(bs, offset, status.bytes, status.zero) })
     };
     // SAFETY: the block layer passes a valid node.
-    let ret = unsafe { guard::request(c"qbr_gluster_co_block_status", bs, body) };
-    if ret >= 0 {
-        for (place, value) in [(pnum, length), (map, offset)] {
-            // SAFETY: the block layer passes valid out-parameters.
-            if let Some(place) = unsafe { place.as_mut() } {
-                *place = value;
-            }
-        }
-        // SAFETY: as above.
-        if let Some(place) = unsafe { file.as_mut() } {
-            *place = bs;
-        }
-    }
-    ret
+    unsafe { guard::request(c"qbr_gluster_co_block_status", bs, body) }
 }
 
 /// `.bdrv_refresh_limits`. Sets the node's request limits. Main loop.

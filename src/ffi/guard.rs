@@ -9,11 +9,12 @@ use std::ffi::{c_int, c_void, CStr};
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicBool, AtomicPtr, Ordering};
 
+use super::arg;
 use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::{self, Bs};
 use crate::host::unwind::{self, Panicked};
 use crate::host::{block_on, set_error, HostError, Request};
-use crate::sys::host::{BlockDriverState, Error};
+use crate::sys::host::{BlockDriverState, Error, QDict};
 
 /// A driver's state in a node.
 #[derive(Debug)]
@@ -104,6 +105,25 @@ pub(super) unsafe fn call<T>(export: &'static CStr, bs: *mut BlockDriverState, b
     }
 }
 
+/// Like [`call`], but passes the node to `body`, which doesn't run if `bs` is NULL.
+///
+/// # Safety
+/// As for `request`.
+pub(super) unsafe fn call_with_bs<T>(
+    export: &'static CStr,
+    bs: *mut BlockDriverState,
+    body: impl FnOnce(Bs),
+) {
+    let body = || {
+        // SAFETY: the caller's promise.
+        if let Ok(bs) = unsafe { arg::bs(bs) } {
+            body(bs);
+        }
+    };
+    // SAFETY: the caller's promise.
+    unsafe { call::<T>(export, bs, body) }
+}
+
 /// Poisons a node, if it is open.
 ///
 /// # Safety
@@ -145,9 +165,8 @@ pub(super) unsafe fn direct<T, E: ToErrno>(
     bs: *mut BlockDriverState,
     body: impl FnOnce(&T) -> Result<c_int, E>,
 ) -> c_int {
-    let Some(bs) = NonNull::new(bs) else { return Errno::EINVAL.to_ret() };
     // SAFETY: the caller's promise.
-    let bs = unsafe { Bs::from_raw(bs) };
+    let Ok(bs) = (unsafe { arg::bs(bs) }) else { return Errno::EINVAL.to_ret() };
     // SAFETY: as above.
     unsafe { direct_at(export, bs.state(), body) }
 }
@@ -246,6 +265,26 @@ pub(super) unsafe fn call_errp<T, E: ToErrno + Explain>(
     unsafe { explain(export, ret, failure, errp) }
 }
 
+/// Runs `.bdrv_open`. `body` gets the node and its options, and has to [`store`] a `T`. A failure sets `*errp`.
+///
+/// # Safety
+/// As for [`call_errp`].
+pub(super) unsafe fn open<T, E: ToErrno + Explain + From<Errno>>(
+    export: &'static CStr,
+    bs: *mut BlockDriverState,
+    options: *mut QDict,
+    errp: *mut *mut Error,
+    body: impl FnOnce(Bs, NonNull<QDict>) -> Result<(), E>,
+) -> c_int {
+    let body = || {
+        let options = arg::not_null(options)?;
+        // SAFETY: the caller's promise.
+        body(unsafe { arg::bs(bs) }?, options).map(|()| 0)
+    };
+    // SAFETY: the caller's promise.
+    unsafe { call_errp::<T, E>(export, bs, errp, body) }
+}
+
 /// An error with a message for the user.
 pub(super) trait Explain: std::fmt::Display {
     /// A hint to append to the message.
@@ -317,9 +356,8 @@ pub(super) unsafe fn query<T, R>(
         Ok(node) => node,
         Err(errno) => return fallback(errno),
     };
-    let Some(bs) = NonNull::new(bs) else { return fallback(Errno::EINVAL) };
-    // SAFETY: valid during the call (the caller's promise).
-    let bs = unsafe { Bs::from_raw(bs) };
+    // SAFETY: the caller's promise.
+    let Ok(bs) = (unsafe { arg::bs(bs) }) else { return fallback(Errno::EINVAL) };
     match unwind::catch(|| {
         panic_if_armed(export);
         body(bs, &node.state)
@@ -331,6 +369,19 @@ pub(super) unsafe fn query<T, R>(
             fallback(Errno::EIO)
         }
     }
+}
+
+/// Runs a [`query`] that returns a number of bytes, or `-errno`.
+///
+/// # Safety
+/// As for `request`.
+pub(super) unsafe fn query_bytes<T>(
+    export: &'static CStr,
+    bs: *mut BlockDriverState,
+    body: impl FnOnce(Bs, &T) -> Result<i64, Errno>,
+) -> i64 {
+    // SAFETY: the caller's promise.
+    unsafe { query(export, bs, Err, body) }.unwrap_or_else(|errno| errno.to_ret().into())
 }
 
 /// Converts the result of a body to the export's return value. A panic is reported, and poisons the node.
@@ -357,9 +408,8 @@ fn finish<T, E: ToErrno>(
 /// # Safety
 /// As for `request`.
 unsafe fn usable_node<'a, T>(bs: *mut BlockDriverState) -> Result<&'a Node<T>, Errno> {
-    let bs = NonNull::new(bs).ok_or(Errno::EINVAL)?;
     // SAFETY: the caller's promise.
-    let bs = unsafe { Bs::from_raw(bs) };
+    let bs = unsafe { arg::bs(bs) }?;
     // SAFETY: the caller's promise.
     unsafe { usable_at(bs.state()) }
 }

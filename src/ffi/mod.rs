@@ -7,6 +7,7 @@
 
 mod arg;
 mod guard;
+mod out;
 #[cfg(any(feature = "gluster", feature = "rbd"))]
 mod reopen;
 

@@ -8,9 +8,10 @@ use std::ptr::NonNull;
 
 use super::arg;
 use super::guard::{self, Explain};
+use super::out;
 use crate::abi::{BlockReopenQueue, QBR_BLOCK_DATA, QBR_BLOCK_ZERO};
 use crate::driver::quorum::{permissions, Error as QuorumError, Options, Quorum};
-use crate::errno::Errno;
+use crate::errno::{Errno, ToErrno};
 use crate::host::graph::{gather_children_options, Child, NewLength, Permissions};
 use crate::host::options::{array_entries, take_from_qdict};
 use crate::host::qemu::Bs;
@@ -43,11 +44,7 @@ pub unsafe extern "C" fn qbr_quorum_open(
     _flags: c_int,
     errp: *mut *mut Error,
 ) -> c_int {
-    let node = bs;
-    let body = || {
-        let dict = arg::not_null(options)?;
-        // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { Bs::from_raw(arg::not_null(bs)?) };
+    let body = |bs: Bs, dict| {
         // SAFETY: the block layer lends the dictionary to this call, in the main loop.
         let count = unsafe { array_entries(dict, c"children.") };
         // SAFETY: as above.
@@ -57,29 +54,24 @@ pub unsafe extern "C" fn qbr_quorum_open(
         // SAFETY: the slot belongs to the node, and is NULL before open.
         unsafe { guard::store(bs.state(), quorum) };
         // SAFETY: stored just now.
-        let opened = unsafe { open_children(node, bs, dict, count.unwrap_or(0)) };
+        let opened = unsafe { open_children(bs, dict, count.unwrap_or(0)) };
         if opened.is_err() {
             // SAFETY: the state is of this type, and nobody uses the node yet.
             drop(unsafe { guard::take::<Quorum>(bs.state()) });
         }
-        opened.map(|()| 0)
+        opened
     };
-    // SAFETY: the block layer passes a valid errp.
-    unsafe { guard::call_errp::<Quorum, _>(c"qbr_quorum_open", node, errp, body) }
+    // SAFETY: the block layer passes a valid node, and its errp.
+    unsafe { guard::open::<Quorum, QuorumError>(c"qbr_quorum_open", bs, options, errp, body) }
 }
 
 /// Opens all children of a new node, or none.
 ///
 /// # Safety
 /// The node is in its open callback, and its state is stored.
-unsafe fn open_children(
-    node: *mut BlockDriverState,
-    bs: Bs,
-    dict: NonNull<QDict>,
-    count: usize,
-) -> Result<(), QuorumError> {
+unsafe fn open_children(bs: Bs, dict: NonNull<QDict>, count: usize) -> Result<(), QuorumError> {
     // SAFETY: the caller's promise.
-    let quorum = unsafe { guard::state::<Quorum>(node) }?;
+    let quorum = unsafe { guard::state::<Quorum>(bs.as_raw()) }?;
     for _ in 0..count {
         let name = quorum.children().get().next_name()?;
         // SAFETY: the block layer lends the dictionary to this call, in the main loop.
@@ -103,11 +95,7 @@ unsafe fn open_children(
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_quorum_close(bs: *mut BlockDriverState) {
-    let node = bs;
-    let body = || {
-        let Some(bs) = NonNull::new(bs) else { return };
-        // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { Bs::from_raw(bs) };
+    let body = |bs: Bs| {
         // SAFETY: open stored a node of this type. The state stays stored, as the block layer calls back while it detaches
         // children.
         if let Some(quorum) = unsafe { guard::closing::<Quorum>(bs.state()) } {
@@ -118,7 +106,7 @@ pub unsafe extern "C" fn qbr_quorum_close(bs: *mut BlockDriverState) {
         drop(unsafe { guard::take::<Quorum>(bs.state()) });
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::call::<Quorum>(c"qbr_quorum_close", node, body) }
+    unsafe { guard::call_with_bs::<Quorum>(c"qbr_quorum_close", bs, body) }
 }
 
 /// `.bdrv_gather_child_options`. Adds the options of the children to @target, as the list "children". Main loop.
@@ -168,7 +156,7 @@ pub unsafe extern "C" fn qbr_quorum_co_truncate(
     let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, QuorumError> {
         let bytes = ByteRange::new(0, offset)?.bytes();
         // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { Bs::from_raw(arg::not_null(bs)?) };
+        let bs = unsafe { arg::bs(bs) }?;
         quorum.truncate(rq, bs, NewLength { bytes, exact, preallocation: prealloc, flags }).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node, and its errp.
@@ -182,12 +170,9 @@ pub unsafe extern "C" fn qbr_quorum_co_truncate(
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_quorum_getlength(bs: *mut BlockDriverState) -> i64 {
-    let failed = |errno: Errno| i64::from(errno.to_ret());
-    let body = |bs: Bs, quorum: &Quorum| {
-        quorum.length(bs).unwrap_or_else(|error| failed(crate::errno::ToErrno::errno(&error)))
-    };
+    let body = |bs: Bs, quorum: &Quorum| quorum.length(bs).map_err(|error| error.errno());
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::query(c"qbr_quorum_getlength", bs, failed, body) }
+    unsafe { guard::query_bytes(c"qbr_quorum_getlength", bs, body) }
 }
 
 /// `.bdrv_co_preadv`. Reads @bytes bytes from @offset on into @qiov. Coroutine. 0 or -errno.
@@ -205,7 +190,7 @@ pub unsafe extern "C" fn qbr_quorum_co_preadv(
     let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, QuorumError> {
         let range = ByteRange::new(offset, bytes)?;
         // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { Bs::from_raw(arg::not_null(bs)?) };
+        let bs = unsafe { arg::bs(bs) }?;
         // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all operations.
         let iov = unsafe { GuestIov::from_raw(arg::not_null(qiov)?) };
         quorum.read(rq, bs, &iov, range).await.map(|()| 0)
@@ -229,7 +214,7 @@ pub unsafe extern "C" fn qbr_quorum_co_pwritev(
     let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, QuorumError> {
         let range = ByteRange::new(offset, bytes)?;
         // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { Bs::from_raw(arg::not_null(bs)?) };
+        let bs = unsafe { arg::bs(bs) }?;
         // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all operations.
         let iov = unsafe { GuestIov::from_raw(arg::not_null(qiov)?) };
         quorum.write(rq, bs, &iov, range, flags).await.map(|()| 0)
@@ -251,7 +236,7 @@ pub unsafe extern "C" fn qbr_quorum_co_pwrite_zeroes(
 ) -> c_int {
     let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, QuorumError> {
         // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { Bs::from_raw(arg::not_null(bs)?) };
+        let bs = unsafe { arg::bs(bs) }?;
         quorum.write_zeroes(rq, bs, ByteRange::new(offset, bytes)?, flags).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
@@ -266,7 +251,7 @@ pub unsafe extern "C" fn qbr_quorum_co_pwrite_zeroes(
 pub unsafe extern "C" fn qbr_quorum_co_pdiscard(bs: *mut BlockDriverState, offset: i64, bytes: i64) -> c_int {
     let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, QuorumError> {
         // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { Bs::from_raw(arg::not_null(bs)?) };
+        let bs = unsafe { arg::bs(bs) }?;
         quorum.discard(rq, bs, ByteRange::new(offset, bytes)?).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
@@ -281,7 +266,7 @@ pub unsafe extern "C" fn qbr_quorum_co_pdiscard(bs: *mut BlockDriverState, offse
 pub unsafe extern "C" fn qbr_quorum_co_flush(bs: *mut BlockDriverState) -> c_int {
     let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, QuorumError> {
         // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { Bs::from_raw(arg::not_null(bs)?) };
+        let bs = unsafe { arg::bs(bs) }?;
         quorum.flush(rq, bs).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
@@ -310,9 +295,7 @@ pub unsafe extern "C" fn qbr_quorum_co_block_status(
         };
         let status = quorum.block_status(bs, mode, range);
         // SAFETY: the block layer passes a valid out-parameter.
-        if let Some(place) = unsafe { pnum.as_mut() } {
-            *place = status.bytes;
-        }
+        unsafe { out::set(pnum, status.bytes) }
         if status.zero {
             QBR_BLOCK_ZERO
         } else {
@@ -335,7 +318,7 @@ pub unsafe extern "C" fn qbr_quorum_add_child(
 ) {
     let body = || {
         // SAFETY: the block layer passes a valid node.
-        let parent = unsafe { Bs::from_raw(arg::not_null(bs)?) };
+        let parent = unsafe { arg::bs(bs) }?;
         let node = arg::not_null(node)?;
         // SAFETY: open stored a node of this type.
         let quorum = unsafe { guard::state::<Quorum>(bs) }?;
@@ -365,7 +348,7 @@ pub unsafe extern "C" fn qbr_quorum_del_child(
 ) {
     let body = || {
         // SAFETY: the block layer passes a valid node.
-        let parent = unsafe { Bs::from_raw(arg::not_null(bs)?) };
+        let parent = unsafe { arg::bs(bs) }?;
         // SAFETY: the block layer passes a child of the node.
         let child = unsafe { Child::from_raw(arg::not_null(child)?) };
         // SAFETY: open stored a node of this type.
@@ -404,12 +387,8 @@ pub unsafe extern "C" fn qbr_quorum_child_perm(
     // A poisoned node takes no more permissions than its parents have.
     // SAFETY: the block layer passes a valid node.
     let own = unsafe { guard::query(c"qbr_quorum_child_perm", bs, |_| permissions(false, parents), body) };
-    for (place, value) in [(nperm, own.wanted), (nshared, own.shared)] {
-        // SAFETY: the block layer passes valid out-parameters.
-        if let Some(place) = unsafe { place.as_mut() } {
-            *place = value;
-        }
-    }
+    // SAFETY: the block layer passes valid out-parameters.
+    unsafe { out::set_permissions(nperm, nshared, own) }
 }
 
 /// `.bdrv_recurse_can_replace`. Whether a node with other data may replace @node: only if @node is a child and has no other

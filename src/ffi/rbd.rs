@@ -8,11 +8,11 @@ use std::ptr::{self, NonNull};
 
 use super::arg;
 use super::guard::{self, Explain};
+use super::out;
 use super::reopen;
 use crate::abi::{
-    QBR_BLOCK_DATA, QBR_BLOCK_OFFSET_VALID, QBR_BLOCK_ZERO, QBR_O_NOCACHE, QBR_O_RDWR, QBR_PREALLOC_FALLOC,
-    QBR_PREALLOC_FULL, QBR_PREALLOC_METADATA, QBR_PREALLOC_OFF, QBR_REQ_FUA, QBR_REQ_MAY_UNMAP,
-    QBR_REQ_NO_FALLBACK, QBR_REQ_ZERO_WRITE, QBR_WANT_ZERO,
+    QBR_O_NOCACHE, QBR_O_RDWR, QBR_PREALLOC_FALLOC, QBR_PREALLOC_FULL, QBR_PREALLOC_METADATA,
+    QBR_PREALLOC_OFF, QBR_REQ_FUA, QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK, QBR_REQ_ZERO_WRITE, QBR_WANT_ZERO,
 };
 use crate::driver::rbd::create_options::CreateOptions;
 use crate::driver::rbd::options::{OptionsError, PAIRS, SECRET_PAIRS};
@@ -119,11 +119,7 @@ pub unsafe extern "C" fn qbr_rbd_open(
     flags: c_int,
     errp: *mut *mut Error,
 ) -> c_int {
-    let node = bs;
-    let body = || {
-        let dict = arg::not_null(options)?;
-        // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { Bs::from_raw(arg::not_null(bs)?) };
+    let body = |bs: Bs, dict| {
         // SAFETY: the block layer lends the dictionary to this call, in the main loop.
         let mut map = unsafe { take_from_qdict(dict, &RUNTIME_OPTIONS) };
         if !map.contains(PAIRS) && !map.contains(SECRET_PAIRS) {
@@ -140,10 +136,10 @@ pub unsafe extern "C" fn qbr_rbd_open(
         bs.set_flags(flags_of(&state));
         // SAFETY: the slot belongs to the node, and is NULL before open.
         unsafe { guard::store(bs.state(), state) };
-        Ok::<_, RbdError>(0)
+        Ok(())
     };
-    // SAFETY: the block layer passes a valid errp.
-    unsafe { guard::call_errp::<Rbd, _>(c"qbr_rbd_open", node, errp, body) }
+    // SAFETY: the block layer passes a valid node, and its errp.
+    unsafe { guard::open::<Rbd, RbdError>(c"qbr_rbd_open", bs, options, errp, body) }
 }
 
 /// `.bdrv_reopen_prepare`. Opens the node's image anew with the flags of the reopen; options can't be changed.
@@ -188,18 +184,14 @@ pub unsafe extern "C" fn qbr_rbd_reopen_abort(state: *mut BDRVReopenState) {
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_rbd_close(bs: *mut BlockDriverState) {
-    let node = bs;
-    let body = || {
-        let Some(bs) = NonNull::new(bs) else { return };
-        // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { Bs::from_raw(bs) };
+    let body = |bs: Bs| {
         // SAFETY: open stored a node of this type, and no request uses it any more.
         if let Some(node) = unsafe { guard::take::<Rbd>(bs.state()) } {
             node.into_state().close();
         }
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::call::<Rbd>(c"qbr_rbd_close", node, body) }
+    unsafe { guard::call_with_bs::<Rbd>(c"qbr_rbd_close", bs, body) }
 }
 
 /// `.bdrv_co_create`. Creates an image as blockdev-create asks. Coroutine; does not block. 0, or -errno with @errp set.
@@ -290,9 +282,8 @@ pub unsafe extern "C" fn qbr_rbd_co_truncate(
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_rbd_getlength(bs: *mut BlockDriverState) -> i64 {
-    let failed = |errno: Errno| i64::from(errno.to_ret());
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::query(c"qbr_rbd_getlength", bs, failed, |_, state: &Rbd| state.length()) }
+    unsafe { guard::query_bytes(c"qbr_rbd_getlength", bs, |_, state: &Rbd| Ok(state.length())) }
 }
 
 /// `.bdrv_co_get_allocated_file_size` (7.2: `.bdrv_get_allocated_file_size`). Bytes that the image's objects take, or -errno:
@@ -302,10 +293,9 @@ pub unsafe extern "C" fn qbr_rbd_getlength(bs: *mut BlockDriverState) -> i64 {
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_rbd_get_allocated_file_size(bs: *mut BlockDriverState) -> i64 {
-    let failed = |errno: Errno| i64::from(errno.to_ret());
-    let body = |_, state: &Rbd| state.allocated().unwrap_or_else(|| failed(Errno::ENOTSUP));
+    let body = |_, state: &Rbd| state.allocated().ok_or(Errno::ENOTSUP);
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::query(c"qbr_rbd_get_allocated_file_size", bs, failed, body) }
+    unsafe { guard::query_bytes(c"qbr_rbd_get_allocated_file_size", bs, body) }
 }
 
 /// `.bdrv_co_get_info` (7.2: `.bdrv_get_info`). Reports the object size as the cluster size. In a coroutine or in the main loop;
@@ -393,7 +383,7 @@ pub unsafe extern "C" fn qbr_rbd_co_pwritev(
     let body = async |rq: &_, state: &Rbd| {
         if let Some(sector) = state.sector_to_share(range) {
             // SAFETY: the block layer passes a valid node.
-            unsafe { Bs::from_raw(arg::not_null(bs)?) }.serialise(sector)?;
+            unsafe { arg::bs(bs) }?.serialise(sector)?;
         }
         state.write(rq, &iov, range, is_durable).await.map(|()| 0)
     };
@@ -459,32 +449,17 @@ pub unsafe extern "C" fn qbr_rbd_co_block_status(
     map: *mut i64,
     file: *mut *mut BlockDriverState,
 ) -> c_int {
-    let mut length = 0;
     let body = async |rq: &_, state: &Rbd| -> Result<c_int, RbdError> {
         let range = ByteRange::new(offset, bytes)?;
         // A caller that asks only for zeroes will skip them when it copies to this node. In an encrypted image librbd would
         // decrypt the remaining holes to garbage, so such a caller is not told of zeroes.
         let is_target = mode == QBR_WANT_ZERO && state.is_decrypted();
         let status = state.block_status(rq, mode & QBR_WANT_ZERO != 0 && !is_target, range).await?;
-        length = status.bytes;
-        let kind = if status.zero { QBR_BLOCK_ZERO } else { QBR_BLOCK_DATA };
-        Ok(kind | QBR_BLOCK_OFFSET_VALID)
+        // SAFETY: the block layer passes valid out-parameters.
+        Ok(unsafe { out::BlockStatus { pnum, map, file }.set(bs, offset, status.bytes, status.zero) })
     };
     // SAFETY: the block layer passes a valid node.
-    let ret = unsafe { guard::request(c"qbr_rbd_co_block_status", bs, body) };
-    if ret >= 0 {
-        for (place, value) in [(pnum, length), (map, offset)] {
-            // SAFETY: the block layer passes valid out-parameters.
-            if let Some(place) = unsafe { place.as_mut() } {
-                *place = value;
-            }
-        }
-        // SAFETY: as above.
-        if let Some(place) = unsafe { file.as_mut() } {
-            *place = bs;
-        }
-    }
-    ret
+    unsafe { guard::request(c"qbr_rbd_co_block_status", bs, body) }
 }
 
 /// Drains the node before a callback blocks the main loop, which requests in flight may need in order to complete. QEMU drains
@@ -494,7 +469,7 @@ pub unsafe extern "C" fn qbr_rbd_co_block_status(
 /// `bs` is NULL, or a node that is valid until the result is dropped.
 unsafe fn drain(bs: *mut BlockDriverState) -> Option<DrainedSection> {
     // SAFETY: the caller's promise.
-    NonNull::new(bs).map(|bs| unsafe { Bs::from_raw(bs) }.drain())
+    unsafe { arg::bs(bs) }.ok().map(Bs::drain)
 }
 
 /// `.bdrv_snapshot_create`. Creates the snapshot that @info names. Main loop, not in a coroutine; blocks on the network. 0 or

@@ -5,10 +5,10 @@
 //! replication core, and the completion callbacks of jobs.
 
 use std::ffi::{c_int, c_uint, c_void, CStr};
-use std::ptr::NonNull;
 
 use super::arg;
 use super::guard::{self, Explain};
+use super::out;
 use crate::abi::{BlockReopenQueue, QBR_REQ_MAY_UNMAP, QBR_REQ_WRITE_UNCHANGED};
 use crate::driver::replication::{permissions, Error as ReplicationError, Mode, Options, Replication};
 use crate::errno::Errno;
@@ -51,11 +51,7 @@ pub unsafe extern "C" fn qbr_replication_open(
     _flags: c_int,
     errp: *mut *mut Error,
 ) -> c_int {
-    let node = bs;
-    let body = || {
-        let dict = arg::not_null(options)?;
-        // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { Bs::from_raw(arg::not_null(bs)?) };
+    let body = |bs: Bs, dict| {
         // SAFETY: the block layer lends the dictionary to this call, in the main loop.
         let mut map = unsafe { take_from_qdict(dict, &RUNTIME_OPTIONS) };
         let options = Options::parse(&mut map)?;
@@ -66,10 +62,10 @@ pub unsafe extern "C" fn qbr_replication_open(
         bs.set_flags(FLAGS);
         // SAFETY: the slot belongs to the node, and is NULL before open.
         unsafe { guard::store(bs.state(), replication) };
-        Ok(0)
+        Ok(())
     };
-    // SAFETY: the block layer passes a valid errp.
-    unsafe { guard::call_errp::<Replication, ReplicationError>(c"qbr_replication_open", node, errp, body) }
+    // SAFETY: the block layer passes a valid node, and its errp.
+    unsafe { guard::open::<Replication, ReplicationError>(c"qbr_replication_open", bs, options, errp, body) }
 }
 
 /// `.bdrv_close`. Cancels running jobs; the disks keep their content. Main loop; no request is in flight.
@@ -79,28 +75,24 @@ pub unsafe extern "C" fn qbr_replication_open(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_replication_close(bs: *mut BlockDriverState) {
     const EXPORT: &CStr = c"qbr_replication_close";
-    let node = bs;
-    let Some(bs) = NonNull::new(bs) else { return };
-    // SAFETY: the block layer passes a valid node.
-    let bs = unsafe { Bs::from_raw(bs) };
-    let close = || {
+    let close = |bs: Bs| {
         // SAFETY: open stored a node of this type. The state stays stored while the completion callbacks of jobs run.
         if let Some(replication) = unsafe { guard::closing::<Replication>(bs.state()) } {
             replication.close(bs);
         }
     };
-    let go = || {
+    let free = |bs: Bs| {
         // SAFETY: as above, and no job is left that could call back.
         drop(unsafe { guard::take::<Replication>(bs.state()) });
     };
     // Jobs and QEMU's replication core point to the node, which QEMU frees after this call. So `close` runs twice, in case the
     // first run panics. The second run skips what the first has released.
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::call::<Replication>(EXPORT, node, close) };
+    unsafe { guard::call_with_bs::<Replication>(EXPORT, bs, close) };
     // SAFETY: as above.
-    unsafe { guard::call::<Replication>(EXPORT, node, close) };
+    unsafe { guard::call_with_bs::<Replication>(EXPORT, bs, close) };
     // SAFETY: as above.
-    unsafe { guard::call::<Replication>(EXPORT, node, go) };
+    unsafe { guard::call_with_bs::<Replication>(EXPORT, bs, free) };
 }
 
 /// `.bdrv_co_truncate`. The length can't be changed: -ENOTSUP with @errp set. Coroutine.
@@ -129,10 +121,9 @@ pub unsafe extern "C" fn qbr_replication_co_truncate(
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_replication_getlength(bs: *mut BlockDriverState) -> i64 {
-    let failed = |errno: Errno| i64::from(errno.to_ret());
-    let body = |_: Bs, replication: &Replication| replication.length().unwrap_or_else(failed);
+    let body = |_: Bs, replication: &Replication| replication.length();
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::query(c"qbr_replication_getlength", bs, failed, body) }
+    unsafe { guard::query_bytes(c"qbr_replication_getlength", bs, body) }
 }
 
 /// `.bdrv_co_preadv_part` of the node whose state is at @state. Reads @bytes bytes at @offset into @qiov, starting at byte @skip
@@ -224,14 +215,13 @@ pub unsafe extern "C" fn qbr_replication_co_pdiscard(
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_replication_co_flush(bs: *mut BlockDriverState) -> c_int {
-    let node = bs;
     let body = |replication: &Replication| -> Result<c_int, Errno> {
         // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { Bs::from_raw(arg::not_null(bs)?) };
+        let bs = unsafe { arg::bs(bs) }?;
         replication.flush(bs).map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::direct(c"qbr_replication_co_flush", node, body) }
+    unsafe { guard::direct(c"qbr_replication_co_flush", bs, body) }
 }
 
 /// `.bdrv_child_perm`. The permissions that the node takes on a child, and those that it shares. Main loop.
@@ -250,20 +240,14 @@ pub unsafe extern "C" fn qbr_replication_child_perm(
     nshared: *mut u64,
 ) {
     // The block layer also calls this while open attaches the child, so the answer must not depend on the state.
-    let is_writable = NonNull::new(bs).is_some_and(|bs| {
-        // SAFETY: the block layer passes a valid node.
-        unsafe { Bs::from_raw(bs) }.is_writable()
-    });
+    // SAFETY: the block layer passes a valid node.
+    let is_writable = unsafe { arg::bs(bs) }.is_ok_and(Bs::is_writable);
     let own = permissions(role & QBR_CHILD_PRIMARY != 0, is_writable);
     let body = |_: Bs, _: &Replication| {};
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::query(c"qbr_replication_child_perm", bs, drop, body) }
-    for (place, value) in [(nperm, own.wanted), (nshared, own.shared)] {
-        // SAFETY: the block layer passes valid out-parameters.
-        if let Some(place) = unsafe { place.as_mut() } {
-            *place = value;
-        }
-    }
+    // SAFETY: the block layer passes valid out-parameters.
+    unsafe { out::set_permissions(nperm, nshared, own) }
 }
 
 /// Runs a callback of the replication core with the node's state. A failure sets `*errp`.
@@ -278,7 +262,7 @@ unsafe fn operation(
 ) {
     let work = || {
         // SAFETY: the node has registered itself, and is valid.
-        let node = unsafe { Bs::from_raw(arg::not_null(bs)?) };
+        let node = unsafe { arg::bs(bs) }?;
         // SAFETY: open stored a node of this type.
         let replication = unsafe { guard::state::<Replication>(bs) }?;
         body(node, replication).map(|()| 0)
@@ -379,16 +363,12 @@ pub unsafe extern "C" fn qbr_replication_commit_ended(bs: *mut BlockDriverState,
 /// # Safety
 /// As for the exports.
 unsafe fn job_ended(export: &'static CStr, bs: *mut BlockDriverState, body: impl FnOnce(Bs, &Replication)) {
-    let node = bs;
-    let work = || {
-        let Some(bs) = NonNull::new(bs) else { return };
-        // SAFETY: a node outlives its jobs.
-        let bs = unsafe { Bs::from_raw(bs) };
+    let work = |bs: Bs| {
         // SAFETY: open stored a node of this type.
         if let Some(replication) = unsafe { guard::closing::<Replication>(bs.state()) } {
             body(bs, replication);
         }
     };
     // SAFETY: a node outlives its jobs.
-    unsafe { guard::call::<Replication>(export, node, work) }
+    unsafe { guard::call_with_bs::<Replication>(export, bs, work) }
 }
