@@ -1,24 +1,9 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/*
- * A panic in each export of the release archive. The list of exports comes from the archive itself, so that none can be
- * forgotten: an export without an entry here is a failed test.
- */
+/* A panic in each export of gluster: the process goes on, the node takes no more requests, and close works. */
 
+#include "../panic.h"
 #include "../request.h"
-
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
-
-static const char *const exports[] = {
-#include "exports.inc"
-};
-
-#define EXPORTS (sizeof(exports) / sizeof(exports[0]))
-#define PREFIX "panic_in_"
-/* Exports of the other drivers have files of their own (quorum/panic.c and so on). */
-static const char *const not_here[] = { "qbr_quorum_", "qbr_rbd_", "qbr_replication_" };
 
 /* What a test works on: an open node, and a reopen of it that is prepared. */
 struct scene {
@@ -26,22 +11,6 @@ struct scene {
     BDRVReopenState reopen;
     QEMUIOVector *qiov;
     Error *error;
-};
-
-enum after {
-    /* The node takes no more requests. */
-    POISONED,
-    /* There is no node, or it is not the node's fault. */
-    UNTOUCHED,
-};
-
-struct export {
-    const char *name;
-    /* Calls the export; what it returns, and 0 if it returns nothing. */
-    int64_t (*call)(struct scene *scene);
-    int64_t expected;
-    bool sets_error;
-    enum after after;
 };
 
 static int64_t request(struct scene *scene, enum op op)
@@ -114,12 +83,6 @@ static int64_t call_refresh_limits(struct scene *scene)
     return 0;
 }
 
-#define REQUEST(name, op)                                   \
-    static int64_t call_##name(struct scene *scene)         \
-    {                                                       \
-        return request(scene, op);                          \
-    }
-
 REQUEST(co_truncate, OP_TRUNCATE)
 REQUEST(getlength, OP_LENGTH)
 REQUEST(get_allocated_file_size, OP_ALLOCATED)
@@ -152,33 +115,6 @@ static const struct export known[] = {
     { "qbr_gluster_refresh_limits", call_refresh_limits, 0, false, POISONED },
 };
 
-/* Exports that do nothing that could panic: they return a constant or set a pointer. */
-static const char *const constants[] = { "qbr_abi_version", "qbr_host_version", "qbr_test_panic_in" };
-
-static const struct export *find(const char *name)
-{
-    unsigned i;
-
-    for (i = 0; i < sizeof(known) / sizeof(known[0]); i++) {
-        if (!strcmp(known[i].name, name)) {
-            return &known[i];
-        }
-    }
-    return NULL;
-}
-
-static bool is_constant(const char *name)
-{
-    unsigned i;
-
-    for (i = 0; i < sizeof(constants) / sizeof(constants[0]); i++) {
-        if (!strcmp(constants[i], name)) {
-            return true;
-        }
-    }
-    return false;
-}
-
 static void set_up(struct scene *scene)
 {
     *scene = (struct scene) { .qiov = qiov_flat(512) };
@@ -210,19 +146,12 @@ static void check_poisoned(struct scene *scene)
 
 static void check_panic(void *opaque)
 {
-    const char *name = opaque;
-    const struct export *export = find(name);
+    const struct export *export = opaque;
     BlockDriverState fresh = { 0 };
     struct scene scene;
 
-    if (!export) {
-        test_fail(__FILE__, __LINE__, "%s is exported, but panic.c doesn't know how to call it", name);
-    }
     set_up(&scene);
-    qbr_test_panic_in(name);
-    CHECK_INT(export->call(&scene), export->expected);
-    CHECK_INT(errors_reported(), 1);
-    CHECK_CONTAINS(last_error_reported(), name);
+    panic_call(export, &scene);
     CHECK(!!scene.error == export->sets_error);
     error_free(scene.error);
     if (export->after == POISONED) {
@@ -239,45 +168,11 @@ static void check_panic(void *opaque)
     gluster.close(&fresh);
 }
 
-static bool is_elsewhere(const char *name)
-{
-    unsigned i;
-
-    for (i = 0; i < sizeof(not_here) / sizeof(not_here[0]); i++) {
-        if (!strncmp(name, not_here[i], strlen(not_here[i]))) {
-            return true;
-        }
-    }
-    return false;
-}
-
-__attribute__((constructor)) static void add_tests(void)
-{
-    static char names[EXPORTS][128];
-    unsigned i;
-
-    for (i = 0; i < EXPORTS; i++) {
-        if (!is_constant(exports[i]) && !is_elsewhere(exports[i])) {
-            snprintf(names[i], sizeof(names[i]), PREFIX "%s", exports[i]);
-            test_add(names[i], check_panic, (void *)exports[i]);
-        }
-    }
-}
+PANIC_TESTS(NULL, known, check_panic)
 
 TEST(each_export_that_panics_is_still_exported)
 {
-    unsigned i, j;
-
-    for (i = 0; i < sizeof(known) / sizeof(known[0]); i++) {
-        bool found = false;
-
-        for (j = 0; j < EXPORTS; j++) {
-            found |= !strcmp(known[i].name, exports[j]);
-        }
-        if (!found) {
-            test_fail(__FILE__, __LINE__, "%s is not exported any more", known[i].name);
-        }
-    }
+    CHECK_EXPORTED(known);
 }
 
 TEST(a_panic_order_can_be_taken_back)

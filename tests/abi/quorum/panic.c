@@ -2,37 +2,14 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /* A panic in each export of quorum: the process goes on, the node takes no more requests, and close lets go of the children. */
 
+#include "../panic.h"
 #include "quorum.h"
-
-#include <stdio.h>
-
-static const char *const exports[] = {
-#include "exports.inc"
-};
-
-#define EXPORTS (sizeof(exports) / sizeof(exports[0]))
-#define EXPORT_PREFIX "qbr_quorum_"
 
 struct scene {
     struct voters voters;
     struct disk *other;
     QEMUIOVector *qiov;
     Error *error;
-};
-
-enum after {
-    /* The node takes no more requests. */
-    POISONED,
-    /* There is no node. */
-    UNTOUCHED,
-};
-
-struct export {
-    const char *name;
-    int64_t (*call)(struct scene *scene);
-    int64_t expected;
-    bool sets_error;
-    enum after after;
 };
 
 static int64_t request(struct scene *scene, enum quorum_op op)
@@ -104,12 +81,6 @@ static int64_t call_recurse_can_replace(struct scene *scene)
     return quorum.recurse_can_replace(&scene->voters.bs, &scene->voters.disk[0]->bs);
 }
 
-#define REQUEST(name, op)                                   \
-    static int64_t call_##name(struct scene *scene)         \
-    {                                                       \
-        return request(scene, op);                          \
-    }
-
 REQUEST(co_truncate, Q_TRUNCATE)
 REQUEST(getlength, Q_LENGTH)
 REQUEST(co_preadv, Q_READ)
@@ -137,18 +108,6 @@ static const struct export known[] = {
     { "qbr_quorum_child_perm", call_child_perm, 0, false, POISONED },
     { "qbr_quorum_recurse_can_replace", call_recurse_can_replace, 0, false, POISONED },
 };
-
-static const struct export *find(const char *name)
-{
-    unsigned i;
-
-    for (i = 0; i < sizeof(known) / sizeof(known[0]); i++) {
-        if (!strcmp(known[i].name, name)) {
-            return &known[i];
-        }
-    }
-    return NULL;
-}
 
 static unsigned calls(const struct scene *scene)
 {
@@ -178,20 +137,13 @@ static void check_poisoned(struct scene *scene)
 
 static void check_panic(void *opaque)
 {
-    const char *name = opaque;
-    const struct export *export = find(name);
+    const struct export *export = opaque;
     struct scene scene = { .qiov = qiov_flat(512) };
     struct voters fresh;
 
-    if (!export) {
-        test_fail(__FILE__, __LINE__, "%s is exported, but panic.c doesn't know how to call it", name);
-    }
     voters_open(&scene.voters, 3, 4096, "vote-threshold=#2,rewrite-corrupted=?off");
     scene.other = disk_new("other", 4096);
-    qbr_test_panic_in(name);
-    CHECK_INT(export->call(&scene), export->expected);
-    CHECK_INT(errors_reported(), 1);
-    CHECK_CONTAINS(last_error_reported(), name);
+    panic_call(export, &scene);
     CHECK(!!scene.error == export->sets_error);
     error_free(scene.error);
     if (export->after == POISONED) {
@@ -209,33 +161,11 @@ static void check_panic(void *opaque)
     voters_close(&fresh);
 }
 
-__attribute__((constructor)) static void add_tests(void)
-{
-    static char names[EXPORTS][128];
-    unsigned i;
-
-    for (i = 0; i < EXPORTS; i++) {
-        if (!strncmp(exports[i], EXPORT_PREFIX, strlen(EXPORT_PREFIX))) {
-            snprintf(names[i], sizeof(names[i]), "panic_in_%s", exports[i]);
-            test_add(names[i], check_panic, (void *)exports[i]);
-        }
-    }
-}
+PANIC_TESTS("qbr_quorum_", known, check_panic)
 
 TEST(each_export_of_quorum_that_panics_is_still_exported)
 {
-    unsigned i, j;
-
-    for (i = 0; i < sizeof(known) / sizeof(known[0]); i++) {
-        bool found = false;
-
-        for (j = 0; j < EXPORTS; j++) {
-            found |= !strcmp(known[i].name, exports[j]);
-        }
-        if (!found) {
-            test_fail(__FILE__, __LINE__, "%s is not exported any more", known[i].name);
-        }
-    }
+    CHECK_EXPORTED(known);
 }
 
 TEST(a_panic_with_quorum_reads_in_flight_lets_them_end)

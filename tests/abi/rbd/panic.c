@@ -2,14 +2,9 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /* A panic in each export of rbd: the process goes on, the node takes no more requests, and close ends its connection. */
 
+#include "../panic.h"
 #include "rbd.h"
 
-static const char *const exports[] = {
-#include "exports.inc"
-};
-
-#define EXPORTS (sizeof(exports) / sizeof(exports[0]))
-#define EXPORT_PREFIX "qbr_rbd_"
 #define SNAPSHOT "one"
 
 /* What a test works on: an open node with a snapshot, and a reopen of it that is prepared. */
@@ -18,22 +13,6 @@ struct scene {
     BDRVReopenState reopen;
     QEMUIOVector *qiov;
     Error *error;
-};
-
-enum after {
-    /* The node takes no more requests. */
-    POISONED,
-    /* There is no node, or it is not the node's fault. */
-    UNTOUCHED,
-};
-
-struct export {
-    const char *name;
-    /* Calls the export; what it returns, and 0 if it returns nothing. */
-    int64_t (*call)(struct scene *scene);
-    int64_t expected;
-    bool sets_error;
-    enum after after;
 };
 
 static int64_t request(struct scene *scene, enum rbd_op op)
@@ -158,12 +137,6 @@ static int64_t call_inactivate(struct scene *scene)
     return rbd.inactivate(&scene->bs);
 }
 
-#define REQUEST(name, op)                                   \
-    static int64_t call_##name(struct scene *scene)         \
-    {                                                       \
-        return request(scene, op);                          \
-    }
-
 REQUEST(co_truncate, R_TRUNCATE)
 REQUEST(getlength, R_LENGTH)
 REQUEST(co_preadv, R_READ)
@@ -202,18 +175,6 @@ static const struct export known[] = {
     { "qbr_rbd_co_invalidate_cache", call_co_invalidate_cache, 0, true, POISONED },
 };
 
-static const struct export *find(const char *name)
-{
-    unsigned i;
-
-    for (i = 0; i < sizeof(known) / sizeof(known[0]); i++) {
-        if (!strcmp(known[i].name, name)) {
-            return &known[i];
-        }
-    }
-    return NULL;
-}
-
 static void set_up(struct scene *scene)
 {
     *scene = (struct scene) { .qiov = qiov_flat(512) };
@@ -251,19 +212,12 @@ static void check_poisoned(struct scene *scene)
 
 static void check_panic(void *opaque)
 {
-    const char *name = opaque;
-    const struct export *export = find(name);
+    const struct export *export = opaque;
     BlockDriverState fresh = { 0 };
     struct scene scene;
 
-    if (!export) {
-        test_fail(__FILE__, __LINE__, "%s is exported, but panic.c doesn't know how to call it", name);
-    }
     set_up(&scene);
-    qbr_test_panic_in(name);
-    CHECK_INT(export->call(&scene), export->expected);
-    CHECK_INT(errors_reported(), 1);
-    CHECK_CONTAINS(last_error_reported(), name);
+    panic_call(export, &scene);
     CHECK(!!scene.error == export->sets_error);
     error_free(scene.error);
     if (export->after == POISONED) {
@@ -281,33 +235,11 @@ static void check_panic(void *opaque)
     rbd_close(&fresh);
 }
 
-__attribute__((constructor)) static void add_tests(void)
-{
-    static char names[EXPORTS][128];
-    unsigned i;
-
-    for (i = 0; i < EXPORTS; i++) {
-        if (!strncmp(exports[i], EXPORT_PREFIX, strlen(EXPORT_PREFIX))) {
-            snprintf(names[i], sizeof(names[i]), "panic_in_%s", exports[i]);
-            test_add(names[i], check_panic, (void *)exports[i]);
-        }
-    }
-}
+PANIC_TESTS("qbr_rbd_", known, check_panic)
 
 TEST(each_export_of_rbd_that_panics_is_still_exported)
 {
-    unsigned i, j;
-
-    for (i = 0; i < sizeof(known) / sizeof(known[0]); i++) {
-        bool found = false;
-
-        for (j = 0; j < EXPORTS; j++) {
-            found |= !strcmp(known[i].name, exports[j]);
-        }
-        if (!found) {
-            test_fail(__FILE__, __LINE__, "%s is not exported any more", known[i].name);
-        }
-    }
+    CHECK_EXPORTED(known);
 }
 
 TEST(a_panic_with_rbd_requests_in_flight_lets_them_end)

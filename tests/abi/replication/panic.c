@@ -2,28 +2,12 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /* A panic in each export of replication: the process goes on, the node takes no more requests, and close lets go of all. */
 
+#include "../panic.h"
 #include "replication.h"
-
-#include <stdio.h>
-
-static const char *const exports[] = {
-#include "exports.inc"
-};
-
-#define EXPORTS (sizeof(exports) / sizeof(exports[0]))
-#define EXPORT_PREFIX "qbr_replication_"
 
 struct scene {
     struct side_node node;
     const char *message;
-};
-
-struct export {
-    const char *name;
-    int64_t (*call)(struct scene *scene);
-    int64_t expected;
-    bool sets_error;
-    bool poisons;
 };
 
 static int64_t call_open(struct scene *scene)
@@ -98,11 +82,10 @@ static int64_t call_co_truncate(struct scene *scene)
     return ret;
 }
 
-#define REQUEST(name, op)                                                \
-    static int64_t call_##name(struct scene *scene)                      \
-    {                                                                    \
-        return side_request(&scene->node, op, 0, 512, 0);                \
-    }
+static int64_t request(struct scene *scene, enum replication_op op)
+{
+    return side_request(&scene->node, op, 0, 512, 0);
+}
 
 REQUEST(getlength, R_LENGTH)
 REQUEST(co_flush, R_FLUSH)
@@ -112,50 +95,32 @@ REQUEST(co_pwrite_zeroes, R_ZERO)
 REQUEST(co_pdiscard, R_DISCARD)
 
 static const struct export known[] = {
-    { "qbr_replication_open", call_open, -EIO, true, false },
-    { "qbr_replication_close", call_close, 0, false, true },
-    { "qbr_replication_co_flush", call_co_flush, -EIO, false, true },
-    { "qbr_replication_co_truncate", call_co_truncate, -EIO, true, true },
-    { "qbr_replication_getlength", call_getlength, -EIO, false, true },
-    { "qbr_replication_co_preadv_part", call_co_preadv, -EIO, false, true },
-    { "qbr_replication_co_pwritev_part", call_co_pwritev, -EIO, false, true },
-    { "qbr_replication_co_pwrite_zeroes", call_co_pwrite_zeroes, -EIO, false, true },
-    { "qbr_replication_co_pdiscard", call_co_pdiscard, -EIO, false, true },
-    { "qbr_replication_child_perm", call_child_perm, 0, false, true },
-    { "qbr_replication_start", call_start, 0, true, true },
-    { "qbr_replication_checkpoint", call_checkpoint, 0, true, true },
-    { "qbr_replication_get_error", call_get_error, 0, true, true },
-    { "qbr_replication_stop", call_stop, 0, true, true },
-    { "qbr_replication_backup_ended", call_backup_ended, 0, false, true },
-    { "qbr_replication_commit_ended", call_commit_ended, 0, false, true },
+    { "qbr_replication_open", call_open, -EIO, true, UNTOUCHED },
+    { "qbr_replication_close", call_close, 0, false, POISONED },
+    { "qbr_replication_co_flush", call_co_flush, -EIO, false, POISONED },
+    { "qbr_replication_co_truncate", call_co_truncate, -EIO, true, POISONED },
+    { "qbr_replication_getlength", call_getlength, -EIO, false, POISONED },
+    { "qbr_replication_co_preadv_part", call_co_preadv, -EIO, false, POISONED },
+    { "qbr_replication_co_pwritev_part", call_co_pwritev, -EIO, false, POISONED },
+    { "qbr_replication_co_pwrite_zeroes", call_co_pwrite_zeroes, -EIO, false, POISONED },
+    { "qbr_replication_co_pdiscard", call_co_pdiscard, -EIO, false, POISONED },
+    { "qbr_replication_child_perm", call_child_perm, 0, false, POISONED },
+    { "qbr_replication_start", call_start, 0, true, POISONED },
+    { "qbr_replication_checkpoint", call_checkpoint, 0, true, POISONED },
+    { "qbr_replication_get_error", call_get_error, 0, true, POISONED },
+    { "qbr_replication_stop", call_stop, 0, true, POISONED },
+    { "qbr_replication_backup_ended", call_backup_ended, 0, false, POISONED },
+    { "qbr_replication_commit_ended", call_commit_ended, 0, false, POISONED },
 };
-
-static const struct export *find(const char *name)
-{
-    unsigned i;
-
-    for (i = 0; i < sizeof(known) / sizeof(known[0]); i++) {
-        if (!strcmp(known[i].name, name)) {
-            return &known[i];
-        }
-    }
-    return NULL;
-}
 
 static void check_panic(void *opaque)
 {
-    const char *name = opaque;
-    const struct export *export = find(name);
+    const struct export *export = opaque;
+    bool poisons = export->after == POISONED;
     struct scene scene = {};
 
-    if (!export) {
-        test_fail(__FILE__, __LINE__, "%s is exported, but panic.c doesn't know how to call it", name);
-    }
     side_bring(&scene.node, SECONDARY, RUNNING);
-    qbr_test_panic_in(name);
-    CHECK_INT(export->call(&scene), export->expected);
-    CHECK_INT(errors_reported(), 1);
-    CHECK_CONTAINS(last_error_reported(), name);
+    panic_call(export, &scene);
     CHECK(!!scene.message == export->sets_error);
     if (export->call == call_close) {
         /* The block layer frees the node now. */
@@ -163,26 +128,15 @@ static void check_panic(void *opaque)
         side_close(&scene.node);
         return;
     }
-    CHECK_INT(side_request(&scene.node, R_READ, 0, 512, 0), export->poisons ? -EIO : 0);
-    CHECK_INT(side_request(&scene.node, R_WRITE, 0, 512, 0), export->poisons ? -EIO : 0);
-    CHECK(!!side_checkpoint(&scene.node) == export->poisons);
+    CHECK_INT(side_request(&scene.node, R_READ, 0, 512, 0), poisons ? -EIO : 0);
+    CHECK_INT(side_request(&scene.node, R_WRITE, 0, 512, 0), poisons ? -EIO : 0);
+    CHECK(!!side_checkpoint(&scene.node) == poisons);
     /* Said once, however many requests came after. */
     CHECK_INT(errors_reported(), 1);
     side_close(&scene.node);
 }
 
-__attribute__((constructor)) static void add_tests(void)
-{
-    static char names[EXPORTS][128];
-    unsigned i;
-
-    for (i = 0; i < EXPORTS; i++) {
-        if (!strncmp(exports[i], EXPORT_PREFIX, strlen(EXPORT_PREFIX))) {
-            snprintf(names[i], sizeof(names[i]), "panic_in_%s", exports[i]);
-            test_add(names[i], check_panic, (void *)exports[i]);
-        }
-    }
-}
+PANIC_TESTS("qbr_replication_", known, check_panic)
 
 /* What ends in the middle of something panics there, and the node is closed. */
 static void check_panic_within(struct side_node *node, const char *name)
@@ -230,16 +184,5 @@ TEST(replication_panic_at_the_end_of_the_failover_within_close_leaves_nothing_be
 
 TEST(each_export_of_replication_that_panics_is_still_exported)
 {
-    unsigned i, j;
-
-    for (i = 0; i < sizeof(known) / sizeof(known[0]); i++) {
-        bool found = false;
-
-        for (j = 0; j < EXPORTS; j++) {
-            found |= !strcmp(known[i].name, exports[j]);
-        }
-        if (!found) {
-            test_fail(__FILE__, __LINE__, "%s is not exported any more", known[i].name);
-        }
-    }
+    CHECK_EXPORTED(known);
 }
