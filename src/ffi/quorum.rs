@@ -384,7 +384,7 @@ pub unsafe extern "C" fn qbr_quorum_child_perm(
 ) {
     let parents = Permissions { wanted: perm, shared };
     let body = |bs: Bs, quorum: &Quorum| quorum.permissions(bs, parents);
-    // A poisoned node takes no more permissions than its parents have.
+    // The fallback, for a node that has panicked: it repairs nothing, so it needs no write permission beyond that of its parents.
     // SAFETY: the block layer passes a valid node.
     let own = unsafe { guard::query(c"qbr_quorum_child_perm", bs, |_| permissions(false, parents), body) };
     // SAFETY: the block layer passes valid out-parameters.

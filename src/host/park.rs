@@ -43,8 +43,8 @@ impl Park {
         self.word.fetch_add(IN_FLIGHT, Ordering::Relaxed);
     }
 
-    /// Records a completion, on any thread. Calls `wake` if the owner is parked and waits for this completion. The caller must
-    /// not access the request afterwards.
+    /// Records a completion, on any thread. Calls `wake` if the owner is parked, unless it waits for all operations and some are
+    /// still in flight. The caller must not access the request afterwards.
     pub(crate) fn complete_operation(&self, wake: impl FnOnce()) {
         let mut word = self.word.load(Ordering::Relaxed);
         let mut stays_parked;

@@ -394,8 +394,9 @@ impl DirtyObjects {
         self.lock().objects.iter().filter(|(_, object)| is_due(object)).map(|(number, _)| *number).collect()
     }
 
-    /// Takes the bytes of those `objects` that have a write up to number `last`, for detached operations, in ascending order. Leaves out objects
-    /// that are in flight or have failed, and stops at the limits. `share` gives a share of the caller's guard for each object.
+    /// Takes the dirty bytes of `objects` for detached operations; the result is sorted by object. Skips an object that is in flight, has
+    /// failed, or has only writes newer than write number `last`. Stops at [`MAX_DETACHED_BYTES`] or [`MAX_DETACHED_OPS`]. `share` gives a
+    /// share of the caller's guard for each object.
     pub(super) fn take_detached(
         self: &Arc<Self>,
         objects: &[u64],

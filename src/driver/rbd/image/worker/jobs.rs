@@ -127,7 +127,8 @@ impl Worker {
         state.require_refresh();
     }
 
-    /// Releases the lock for a migration. The main loop waits until `done` is dropped, so that happens before anything that may take long.
+    /// Writes the cache back and releases the lock, for a migration. The main loop waits until `done` is dropped. So this function drops `done`
+    /// before it notifies other clients, and before it waits for a request in flight, which may need the main loop.
     async fn inactivate(&self, rq: &Request, done: Sender<()>) {
         let Image { state, lock, cache, .. } = &*self.image;
         let is_settled = cache.wait_for_write_arounds(rq, None).await.is_ok()
