@@ -88,14 +88,23 @@ impl Cluster {
     /// The value of a setting, including those that only other clients use; `None` if there is no such setting.
     #[must_use]
     pub fn get(&self, key: &CStr) -> Option<CString> {
+        self.with_value(key, |value| value.map(CStr::to_owned))
+    }
+
+    /// Whether [`Cluster::get`] would return `expected`. Does not allocate.
+    #[must_use]
+    pub fn has_value(&self, key: &CStr, expected: Option<&CStr>) -> bool {
+        self.with_value(key, |value| value == expected)
+    }
+
+    fn with_value<T>(&self, key: &CStr, look: impl FnOnce(Option<&CStr>) -> T) -> T {
         /// Large enough for every setting that the driver reads.
         const SIZE: usize = 512;
         let mut value = [0; SIZE];
         let place: *mut c_char = value.as_mut_ptr().cast();
         // SAFETY: the cluster is valid (type invariant), and the buffer has SIZE bytes.
         let ret = unsafe { rados_conf_get(self.raw.as_ptr(), key.as_ptr(), place, SIZE) };
-        Errno::check(ret.into()).ok()?;
-        CStr::from_bytes_until_nul(&value).ok().map(CStr::to_owned)
+        look(CStr::from_bytes_until_nul(&value).ok().filter(|_| ret >= 0))
     }
 
     /// Whether the library gives up an operation that gets no answer. The setting may change while the client is connected.
@@ -145,17 +154,12 @@ impl Cluster {
         self.blocklisted.load(Ordering::Acquire)
     }
 
-    /// Blocklists the client at `address` for `rbd_blocklist_expire_seconds`: the OSDs then ignore what that client has sent or will
-    /// send. Blocks on the network.
+    /// Blocklists the client at `address` for `seconds`, or with 0 for the monitors' default duration: the OSDs then ignore what that
+    /// client has sent or will send. Blocks on the network.
     ///
     /// # Errors
     /// `EACCES` without the permission to blocklist, `EINVAL` for an invalid address.
-    pub fn blocklist(&self, address: &CStr) -> Result<(), Errno> {
-        // 0 selects the monitors' default duration.
-        let seconds = self
-            .get(c"rbd_blocklist_expire_seconds")
-            .and_then(|text| text.to_str().ok()?.parse::<u64>().ok());
-        let seconds = u32::try_from(seconds.unwrap_or(0)).unwrap_or(u32::MAX);
+    pub fn blocklist(&self, address: &CStr, seconds: u32) -> Result<(), Errno> {
         // SAFETY: the cluster is valid (type invariant), and the library only reads the string.
         let ret = unsafe { rados_blocklist_add(self.raw.as_ptr(), address.as_ptr().cast_mut(), seconds) };
         Errno::check(ret.into())?;

@@ -182,6 +182,12 @@ impl Replies {
         self.outputs.get(member).map_or(&[], |output| output.bytes())
     }
 
+    /// The answer to the last member.
+    #[must_use]
+    pub fn last(&self) -> &[u8] {
+        self.outputs.last().map_or(&[], |output| output.bytes())
+    }
+
     /// The version of the object that was read.
     #[must_use]
     pub fn version(&self) -> u64 {

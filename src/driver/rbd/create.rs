@@ -12,8 +12,9 @@ use std::sync::Arc;
 
 use super::cluster::connect::{connect, pool, pool_named, text, HEADER_SIZE};
 use super::cluster::lookup::Lookup;
+use super::config::value;
 use super::create_options::CreateOptions;
-use super::defaults::{self, Defaults};
+use super::defaults::Defaults;
 use super::encryption::EncryptionError;
 use super::error::{ignore, is_refusal, Error};
 use super::format::calls::{self, Call};
@@ -114,12 +115,10 @@ async fn create_in(
             Error::Errno(errno) => creator.failed("asking what is configured for its pool")(errno),
             other => other,
         })?;
-    let order = options
-        .order
-        .or_else(|| defaults.number(c"rbd_default_order", defaults::uint))
-        .unwrap_or(DEFAULT_ORDER);
+    let order =
+        options.order.or_else(|| defaults.number(c"rbd_default_order", value::uint)).unwrap_or(DEFAULT_ORDER);
     // DIVERGES: format 1 is made if it is configured; the C driver wants RBD_FORCE_ALLOW_V1 in the environment, too.
-    if defaults.number(c"rbd_default_format", defaults::uint) == Some(1) {
+    if defaults.number(c"rbd_default_format", value::uint) == Some(1) {
         // As with `rbd create`: format 1 has neither namespaces nor encryption.
         if !options.location.namespace.is_empty() {
             return Err(creator.failed("format 1 has no namespaces")(Errno::EINVAL));
@@ -131,8 +130,8 @@ async fn create_in(
     }
     let data = data_pool(rq, cluster, &defaults, &options.location.pool).await?;
     let data = data.as_ref();
-    let unit = defaults.number(c"rbd_default_stripe_unit", defaults::size).unwrap_or(0);
-    let count = defaults.number(c"rbd_default_stripe_count", defaults::uint).unwrap_or(0);
+    let unit = defaults.number(c"rbd_default_stripe_unit", value::size).unwrap_or(0);
+    let count = defaults.number(c"rbd_default_stripe_count", value::uint).unwrap_or(0);
     let features = match defaults.text(c"rbd_default_features") {
         Some(features) => Features::parse(features.to_bytes())?,
         None => Features::DEFAULT,

@@ -16,6 +16,8 @@ use crate::backend::rados::Ack;
 
 /// The pause before a job is repeated that has failed.
 pub(crate) const RETRY: Duration = Duration::from_secs(1);
+/// The pause between two runs of [`Job::Poll`].
+pub(crate) const POLL: Duration = Duration::from_secs(1);
 /// How long the snapshot of another client blocks writes at most. Source: RBD format document, section 11.7.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a notifier repeats one Quiesce at most. A repetition does not block writes for longer.
@@ -40,11 +42,13 @@ pub(crate) enum Job {
     Measure,
     /// Acquire the exclusive lock again after another client has released it.
     Reacquire,
+    /// Look for changes of the settings.
+    Poll,
 }
 
 impl Job {
     /// All jobs, in the order in which the worker runs them.
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::NotifyAcquired,
         Self::Release,
         Self::ReleaseStale,
@@ -53,9 +57,10 @@ impl Job {
         Self::Refresh,
         Self::Measure,
         Self::Reacquire,
+        Self::Poll,
     ];
 
-    fn bit(self) -> u8 {
+    fn bit(self) -> u16 {
         1 << self as u8
     }
 }
@@ -64,7 +69,7 @@ impl Job {
 #[derive(Debug, Default)]
 pub(crate) struct Round {
     /// One bit for each [`Job`].
-    jobs: u8,
+    jobs: u16,
     /// Block writes for the snapshot of another client, and then send these acknowledgements of Quiesce.
     pub(crate) quiesce: Vec<Ack>,
     /// Release the exclusive lock for a migration. The sender is dropped when that is done, or has to wait.

@@ -13,6 +13,7 @@ pub mod options;
 pub mod refusal;
 
 mod cluster;
+mod config;
 mod create;
 mod data;
 mod defaults;

@@ -173,6 +173,8 @@ const char *last_error_reported(void);
 void messages_forget(void);
 /* The only warning so far, which then doesn't count any more. */
 const char *warning_take(void);
+/* The same, when there is one. */
+const char *warning_wait(void);
 /* The last one of that many warnings, which then don't count any more. */
 const char *warnings_take(unsigned count);
 

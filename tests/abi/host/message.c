@@ -12,6 +12,7 @@
 #include "host.h"
 
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
+static pthread_cond_t warned = PTHREAD_COND_INITIALIZER;
 static unsigned alive;
 static unsigned errors;
 static unsigned warnings;
@@ -99,6 +100,16 @@ const char *warning_take(void)
     return warnings_take(1);
 }
 
+const char *warning_wait(void)
+{
+    pthread_mutex_lock(&lock);
+    while (!warnings) {
+        pthread_cond_wait(&warned, &lock);
+    }
+    pthread_mutex_unlock(&lock);
+    return warning_take();
+}
+
 const char *warnings_take(unsigned count)
 {
     CHECK_INT(warnings_reported(), count);
@@ -132,6 +143,7 @@ void qbr_host_warn_report(const char *message)
     pthread_mutex_lock(&lock);
     warnings++;
     snprintf(last_warning, sizeof(last_warning), "%s", message);
+    pthread_cond_broadcast(&warned);
     pthread_mutex_unlock(&lock);
 }
 

@@ -677,7 +677,6 @@ static int namespace_list(struct object *object, struct input *in, struct bytes 
     take_text(in, after);
     most = take_u64(in);
     bytes_u32(out, 0);
-    /* They were added in their order. */
     for (i = 0; object->names && i < object->names->count && count < most; i++) {
         if (strcmp(object->names->at[i].key, after) > 0) {
             bytes_text(out, object->names->at[i].key);
@@ -686,6 +685,25 @@ static int namespace_list(struct object *object, struct input *in, struct bytes 
     }
     memcpy(out->data, &count, sizeof(count));
     return 0;
+}
+
+/* Sets a key of the metadata, which stays sorted; without a value it removes the key. */
+static void put_metadata(struct object *object, const char *key, const char *value)
+{
+    char name[2 * MAX_NAME];
+    struct names *names;
+    int at;
+
+    snprintf(name, sizeof(name), "metadata_%s", key);
+    at = name_at(object, name);
+    if (at >= 0) {
+        names = object->names;
+        memmove(&names->at[at], &names->at[at + 1], (--names->count - at) * sizeof(names->at[0]));
+    }
+    if (value) {
+        put_name(object, "metadata_", key, value);
+        qsort(object->names->at, object->names->count, sizeof(object->names->at[0]), (int (*)(const void *, const void *))strcmp);
+    }
 }
 
 static int metadata_list(struct object *object, struct input *in, struct bytes *out)
@@ -729,18 +747,28 @@ static int metadata_set(struct object *object, struct input *in)
     if (in->short_of) {
         return -EINVAL;
     }
-    put_name(object, "metadata_", key, value);
+    put_metadata(object, key, value);
     return 0;
+}
+
+static void put_override(const char *object, const char *key, const char *value)
+{
+    char name[MAX_NAME];
+
+    snprintf(name, sizeof(name), "conf_%s", key);
+    ceph_acquire();
+    put_metadata(store_get(2, "", object), name, value);
+    ceph_release_lock();
 }
 
 void ceph_pool_setting(const char *key, const char *value)
 {
-    char name[MAX_NAME];
+    put_override("rbd_info", key, value);
+}
 
-    snprintf(name, sizeof(name), "metadata_conf_%s", key);
-    ceph_acquire();
-    put_name(store_get(2, "", "rbd_info"), "", name, value);
-    ceph_release_lock();
+void ceph_image_setting(const char *image, const char *key, const char *value)
+{
+    put_override(ceph_header(image), key, value);
 }
 
 void class_name_image(const char *image)

@@ -304,8 +304,9 @@ void ceph_monitor_setting(const char *key, const char *value);
 void ceph_setting(const char *key, const char *value);
 /* A setting of the configuration files. */
 void ceph_configure(const char *key, const char *value);
-/* A setting of the pool "rbd" for new images; to be made in the order of the keys. */
+/* A setting of the pool "rbd", or of an image; NULL removes it. Nobody is notified. */
 void ceph_pool_setting(const char *key, const char *value);
+void ceph_image_setting(const char *image, const char *key, const char *value);
 /* What nobody may do; NULL if nobody did. */
 const char *ceph_violation(void);
 

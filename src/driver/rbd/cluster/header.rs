@@ -19,6 +19,7 @@ use crate::driver::rbd::format::lock::{self, Info};
 use crate::driver::rbd::format::names::ImageId;
 use crate::driver::rbd::format::notify::{ClientId, Message};
 use crate::driver::rbd::format::records::ParentSpec;
+use crate::driver::rbd::format::replies::Pairs;
 use crate::errno::Errno;
 use crate::host::{qemu, Request};
 
@@ -112,13 +113,15 @@ impl Header {
     }
 
     /// Reads the mutable metadata: size, features, snapshots.
+    /// If `overrides` is given, it gets the image's settings.
     pub(crate) async fn state(
         &self,
         rq: &Request,
         identity: &Identity,
         read_only: bool,
+        overrides: Option<&mut Pairs>,
     ) -> Result<(State, Vec<Snapshot>), Error> {
-        let state = self.lookup(rq).state(&self.kind, &self.object, identity, read_only).await;
+        let state = self.lookup(rq).state(&self.kind, &self.object, identity, read_only, overrides).await;
         state.map_err(|error| self.check_error(error))
     }
 

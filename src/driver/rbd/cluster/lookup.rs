@@ -16,15 +16,23 @@ use crate::driver::rbd::format::format1;
 use crate::driver::rbd::format::header::{Identity, IdentityReplies, Snapshot, State, StateReplies};
 use crate::driver::rbd::format::names::{self, ImageId};
 use crate::driver::rbd::format::records::{ParentSpec, SnapshotInfo, SnapshotKind};
-use crate::driver::rbd::format::replies::{self, Protection};
+use crate::driver::rbd::format::replies::{self, Pairs, Protection};
 use crate::errno::{Errno, ToErrno};
 use crate::host::Request;
+use crate::range::as_u64;
 
 /// How many snapshots one operation queries.
 const SNAPSHOTS_AT_A_TIME: usize = 64;
 
 /// How often the header is read again because a snapshot was removed meanwhile.
 const MAX_TRIES: u32 = 10;
+
+/// The prefix of the settings in the metadata of an image or a pool.
+const OVERRIDE: &[u8] = b"conf_";
+/// How many entries of metadata one call lists.
+const OVERRIDES_AT_A_TIME: u64 = 32;
+/// How many settings of an image or a pool are read; many more than Ceph has.
+const MAX_OVERRIDES: usize = 1024;
 
 /// Which of the two formats an image has, and what its objects are named after.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -168,12 +176,14 @@ impl Lookup<'_> {
     }
 
     /// Reads the mutable metadata: size, features, snapshots.
+    /// If `overrides` is given, the same operation reads the image's settings into it.
     pub(crate) async fn state(
         &self,
         kind: &Kind,
         header: &CStr,
         identity: &Identity,
         read_only: bool,
+        mut overrides: Option<&mut Pairs>,
     ) -> Result<(State, Vec<Snapshot>), Error> {
         let Kind::Format2(_) = kind else {
             let header = self.header1(header).await?;
@@ -182,7 +192,11 @@ impl Lookup<'_> {
         };
         let mut tries: u32 = 0;
         loop {
-            let (replies, parent) = self.ask_state(header, read_only).await?;
+            let list = overrides.is_some().then(|| list_overrides(OVERRIDE));
+            let (replies, parent) = self.ask_state(header, read_only, list).await?;
+            if let Some(overrides) = &mut overrides {
+                **overrides = self.overrides(header, replies.last()).await?;
+            }
             let replies = StateReplies {
                 size: replies.bytes(0),
                 features: replies.bytes(1),
@@ -201,26 +215,49 @@ impl Lookup<'_> {
         }
     }
 
-    /// Queries the mutable metadata of a format 2 image, with its parent and the parent overlap.
+    /// Queries the mutable metadata of a format 2 image, with its parent and the parent overlap. `last` is one more call.
     async fn ask_state(
         &self,
         header: &CStr,
         read_only: bool,
+        last: Option<Call>,
     ) -> Result<(Replies, (Option<ParentSpec>, Option<u64>)), Error> {
         let parent = [calls::parent_get(), calls::parent_overlap_get(Version::Head)];
-        match self.ask(header, &State::calls(read_only, parent)).await {
+        match self.ask(header, &State::calls(read_only, parent.into_iter().chain(last.clone()))).await {
             Ok(replies) => {
                 let parent = (replies::parent(replies.bytes(4))?, replies::parent_overlap(replies.bytes(5))?);
                 Ok((replies, parent))
             }
             Err(errno) if errno == Errno::ENOTSUP => {
                 // An OSD from before Nautilus, whose method can't report a parent's namespace.
-                let replies =
-                    self.ask(header, &State::calls(read_only, [calls::get_parent(Version::Head)])).await?;
+                let rest = [calls::get_parent(Version::Head)].into_iter().chain(last);
+                let replies = self.ask(header, &State::calls(read_only, rest)).await?;
                 let parent = replies::legacy_parent(replies.bytes(4))?.unzip();
                 Ok((replies, parent))
             }
             Err(errno) => Err(errno.into()),
+        }
+    }
+
+    /// The settings of the pool, which is given in its default namespace.
+    pub(crate) async fn pool_overrides(&self) -> Result<Pairs, Error> {
+        match self.ask(names::INFO, &[list_overrides(OVERRIDE)]).await {
+            Err(errno) if errno == Errno::ENOENT || errno == Errno::ENOTSUP => Ok(Pairs::new()),
+            first => self.overrides(names::INFO, first?.last()).await,
+        }
+    }
+
+    /// The settings in the metadata of an object, without their prefix. `first` is the reply with the first page.
+    async fn overrides(&self, object: &CStr, first: &[u8]) -> Result<Pairs, Error> {
+        let (mut page, mut overrides) = (replies::metadata(first)?, Pairs::new());
+        loop {
+            let is_full = as_u64(page.len()) >= OVERRIDES_AT_A_TIME;
+            let next = page.last().filter(|(key, _)| is_full && key.starts_with(OVERRIDE));
+            let next = next.map(|(key, _)| list_overrides(key));
+            let strip = |(key, value): (Vec<u8>, _)| Some((key.strip_prefix(OVERRIDE)?.to_vec(), value));
+            overrides.extend(page.into_iter().filter_map(strip));
+            let Some(next) = next.filter(|_| overrides.len() < MAX_OVERRIDES) else { return Ok(overrides) };
+            page = replies::metadata(self.ask(object, &[next]).await?.last())?;
         }
     }
 
@@ -269,4 +306,9 @@ fn snapshot_of_format1(snapshot: &format1::Snapshot) -> Snapshot {
         flags: Flags::default(),
         protection: Protection::Unprotected,
     }
+}
+
+/// The call that lists the metadata after the key `after`.
+fn list_overrides(after: &[u8]) -> Call {
+    calls::metadata_list(after, OVERRIDES_AT_A_TIME)
 }

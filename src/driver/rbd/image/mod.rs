@@ -36,6 +36,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::Arc;
 
 use super::data::ChainCrypto;
+use super::refusal::Access;
 use cache::Cache;
 use chain::Chain;
 use exclusive_lock::ExclusiveLock;
@@ -112,6 +113,7 @@ impl Image {
     /// See [`Cache::set_enabled`].
     pub(crate) fn set_cached(&self, is_cached: bool) {
         self.cache.set_enabled(is_cached);
+        self.state.settings().set_cached((self.state.access() == Access::Write).then_some(is_cached));
     }
 
     /// Takes over what QEMU knows of the image `old`, which this one replaces.

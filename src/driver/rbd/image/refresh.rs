@@ -21,6 +21,7 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::header::{Snapshot, State};
 use crate::driver::rbd::format::notify::Message;
+use crate::driver::rbd::format::replies::Pairs;
 use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::owner::lock::{Event, State as Lock};
 use crate::driver::rbd::refusal::{self, Access};
@@ -123,12 +124,23 @@ impl Refresh {
     /// # Errors
     /// The cluster's.
     pub(super) async fn read_header(&self, rq: &Request) -> Result<(State, Vec<Snapshot>), Error> {
-        self.state.header().state(rq, &self.state.data().identity, self.state.access() == Access::Read).await
+        self.read_header_and(rq, None).await
+    }
+
+    async fn read_header_and(
+        &self,
+        rq: &Request,
+        overrides: Option<&mut Pairs>,
+    ) -> Result<(State, Vec<Snapshot>), Error> {
+        let read_only = self.state.access() == Access::Read;
+        self.state.header().state(rq, &self.state.data().identity, read_only, overrides).await
     }
 
     async fn apply_header(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
         let (state, data) = (&self.state, self.state.data());
-        let (header, snapshots) = self.read_header(rq).await?;
+        let mut overrides = Pairs::new();
+        let (header, snapshots) = self.read_header_and(rq, Some(&mut overrides)).await?;
+        state.settings().set_image_overrides(overrides);
         refusal::check_open(state.access(), header.features, header.incompatible)?;
         let link = self.parent_link(&header, &snapshots);
         self.chain.set_ancestry(self.open_ancestry(rq, &header, link).await?);

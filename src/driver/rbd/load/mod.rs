@@ -12,15 +12,18 @@ use std::sync::Arc;
 
 use super::cluster::connect::text;
 use super::cluster::header::Header;
+use super::config::Settings;
 use super::data::DataObjects;
 use super::encryption::EncryptionError;
 use super::error::Error;
 use super::format::encryption::{header_id, ID_SIZE};
 use super::format::features::Features;
+use super::format::replies::Pairs;
 use super::format::striping::check_size;
 use super::image::{
     parent_error, read_start, Ancestry, Image, ImageState, ParentLink, Parents, WriteContext,
 };
+use super::owner::Owner;
 use super::refusal::{self, Access};
 use crate::backend::rados::PoolHandle;
 use crate::errno::Errno;
@@ -56,7 +59,8 @@ pub(super) async fn load(
     };
     let identity = header.lookup(rq).identity(&header.kind, &header.object).await;
     let identity = identity.map_err(failed("reading its header"))?;
-    let state = header.state(rq, &identity, access == Access::Read).await;
+    let mut overrides = Pairs::new();
+    let state = header.state(rq, &identity, access == Access::Read, Some(&mut overrides)).await;
     let (state, snapshots) = state.map_err(failed("reading its header"))?;
     refusal::check_open(access, state.features, state.incompatible)?;
     let op_features = header.op_features(rq, state.features).await.map_err(failed("reading its header"))?;
@@ -122,5 +126,11 @@ pub(super) async fn load(
         Ancestry::new(&data, &link, Arc::new(parents))
     });
     let context = WriteContext::new(&data, &state, op_features)?;
-    Ok(Image::new(ImageState::new(header, data, context, size, snapshots, access), ancestry, crypto))
+    let settings =
+        Settings::load(rq, &header, overrides).await.map_err(failed("reading the settings of its pool"))?;
+    Ok(Image::new(
+        ImageState::new(Owner::new(header, settings), data, context, size, snapshots, access),
+        ancestry,
+        crypto,
+    ))
 }

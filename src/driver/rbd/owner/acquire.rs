@@ -160,7 +160,8 @@ impl Owner {
         if !self.header.is_own(u64::try_from(owner.entity.number).unwrap_or(0)) {
             let address = CString::new(owner.address.to_string()).map_err(|_| Errno::EIO)?;
             let cluster = Arc::clone(self.header.pool.cluster());
-            let blocklisted = spawn_blocking(rq, move || cluster.blocklist(&address)).await?;
+            let seconds = self.settings.config().blocklist_expire_seconds;
+            let blocklisted = spawn_blocking(rq, move || cluster.blocklist(&address, seconds)).await?;
             blocklisted.map_err(|errno| Error::Blocklist {
                 image: self.header.text(),
                 holder: describe(owner),

@@ -15,6 +15,7 @@ use lock::{Cookie, ManagedLock};
 use watch::ImageWatcher;
 
 use super::cluster::header::Header;
+use super::config::Settings;
 use super::jobs::JobQueue;
 use crate::host::RwLock;
 
@@ -22,6 +23,7 @@ use crate::host::RwLock;
 #[derive(Debug)]
 pub(super) struct Owner {
     pub(super) header: Header,
+    pub(super) settings: Settings,
     pub(super) lock: ManagedLock,
     /// Held during every lock operation in the cluster. Lock order: first the write context, then the cookie.
     pub(super) cookie: RwLock<Cookie>,
@@ -31,9 +33,10 @@ pub(super) struct Owner {
 
 impl Owner {
     /// Without a watch, and without the lock.
-    pub(super) fn new(header: Header) -> Self {
+    pub(super) fn new(header: Header, settings: Settings) -> Self {
         Self {
             header,
+            settings,
             lock: ManagedLock::default(),
             cookie: RwLock::new(None),
             watcher: ImageWatcher::default(),

@@ -13,9 +13,6 @@ use crate::host::Request;
 
 /// How long the other clients have to acknowledge, in milliseconds; as in librbd.
 const TIMEOUT: u64 = 5000;
-/// How often Quiesce is sent while an acknowledgement is missing: the default of `rbd_quiesce_notification_attempts`. The watch of a dead
-/// client expires before the last attempt.
-const ATTEMPTS: u32 = 10;
 
 impl Owner {
     /// The id for a new request of this client.
@@ -30,7 +27,8 @@ impl Owner {
     /// # Errors
     /// The answer of a client that refuses; `ETIMEDOUT` if a client does not answer.
     pub(crate) async fn notify_quiesce(&self, rq: &Request, request: RequestId) -> Result<(), Error> {
-        for _ in 0..ATTEMPTS {
+        // With the default, the watch of a dead client expires before the last attempt.
+        for _ in 0..self.settings.config().quiesce_notification_attempts {
             let answers = self.header.notify(rq, &Message::Quiesce(request), TIMEOUT).await;
             let reply = Reply::decode(answers.bytes())?;
             for (_, payload) in &reply.acks {

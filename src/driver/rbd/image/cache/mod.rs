@@ -13,7 +13,6 @@
 
 mod dirty;
 mod overlay;
-mod settings;
 mod store;
 mod write_around;
 mod write_back;

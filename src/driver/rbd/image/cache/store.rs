@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use super::dirty::{DirtyObjects, Piece, Taken, IDLE};
 use super::overlay::Overlay;
-use super::settings::Settings;
 use super::write_around::WriteArounds;
+use crate::driver::rbd::config::CacheConfig;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::{Layout, ObjectRange};
 use crate::driver::rbd::image::objects::{Change, Objects};
@@ -40,7 +40,7 @@ pub(crate) enum Admission {
 pub(crate) struct Cache {
     state: Arc<ImageState>,
     objects: Arc<Objects>,
-    settings: Settings,
+    settings: CacheConfig,
     /// The node was opened with `cache.direct=off`.
     is_enabled: AtomicBool,
     has_seen_flush: AtomicBool,
@@ -59,7 +59,7 @@ pub(crate) struct Cache {
 impl Cache {
     /// An empty cache that is not enabled.
     pub(crate) fn new(state: Arc<ImageState>, objects: Arc<Objects>) -> Self {
-        let settings = Settings::new(state.header().pool.cluster());
+        let settings = state.config().cache;
         Self {
             state,
             objects,

@@ -239,7 +239,7 @@ impl Parent {
 
     /// Reads the header, and finds the snapshot, which may be in the trash.
     async fn read_header(&self, rq: &Request) -> Result<(State, Snapshot), Error> {
-        let (state, snapshots) = self.header.state(rq, &self.data.identity, true).await?;
+        let (state, snapshots) = self.header.state(rq, &self.data.identity, true, None).await?;
         let found = snapshots.into_iter().find(|snapshot| Some(snapshot.info.id) == self.data.snapshot);
         let found = found.ok_or_else(|| Error::NoSnapshot {
             image: self.header.text(),

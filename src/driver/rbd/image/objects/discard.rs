@@ -34,7 +34,8 @@ impl Discard<'_> {
         let (state, layout) = (self.objects.state(), self.objects.state().layout());
         // The rest of an encrypted sector could not be decrypted.
         let range = state.data().inner_sectors(range.truncate(state.size().saturating_sub(range.offset())));
-        let blocks = |range| whole_blocks(range, layout.object_size(), state.discard_granularity());
+        let granularity = state.config().discard_granularity;
+        let blocks = |range| whole_blocks(range, layout.object_size(), granularity);
         self.unmap(Purpose::Discard, || layout.objects(range).filter_map(blocks)).await
     }
 

@@ -12,8 +12,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::readiness::Reason;
+use crate::driver::rbd::config::{Config, Settings};
 use crate::driver::rbd::data::DataObjects;
-use crate::driver::rbd::defaults::discard_granularity;
 use crate::driver::rbd::format::header::Snapshot;
 use crate::driver::rbd::format::striping::Layout;
 use crate::driver::rbd::owner::Owner;
@@ -31,8 +31,6 @@ pub(crate) struct ImageState {
     size: AtomicI64,
     /// All snapshots of all kinds, the oldest first.
     snapshots: Mutex<Arc<Vec<Snapshot>>>,
-    /// The size of the blocks that a discard frees, in bytes; 0 if discards are exact.
-    discard_granularity: u64,
     is_writable: AtomicBool,
     /// Another client has removed the image, or the snapshot that is read.
     is_removed: AtomicBool,
@@ -41,7 +39,7 @@ pub(crate) struct ImageState {
 impl ImageState {
     /// The state of an image whose header has just been read. `size` is raw, in bytes.
     pub(crate) fn new(
-        header: Header,
+        owner: Owner,
         data: DataObjects,
         context: WriteContext,
         size: i64,
@@ -49,8 +47,7 @@ impl ImageState {
         access: Access,
     ) -> Self {
         Self {
-            discard_granularity: discard_granularity(header.pool.cluster()),
-            owner: Arc::new(Owner::new(header)),
+            owner: Arc::new(owner),
             data,
             context: ContextLock::new(context),
             size: AtomicI64::new(size),
@@ -111,8 +108,13 @@ impl ImageState {
         *self.snapshots.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(snapshots);
     }
 
-    pub(crate) fn discard_granularity(&self) -> u64 {
-        self.discard_granularity
+    pub(crate) fn settings(&self) -> &Settings {
+        &self.owner.settings
+    }
+
+    /// Ceph's settings for the image as they are now. Cheap enough for each request.
+    pub(crate) fn config(&self) -> Arc<Config> {
+        self.settings().config()
     }
 
     pub(crate) fn access(&self) -> Access {

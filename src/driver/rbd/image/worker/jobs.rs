@@ -14,7 +14,7 @@ use crate::driver::rbd::format::notify::{encode_response, Message};
 use crate::driver::rbd::image::cache::WriteBack;
 use crate::driver::rbd::image::exclusive_lock::GRACE;
 use crate::driver::rbd::image::Image;
-use crate::driver::rbd::jobs::{Closing, Job, Round, RETRY};
+use crate::driver::rbd::jobs::{Closing, Job, Round, POLL, RETRY};
 use crate::errno::ToErrno;
 use crate::host::{block_on, Request};
 
@@ -31,6 +31,7 @@ impl Worker {
     /// The life of the thread. `watch_thread` disconnects when the image's other thread has ended.
     pub(super) fn run(self, watch_thread: &Receiver<()>) {
         let mut closing = None;
+        self.image.state.owner().jobs.add_after(Job::Poll, POLL);
         loop {
             let mut round = self.image.state.owner().jobs.take();
             closing = closing.or_else(|| round.close.take());
@@ -74,11 +75,18 @@ impl Worker {
                 Job::Refresh => image.refresh.block_and_refresh(rq).await.map(|()| queue.refresh_succeeded()),
                 Job::Measure => image.usage.measure(rq).await,
                 Job::Reacquire => image.lock.reacquire(rq).await,
+                Job::Poll => self.poll(rq).await,
             };
             if result.is_err() && matches!(job, Job::Release | Job::ReleaseStale) {
                 queue.add_after(job, RETRY);
             }
         }
+    }
+
+    async fn poll(&self, rq: &Request) -> Result<(), Error> {
+        let state = &self.image.state;
+        state.owner().jobs.add_after(Job::Poll, POLL);
+        state.settings().poll(rq).await
     }
 
     async fn write_back(&self, rq: &Request) -> Result<(), Error> {

@@ -1,0 +1,116 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Finds the value of a setting among those of the image, the pool and the client, and collects the warnings. No I/O.
+
+use std::ffi::{CStr, CString};
+use std::fmt;
+
+use crate::driver::rbd::format::replies::Pairs;
+
+/// Where a setting is made.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Level {
+    /// `rbd config image set`.
+    Image,
+    /// `rbd config pool set`.
+    Pool,
+    /// The monitors, the configuration file or the file name, among which librados decides.
+    Client,
+}
+
+impl fmt::Display for Level {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Image => "image",
+            Self::Pool => "pool",
+            Self::Client => "client",
+        })
+    }
+}
+
+/// Settings of the client with their values; `None` for one that librados doesn't know.
+pub(super) type ClientValues = Vec<(&'static CStr, Option<CString>)>;
+
+/// One pass over the settings.
+pub(super) struct Resolver<'a> {
+    client: &'a dyn Fn(&CStr) -> Option<CString>,
+    /// The overrides, the strongest first.
+    overrides: [(Level, &'a Pairs); 2],
+    /// The settings that were looked up.
+    pub(super) asked: ClientValues,
+    pub(super) warnings: Vec<String>,
+}
+
+impl<'a> Resolver<'a> {
+    pub(super) fn new(
+        client: &'a dyn Fn(&CStr) -> Option<CString>,
+        pool: &'a Pairs,
+        image: &'a Pairs,
+    ) -> Self {
+        let overrides = [(Level::Image, image), (Level::Pool, pool)];
+        Self { client, overrides, asked: Vec::new(), warnings: Vec::new() }
+    }
+
+    /// The strongest value of a setting that `parse` accepts, or else `default`.
+    pub(super) fn get<T>(&mut self, key: &'static CStr, parse: impl Fn(&str) -> Option<T>, default: T) -> T {
+        self.find(key, parse).map_or(default, |found| found.value)
+    }
+
+    /// The strongest value of a setting that `parse` accepts. Each stronger one gives a warning.
+    pub(super) fn find<T>(
+        &mut self,
+        key: &'static CStr,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Option<Found<T>> {
+        let client = (self.client)(key);
+        self.asked.push((key, client.clone()));
+        let of_level = |(level, pairs): (Level, &Pairs)| {
+            pairs.iter().find(|(name, _)| name == key.to_bytes()).map(|(_, text)| (level, text.clone()))
+        };
+        let client = client.map(|text| (Level::Client, text.into_bytes()));
+        for (level, text) in self.overrides.into_iter().filter_map(of_level).chain(client) {
+            let origin = describe(key.to_bytes(), &text, level);
+            match std::str::from_utf8(&text).ok().and_then(&parse) {
+                Some(value) => return Some(Found { value, level, origin }),
+                None => self.warnings.push(format!("{origin} is ignored, as the value is not valid")),
+            }
+        }
+        None
+    }
+
+    /// Adds the warning that a setting is not followed.
+    pub(super) fn refuse<T>(&mut self, found: &Found<T>, reason: &str) {
+        self.warnings.push(not_followed(&found.origin, reason));
+    }
+
+    /// Adds a warning for each override that nobody has looked up, unless `is_irrelevant` accepts its name.
+    pub(super) fn refuse_the_rest(&mut self, is_irrelevant: impl Fn(&[u8]) -> bool) {
+        for (level, pairs) in self.overrides {
+            for (name, text) in pairs {
+                if !is_irrelevant(name) && self.asked.iter().all(|(key, _)| key.to_bytes() != name) {
+                    self.warnings
+                        .push(not_followed(&describe(name, text, level), "the driver does not know it"));
+                }
+            }
+        }
+    }
+}
+
+/// The value of a setting.
+pub(super) struct Found<T> {
+    pub(super) value: T,
+    pub(super) level: Level,
+    /// The setting, for messages.
+    origin: String,
+}
+
+/// A setting for a message. Whoever may change an image chooses these bytes, so they are escaped and cut.
+fn describe(key: &[u8], text: &[u8], level: Level) -> String {
+    let shown = |bytes: &[u8]| bytes.get(..80).unwrap_or(bytes).escape_ascii().to_string();
+    format!("the {level}'s setting {}={}", shown(key), shown(text))
+}
+
+fn not_followed(origin: &str, reason: &str) -> String {
+    format!("{origin} is not followed: {reason}")
+}

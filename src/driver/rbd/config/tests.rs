@@ -1,0 +1,121 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Tests of the order of the levels, and of the warnings.
+
+use std::ffi::{CStr, CString};
+use std::time::Duration;
+
+use super::resolver::Resolver;
+use super::typed::{Circumstances, Config};
+use crate::driver::rbd::format::replies::Pairs;
+
+/// Settings as `key=value key=value`.
+fn pairs(text: &str) -> Pairs {
+    let pair = |word: &str| word.split_once('=').map(|(key, value)| (key.into(), value.into())).unwrap();
+    text.split(' ').filter(|word| !word.is_empty()).map(pair).collect()
+}
+
+/// The configuration and the warnings for the settings of client, pool and image.
+fn resolve_in(circumstances: Circumstances, levels: [&str; 3]) -> (Config, Vec<String>) {
+    let [client, pool, image] = levels.map(pairs);
+    let client = |key: &CStr| {
+        client
+            .iter()
+            .find(|(name, _)| name == key.to_bytes())
+            .map(|(_, text)| CString::new(text.clone()).unwrap())
+    };
+    let mut resolver = Resolver::new(&client, &pool, &image);
+    (Config::new(&mut resolver, circumstances), resolver.warnings)
+}
+
+fn resolve(levels: [&str; 3]) -> (Config, Vec<String>) {
+    resolve_in(Circumstances::default(), levels)
+}
+
+/// The configuration for settings of the image that give no warning.
+fn of_image(settings: &str) -> Config {
+    let (config, warnings) = resolve(["", "", settings]);
+    assert_eq!(warnings, [""; 0]);
+    config
+}
+
+#[test]
+fn defaults_are_those_of_ceph() {
+    let config = of_image("");
+    assert_eq!((config.cache.max_dirty, config.cache.max_age), (24 << 20, Duration::from_secs(1)));
+    assert!(config.cache.writethrough_until_flush);
+    assert_eq!((config.discard_granularity, config.blocklist_expire_seconds), (64 << 10, 0));
+    assert_eq!((config.concurrent_management_ops, config.quiesce_notification_attempts), (10, 10));
+}
+
+#[test]
+fn image_wins_over_pool_and_pool_over_client() {
+    let [one, two, three] = [1, 2, 3].map(|count| format!("rbd_concurrent_management_ops={count}"));
+    let rows = [[&*one, "", ""], [&one, &two, ""], [&one, &two, &three], [&one, "", &three]];
+    assert_eq!(rows.map(|levels| resolve(levels).0.concurrent_management_ops), [1, 2, 3, 3]);
+}
+
+#[test]
+fn bad_value_gives_a_warning_and_the_next_level_or_the_default() {
+    let bad = "rbd_concurrent_management_ops=0";
+    let (config, warnings) = resolve(["", "rbd_concurrent_management_ops=2", bad]);
+    assert_eq!(config.concurrent_management_ops, 2);
+    assert_eq!(warnings, [format!("the image's setting {bad} is ignored, as the value is not valid")]);
+    assert_eq!(resolve(["", bad, ""]).0.concurrent_management_ops, 10);
+}
+
+#[test]
+fn granularity_of_discards_is_a_power_of_two_in_its_range() {
+    assert_eq!(of_image("rbd_discard_granularity_bytes=4096").discard_granularity, 4096);
+    assert_eq!(
+        of_image("rbd_discard_granularity_bytes=4096 rbd_skip_partial_discard=0").discard_granularity,
+        0
+    );
+    for bytes in ["4K", "2048", "67108864"] {
+        let (config, warnings) = resolve(["", "", &format!("rbd_discard_granularity_bytes={bytes}")]);
+        assert_eq!((config.discard_granularity, warnings.len()), (64 << 10, 1), "{bytes}");
+    }
+}
+
+#[test]
+fn each_setting_that_forbids_dirty_bytes_does_so() {
+    for setting in
+        ["rbd_cache=false", "rbd_cache_policy=writethrough", "rbd_cache_max_dirty=0", "rbd_cache_size=0"]
+    {
+        assert_eq!(of_image(setting).cache.max_dirty, 0, "{setting}");
+    }
+    assert_eq!(of_image("rbd_cache_size=1M").cache.max_dirty, 1 << 20);
+}
+
+#[test]
+fn rbd_cache_that_the_node_overrules_gives_a_warning() {
+    let outcome = |is_cached, levels| {
+        let (config, warnings) = resolve_in(Circumstances { is_cached }, levels);
+        (config.cache.max_dirty > 0, warnings.len())
+    };
+    assert_eq!(outcome(Some(true), ["rbd_cache=false", "", ""]), (true, 1));
+    assert_eq!(outcome(Some(false), ["rbd_cache=true", "rbd_cache=true", ""]), (true, 1));
+    assert_eq!(outcome(Some(false), ["rbd_cache=true", "", ""]), (true, 0));
+    assert_eq!(outcome(Some(true), ["rbd_cache=true", "rbd_cache=false", ""]), (false, 0));
+    assert_eq!(outcome(None, ["rbd_cache=false", "", ""]), (true, 0));
+}
+
+#[test]
+fn unsupported_setting_gives_one_warning_unless_it_has_its_default() {
+    let made = "rbd_readahead_max_bytes=4M";
+    let warning = format!("the pool's setting {made} is not followed: the driver does not read ahead");
+    assert_eq!(resolve([made, made, ""]).1, [warning]);
+    assert_eq!(resolve([made, "", ""]).1.len(), 1);
+    assert_eq!(resolve([made, made, "rbd_readahead_max_bytes=512K"]).1, [""; 0]);
+}
+
+#[test]
+fn unknown_override_gives_a_warning_unless_it_is_for_another_occasion() {
+    assert_eq!(
+        resolve(["", "rbd_default_order=20 rbd_mirroring_delete_delay=5", "rbd_journal_commit_age=1"]).1,
+        [""; 0]
+    );
+    let warning = "the image's setting rbd_new=a\\nb is not followed: the driver does not know it";
+    assert_eq!(resolve(["", "", "rbd_new=a\nb"]).1, [warning]);
+}

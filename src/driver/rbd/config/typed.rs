@@ -1,0 +1,110 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The settings that the driver follows, with their types and Ceph's defaults. No I/O.
+
+use std::time::Duration;
+
+use super::resolver::{Level, Resolver};
+use super::unsupported;
+use super::value::{boolean, one_of, seconds, size, uint};
+use crate::range::as_len;
+
+/// The settings of an open image at one moment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Config {
+    /// Constant while the image is open, as in librbd.
+    pub(crate) cache: CacheConfig,
+    /// The size of the blocks that a discard frees, in bytes; 0 if discards are exact.
+    pub(crate) discard_granularity: u64,
+    /// For how many seconds a dead owner of the lock is blocklisted; 0 leaves that to the monitors.
+    pub(crate) blocklist_expire_seconds: u32,
+    /// How many objects maintenance works on at a time; at least 1.
+    pub(crate) concurrent_management_ops: usize,
+    /// How often Quiesce is sent while an acknowledgement is missing; at least 1.
+    pub(crate) quiesce_notification_attempts: u64,
+}
+
+/// The settings of the write cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct CacheConfig {
+    /// How many bytes may be acknowledged and not durable; with 0 every write is written through.
+    pub(crate) max_dirty: usize,
+    /// How long dirty bytes wait without a flush.
+    pub(crate) max_age: Duration,
+    /// Whether writes are written through until the first flush. A guest that never flushes would lose data without an error.
+    pub(crate) writethrough_until_flush: bool,
+}
+
+/// What decides whether a setting can be followed.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Circumstances {
+    /// Whether the node has `cache.direct=off`; `None` unless there is a node that may write.
+    pub(super) is_cached: Option<bool>,
+}
+
+impl Config {
+    /// Looks up all settings, also those that only give a warning.
+    pub(super) fn new(resolver: &mut Resolver<'_>, circumstances: Circumstances) -> Self {
+        let config = Self {
+            cache: CacheConfig::new(resolver, circumstances.is_cached),
+            discard_granularity: discard_granularity(resolver),
+            blocklist_expire_seconds: u32::try_from(resolver.get(c"rbd_blocklist_expire_seconds", uint, 0))
+                .unwrap_or(u32::MAX),
+            concurrent_management_ops: as_len(resolver.get(c"rbd_concurrent_management_ops", positive, 10)),
+            quiesce_notification_attempts: resolver.get(c"rbd_quiesce_notification_attempts", positive, 10),
+        };
+        unsupported::check(resolver);
+        config
+    }
+}
+
+impl CacheConfig {
+    fn new(resolver: &mut Resolver<'_>, is_cached: Option<bool>) -> Self {
+        let is_allowed = is_cache_allowed(resolver, is_cached);
+        let policies = [("writethrough", false), ("writeback", true), ("writearound", true)];
+        let is_write_back = resolver.get(c"rbd_cache_policy", one_of(&policies), true);
+        let max_dirty = resolver.get(c"rbd_cache_max_dirty", size, 24 << 20);
+        let max_dirty = max_dirty.min(resolver.get(c"rbd_cache_size", size, 32 << 20));
+        Self {
+            max_dirty: if is_allowed && is_write_back { as_len(max_dirty) } else { 0 },
+            max_age: resolver.get(c"rbd_cache_max_dirty_age", seconds, Duration::from_secs(1)),
+            writethrough_until_flush: resolver.get(c"rbd_cache_writethrough_until_flush", boolean, true),
+        }
+    }
+}
+
+/// Whether `rbd_cache` allows a cache. The node's `cache.direct` takes the place of the client's value, as in the C driver.
+// DIVERGES: `rbd_cache=true` of a pool or an image does not cache the writes of a node with `cache.direct=on`.
+fn is_cache_allowed(resolver: &mut Resolver<'_>, is_cached: Option<bool>) -> bool {
+    let Some(found) = resolver.find(c"rbd_cache", boolean) else { return true };
+    let is_override = found.level != Level::Client;
+    match (found.value, is_cached) {
+        (false, Some(true)) if !is_override => {
+            resolver.refuse(
+                &found,
+                "the node has cache.direct=off; change that, or make the setting for the pool or the image",
+            );
+        }
+        (true, Some(false)) if is_override => resolver.refuse(&found, "the node has cache.direct=on"),
+        _ => {}
+    }
+    found.value || !is_override
+}
+
+fn discard_granularity(resolver: &mut Resolver<'_>) -> u64 {
+    let block = |text: &str| {
+        uint(text).filter(|bytes| bytes.is_power_of_two() && (4 << 10..=32 << 20).contains(bytes))
+    };
+    let granularity = resolver.get(c"rbd_discard_granularity_bytes", block, 64 << 10);
+    if resolver.get(c"rbd_skip_partial_discard", boolean, true) {
+        granularity
+    } else {
+        0
+    }
+}
+
+/// A value of Ceph's type `uint` that is at least 1.
+fn positive(text: &str) -> Option<u64> {
+    uint(text).filter(|number| *number > 0)
+}

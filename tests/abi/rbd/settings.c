@@ -1,0 +1,241 @@
+/* SPDX-License-Identifier: GPL-2.0-or-later */
+/* Copyright (c) 2026 The qemu-block-rs authors */
+/* Ceph's settings: where they are made, when they count, and the warnings. */
+
+#include <time.h>
+
+#include "rbd.h"
+
+enum { BLOCK = 4096 };
+
+#define GRANULARITY "rbd_discard_granularity_bytes"
+#define POOL_TIMESTAMP "rbd_config_pool_override_update_timestamp"
+
+static void make_image(void)
+{
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_LAYERING);
+    fill_image();
+}
+
+/* The smallest block that a discard frees. */
+static int64_t granularity(BlockDriverState *bs)
+{
+    int64_t bytes;
+
+    for (bytes = BLOCK; bytes < OBJECT; bytes *= 2) {
+        ceph_log_clear();
+        CHECK_INT(rbd_discard(bs, 0, bytes), 0);
+        if (ceph_log_count("zero ")) {
+            break;
+        }
+    }
+    return bytes;
+}
+
+static void check_granularity(const char *options, int64_t expected)
+{
+    BlockDriverState bs = { 0 };
+
+    rbd_open_ok(&bs, options, QBR_O_RDWR);
+    CHECK_INT(granularity(&bs), expected);
+    rbd_close(&bs);
+}
+
+/* Whether a write after a flush is acknowledged before it is durable. */
+static bool is_cached(BlockDriverState *bs)
+{
+    QEMUIOVector *block = qiov_bytes(BLOCK, 0);
+
+    CHECK_INT(rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = bs }), 0);
+    ceph_log_clear();
+    CHECK_INT(rbd_write(bs, 0, block), 0);
+    qiov_free(block);
+    return !ceph_log_count("write ");
+}
+
+TEST(rbd_settings_count_in_the_order_monitors_file_file_name_pool_image)
+{
+    const char *named = "filename=rbd:rbd/" IMAGE ":" GRANULARITY "=16384";
+
+    make_image();
+    ceph_monitor_setting(GRANULARITY, "4096");
+    check_granularity(IMAGE_OPTIONS, 4096);
+    ceph_configure(GRANULARITY, "8192");
+    check_granularity(IMAGE_OPTIONS, 8192);
+    check_granularity(named, 16384);
+    warning_take();
+    ceph_pool_setting(GRANULARITY, "32768");
+    check_granularity(named, 32768);
+    warning_take();
+    ceph_image_setting(IMAGE, GRANULARITY, "4096");
+    check_granularity(named, 4096);
+    warning_take();
+}
+
+TEST(rbd_settings_of_the_image_count_after_its_notification)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    ceph_pool_setting(GRANULARITY, "16384");
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    ceph_image_setting(IMAGE, GRANULARITY, "8192");
+    ceph_image_setting(IMAGE, "rbd_marker", "1");
+    ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
+    CHECK_CONTAINS(warning_wait(), "rbd_marker=1");
+    CHECK_INT(granularity(&bs), 8192);
+    ceph_image_setting(IMAGE, GRANULARITY, NULL);
+    ceph_image_setting(IMAGE, "rbd_marker", "2");
+    ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
+    CHECK_CONTAINS(warning_wait(), "rbd_marker=2");
+    CHECK_INT(granularity(&bs), 16384);
+    rbd_close(&bs);
+}
+
+TEST(rbd_settings_of_the_monitors_count_while_the_image_is_open)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    ceph_monitor_setting(GRANULARITY, "8192");
+    ceph_monitor_setting("rbd_readahead_max_bytes", "0");
+    CHECK_CONTAINS(warning_wait(), "the client's setting rbd_readahead_max_bytes=0 is not followed");
+    CHECK_INT(granularity(&bs), 8192);
+    rbd_close(&bs);
+}
+
+TEST(rbd_settings_of_the_pool_count_also_if_two_changes_have_one_timestamp)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    ceph_pool_setting("rbd_marker", "1");
+    ceph_monitor_setting(POOL_TIMESTAMP, "1");
+    CHECK_CONTAINS(warning_wait(), "the pool's setting rbd_marker=1");
+    ceph_pool_setting(GRANULARITY, "8192");
+    ceph_pool_setting("rbd_marker", "2");
+    CHECK_CONTAINS(warning_wait(), "rbd_marker=2");
+    CHECK_INT(granularity(&bs), 8192);
+    rbd_close(&bs);
+}
+
+TEST(rbd_settings_of_the_pool_count_if_they_change_in_the_second_of_the_open)
+{
+    BlockDriverState bs = { 0 };
+    char now[32];
+
+    make_image();
+    snprintf(now, sizeof(now), "%lld", (long long)time(NULL));
+    ceph_monitor_setting(POOL_TIMESTAMP, now);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    ceph_pool_setting("rbd_marker", "1");
+    CHECK_CONTAINS(warning_wait(), "rbd_marker=1");
+    rbd_close(&bs);
+}
+
+TEST(rbd_settings_of_the_pool_are_read_again_after_an_error)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    ceph_fail_object("rbd_info", CEPH_READ_OP, 0, 2, ETIMEDOUT);
+    ceph_pool_setting("rbd_marker", "1");
+    ceph_monitor_setting(POOL_TIMESTAMP, "1");
+    CHECK_CONTAINS(warning_wait(), "rbd_marker=1");
+    rbd_close(&bs);
+}
+
+TEST(rbd_settings_of_the_pool_that_cannot_be_read_fail_the_open)
+{
+    make_image();
+    ceph_fail_object("rbd_info", CEPH_READ_OP, 0, 1, ETIMEDOUT);
+    rbd_open_fails(IMAGE_OPTIONS, QBR_O_RDWR, ETIMEDOUT, "the settings of its pool");
+}
+
+TEST(rbd_settings_of_the_pool_that_may_not_be_read_give_a_warning)
+{
+    make_image();
+    ceph_fail_object("rbd_info", CEPH_READ_OP, 0, CEPH_FOR_EVER, EPERM);
+    check_granularity(IMAGE_OPTIONS, OBJECT);
+    CHECK_CONTAINS(warning_take(), "the pool's settings are not followed");
+}
+
+TEST(rbd_settings_are_found_behind_a_full_page_of_others)
+{
+    char key[64];
+    unsigned i;
+
+    make_image();
+    for (i = 0; i < 40; i++) {
+        snprintf(key, sizeof(key), "rbd_default_%u", i);
+        ceph_image_setting(IMAGE, key, "1");
+    }
+    ceph_image_setting(IMAGE, GRANULARITY, "8192");
+    check_granularity(IMAGE_OPTIONS, 8192);
+}
+
+TEST(rbd_settings_with_a_bad_value_give_one_warning_and_the_default)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    ceph_image_setting(IMAGE, GRANULARITY, "5000");
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    ceph_image_setting(IMAGE, "rbd_default_order", "20");
+    ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
+    CHECK_INT(rbd_zero(&bs, 0, BLOCK, 0), 0);
+    CHECK_INT(granularity(&bs), OBJECT);
+    rbd_close(&bs);
+    CHECK_TEXT(warning_take(), "rbd image 'a': the image's setting " GRANULARITY "=5000 is ignored, as the value is not valid");
+}
+
+TEST(rbd_settings_of_pool_and_image_switch_the_cache_off)
+{
+    static const char *const settings[][2] = {
+        { "rbd_cache", "false" }, { "rbd_cache_policy", "writethrough" }, { "rbd_cache_max_dirty", "0" }, { "rbd_cache_size", "0K" },
+    };
+    unsigned i, of_pool;
+
+    make_image();
+    for (i = 0; i < sizeof(settings) / sizeof(settings[0]); i++) {
+        for (of_pool = 0; of_pool < 2; of_pool++) {
+            BlockDriverState bs = { 0 };
+
+            ceph_pool_setting(settings[i][0], of_pool ? settings[i][1] : NULL);
+            ceph_image_setting(IMAGE, settings[i][0], of_pool ? NULL : settings[i][1]);
+            rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+            CHECK(!is_cached(&bs));
+            rbd_close(&bs);
+        }
+        ceph_pool_setting(settings[i][0], NULL);
+    }
+}
+
+TEST(rbd_settings_do_not_cache_a_direct_node)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    ceph_image_setting(IMAGE, "rbd_cache", "true");
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
+    CHECK(!is_cached(&bs));
+    rbd_close(&bs);
+    CHECK_CONTAINS(warning_take(), "rbd_cache=true is not followed: the node has cache.direct=on");
+}
+
+TEST(rbd_settings_of_the_cache_that_change_later_give_a_warning)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    ceph_image_setting(IMAGE, "rbd_cache", "false");
+    ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
+    CHECK_CONTAINS(warning_wait(), "until the image is opened again");
+    CHECK(is_cached(&bs));
+    rbd_close(&bs);
+}
