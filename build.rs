@@ -72,6 +72,7 @@ fn rbd(out: &std::path::Path) {
         "aio_create_completion2",
         "aio_get_return_value",
         "aio_get_version",
+        "aio_is_complete",
         "aio_release",
         "aio_read",
         "aio_write",

@@ -7,7 +7,9 @@ use std::ffi::{c_char, CStr, CString};
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::OnceLock;
+use std::time::Instant;
 
+use super::pending::{PendingOperations, Unanswered};
 use super::queue::SubmitQueue;
 use crate::errno::Errno;
 use crate::sys::rados::{
@@ -29,6 +31,7 @@ pub struct Cluster {
     blocklisted: AtomicBool,
     /// Set when the client connects, if the library limits what is in flight.
     queue: OnceLock<SubmitQueue>,
+    pending: PendingOperations,
 }
 
 // SAFETY: librados.h allows a rados_t to be used on any thread.
@@ -48,7 +51,12 @@ impl Cluster {
         Errno::check(ret.into())?;
         // INVARIANT: the library has just created the handle.
         let raw = NonNull::new(raw).ok_or(Errno::ENOMEM)?;
-        Ok(Self { raw, blocklisted: AtomicBool::new(false), queue: OnceLock::new() })
+        Ok(Self {
+            raw,
+            blocklisted: AtomicBool::new(false),
+            queue: OnceLock::new(),
+            pending: PendingOperations::default(),
+        })
     }
 
     /// Reads a configuration file. With `None`, the library searches its default paths.
@@ -134,6 +142,15 @@ impl Cluster {
     /// The queue through which operations have to be submitted, if there is one.
     pub(super) fn queue(&self) -> Option<&SubmitQueue> {
         self.queue.get()
+    }
+
+    pub(super) fn pending(&self) -> &PendingOperations {
+        &self.pending
+    }
+
+    /// The oldest unanswered operation on an object that `is_wanted` accepts. An age counts from the first call that saw the operation.
+    pub fn oldest_unanswered(&self, now: Instant, is_wanted: impl Fn(&CStr) -> bool) -> Option<Unanswered> {
+        self.pending.oldest(now, is_wanted)
     }
 
     /// The number by which the cluster knows this client.

@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::ptr;
 use std::task::{Context, Poll};
 
+use super::pending::{Effect, Entry};
 use super::pool::PoolHandle;
 use super::queue::SubmitQueue;
 use crate::errno::Errno;
@@ -31,6 +32,8 @@ pub struct Operation {
     completion: rados_completion_t,
     /// The queue in which the operation may still wait for its submission.
     queue: Option<Box<SubmitQueue>>,
+    /// Dropped before the completion is released.
+    pending: Option<Entry>,
 }
 
 // SAFETY: a completion may be released on any thread.
@@ -45,6 +48,11 @@ impl Future for Operation {
 }
 
 impl Operation {
+    /// Takes the operation out of the table of those that wait for a server.
+    pub(super) fn untrack(&mut self) {
+        self.pending = None;
+    }
+
     /// The version of the object, once the operation has completed; 0 if nothing was submitted.
     #[must_use]
     pub fn version(&self) -> u64 {
@@ -58,6 +66,7 @@ impl Operation {
 
 impl Drop for Operation {
     fn drop(&mut self) {
+        self.untrack();
         let completion = self.completion;
         if completion.is_null() {
             return;
@@ -89,7 +98,7 @@ impl PoolHandle {
     /// An empty read is refused with `EINVAL`, because the library would read the whole object.
     pub fn read(&self, rq: &Request, object: &CStr, to: Span<'_>, offset: u64) -> Operation {
         let (place, length) = (to.as_ptr().cast::<c_char>(), to.length());
-        self.submit(rq, object, move |io, object, completion| {
+        self.submit(rq, object, Effect::Read, move |io, object, completion| {
             if length == 0 {
                 return Errno::EINVAL.to_ret();
             }
@@ -102,7 +111,7 @@ impl PoolHandle {
     pub fn write(&self, rq: &Request, object: &CStr, from: Span<'_>, offset: u64) -> Operation {
         let (place, length) = (from.as_ptr().cast_const().cast::<c_char>(), from.length());
         // SAFETY: as in `read`.
-        self.submit(rq, object, move |io, object, completion| unsafe {
+        self.submit(rq, object, Effect::Change, move |io, object, completion| unsafe {
             rados_aio_write(io, object, completion, place, length, offset)
         })
     }
@@ -111,7 +120,7 @@ impl PoolHandle {
     pub fn write_full(&self, rq: &Request, object: &CStr, from: Span<'_>) -> Operation {
         let (place, length) = (from.as_ptr().cast_const().cast::<c_char>(), from.length());
         // SAFETY: as in `read`.
-        self.submit(rq, object, move |io, object, completion| unsafe {
+        self.submit(rq, object, Effect::Change, move |io, object, completion| unsafe {
             rados_aio_write_full(io, object, completion, place, length)
         })
     }
@@ -119,19 +128,21 @@ impl PoolHandle {
     /// Removes the object; `ENOENT` if it isn't there.
     pub fn remove(&self, rq: &Request, object: &CStr) -> Operation {
         // SAFETY: the handle is valid, and the library copies the name.
-        self.submit(rq, object, |io, object, completion| unsafe { rados_aio_remove(io, object, completion) })
+        self.submit(rq, object, Effect::Change, |io, object, completion| unsafe {
+            rados_aio_remove(io, object, completion)
+        })
     }
 
     /// Whether the object exists: 0, or `ENOENT`.
     pub fn exists(&self, rq: &Request, object: &CStr) -> Operation {
-        self.submit(rq, object, |io, object, completion| {
+        self.submit(rq, object, Effect::Read, |io, object, completion| {
             // SAFETY: the handle is valid, the library copies the name, and the out-pointers for size and time may be NULL.
             unsafe { rados_aio_stat(io, object, completion, ptr::null_mut(), ptr::null_mut()) }
         })
     }
 
     /// Submits one operation.
-    pub(super) fn submit(&self, rq: &Request, object: &CStr, call: impl Submit) -> Operation {
+    pub(super) fn submit(&self, rq: &Request, object: &CStr, effect: Effect, call: impl Submit) -> Operation {
         let mut completion = ptr::null_mut();
         let landing = rq.submit(|token| {
             let token = token.as_raw();
@@ -140,12 +151,30 @@ impl PoolHandle {
             let refused = move |errno: Errno| unsafe { Token::complete(token, errno.to_ret().into()) };
             self.call(object, completion, call, refused)
         });
-        Operation { landing, completion, queue: self.cluster().queue().cloned().map(Box::new) }
+        // SAFETY: the operation drops the entry before it releases the completion.
+        let pending = Some(unsafe { self.cluster().pending().add(object, effect, completion) });
+        Operation { landing, completion, queue: self.cluster().queue().cloned().map(Box::new), pending }
     }
 
     /// Submits one operation that no request waits for. If this returns an error, `ended` is dropped without a call; otherwise it is
     /// called once. See [`PoolHandle::change_detached`].
-    pub(super) fn submit_detached<F: FnOnce(Result<(), Errno>) + Send + 'static>(
+    pub(super) fn submit_detached(
+        &self,
+        object: &CStr,
+        effect: Effect,
+        ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
+        call: impl Submit,
+    ) -> Result<(), Errno> {
+        // SAFETY: NULL is allowed.
+        let pending = unsafe { self.cluster().pending().add(object, effect, ptr::null_mut()) };
+        let ended = move |result| {
+            drop(pending);
+            ended(result);
+        };
+        self.submit_with_callback(object, ended, call)
+    }
+
+    fn submit_with_callback<F: FnOnce(Result<(), Errno>) + Send + 'static>(
         &self,
         object: &CStr,
         ended: F,

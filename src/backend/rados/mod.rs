@@ -9,6 +9,7 @@
 mod cluster;
 mod io;
 mod op;
+mod pending;
 mod pool;
 mod queue;
 mod watch;
@@ -16,5 +17,6 @@ mod watch;
 pub use cluster::Cluster;
 pub use io::Operation;
 pub use op::{Answers, ReadOp, Replies, WriteOp};
+pub use pending::{Effect, Unanswered};
 pub use pool::PoolHandle;
 pub use watch::{Ack, Watch, Watcher};

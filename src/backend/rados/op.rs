@@ -8,6 +8,7 @@ use std::mem::ManuallyDrop;
 use std::ptr::{self, NonNull};
 
 use super::io::{Operation, Submit};
+use super::pending::Effect;
 use super::pool::PoolHandle;
 use crate::errno::Errno;
 use crate::host::Request;
@@ -360,7 +361,10 @@ impl<T> Pending<T> {
 impl PoolHandle {
     /// Submits an operation that writes to `buffers`, whose memory is on the heap.
     fn submit_with<T>(&self, rq: &Request, object: &CStr, buffers: T, call: impl Submit) -> Pending<T> {
-        Pending { operation: self.submit(rq, object, call), buffers: ManuallyDrop::new(buffers) }
+        Pending {
+            operation: self.submit(rq, object, Effect::Read, call),
+            buffers: ManuallyDrop::new(buffers),
+        }
     }
 
     /// Runs a compound read. The whole operation fails with the error of its first step that fails.
@@ -384,12 +388,29 @@ impl PoolHandle {
     /// # Errors
     /// `ENOMEM`.
     pub fn exists_in_order(&self, rq: &Request, object: &CStr) -> Result<Operation, Errno> {
-        Ok(self.submit(rq, object, ReadOp::new()?.in_order().assert_exists().into_call()))
+        Ok(self.submit(rq, object, Effect::Read, ReadOp::new()?.in_order().assert_exists().into_call()))
+    }
+
+    /// As [`PoolHandle::exists_in_order`], for no request; `ended` is as for [`PoolHandle::change_detached`].
+    ///
+    /// # Errors
+    /// The library's.
+    pub fn exists_in_order_detached(
+        &self,
+        object: &CStr,
+        ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
+    ) -> Result<(), Errno> {
+        self.submit_detached(
+            object,
+            Effect::Read,
+            ended,
+            ReadOp::new()?.in_order().assert_exists().into_call(),
+        )
     }
 
     /// Submits a compound write.
     pub fn change(&self, rq: &Request, object: &CStr, op: WriteOp) -> Operation {
-        self.submit(rq, object, op.into_call())
+        self.submit(rq, object, Effect::Change, op.into_call())
     }
 
     /// Submits a compound write that no request waits for. A thread of the library calls `ended` with the result, so `ended` must
@@ -403,7 +424,7 @@ impl PoolHandle {
         op: WriteOp,
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Result<(), Errno> {
-        self.submit_detached(object, ended, op.into_call())
+        self.submit_detached(object, Effect::Change, ended, op.into_call())
     }
 
     /// Allocates the id of a new self-managed snapshot in this pool.
@@ -428,7 +449,7 @@ impl PoolHandle {
     /// # Errors
     /// The monitor's.
     pub async fn remove_snapshot_id(&self, rq: &Request, id: u64) -> Result<(), Errno> {
-        let done = self.submit(rq, c"", move |io, _, completion| {
+        let done = self.submit(rq, c"", Effect::Change, move |io, _, completion| {
             // SAFETY: the handle is valid.
             unsafe { rados_aio_ioctx_selfmanaged_snap_remove(io, id, completion) };
             0
@@ -442,13 +463,15 @@ impl PoolHandle {
         let length = c_int::try_from(message.len()).unwrap_or(c_int::MAX);
         let mut reply = Output::new(Vec::new());
         let (data, data_length) = (&raw mut reply.data, &raw mut reply.length);
-        let pending = self.submit_with(rq, object, reply, move |io, object, completion| {
+        let mut pending = self.submit_with(rq, object, reply, move |io, object, completion| {
             let message = message.as_ptr().cast();
             // SAFETY: the handle is valid, the library copies name and message, and `reply` outlives the operation.
             unsafe {
                 rados_aio_notify(io, object, completion, message, length, timeout_ms, data, data_length)
             }
         });
+        // A notification waits for other clients.
+        pending.operation.untrack();
         let (answers, ..) = pending.complete().await;
         Answers(answers)
     }

@@ -26,6 +26,7 @@ mod new_encryption;
 mod node;
 mod open;
 mod owner;
+mod requests;
 mod trash;
 
 pub use create::create;

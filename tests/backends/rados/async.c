@@ -80,6 +80,18 @@ int rados_aio_get_return_value(rados_completion_t c)
     return ret;
 }
 
+int rados_aio_is_complete(rados_completion_t c)
+{
+    struct completion *completion = c;
+    bool done;
+
+    ceph_acquire();
+    usable(completion);
+    done = completion->done;
+    ceph_release_lock();
+    return done;
+}
+
 uint64_t rados_aio_get_version(rados_completion_t c)
 {
     struct completion *completion = c;

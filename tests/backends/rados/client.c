@@ -26,6 +26,7 @@ static struct {
     { "objecter_inflight_ops", "1024" },
     { "objecter_inflight_op_bytes", "104857600" },
     { "ms_tcp_prefetch_max_size", "4096" },
+    { "osd_op_complaint_time", "30.000000" },
     { "rados_osd_op_timeout", "0" },
     /* Only libraries after Ceph 18 have it. */
     { "rados_replica_read_policy", "default" },

@@ -10,6 +10,9 @@ use super::unsupported;
 use super::value::{boolean, one_of, seconds, size, uint};
 use crate::range::as_len;
 
+/// The least [`Config::stall_threshold`].
+const MIN_STALL: Duration = Duration::from_millis(100);
+
 /// The settings of an open image at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Config {
@@ -23,6 +26,8 @@ pub(crate) struct Config {
     pub(crate) concurrent_management_ops: usize,
     /// How often Quiesce is sent while an acknowledgement is missing; at least 1.
     pub(crate) quiesce_notification_attempts: u64,
+    /// How long a request waits before the log gets a line: the time after which OSDs call a request slow, too.
+    pub(crate) stall_threshold: Duration,
 }
 
 /// The settings of the write cache.
@@ -53,6 +58,9 @@ impl Config {
                 .unwrap_or(u32::MAX),
             concurrent_management_ops: as_len(resolver.get(c"rbd_concurrent_management_ops", positive, 10)),
             quiesce_notification_attempts: resolver.get(c"rbd_quiesce_notification_attempts", positive, 10),
+            stall_threshold: resolver
+                .get(c"osd_op_complaint_time", seconds, Duration::from_secs(30))
+                .max(MIN_STALL),
         };
         unsupported::check(resolver);
         config

@@ -236,6 +236,12 @@ impl DataNames {
         Ok(Self { prefix: prefix.to_vec(), digits })
     }
 
+    /// Whether `name` is the name of one of these objects.
+    #[must_use]
+    pub fn contains(&self, name: &[u8]) -> bool {
+        name.strip_prefix(self.prefix.as_slice()).is_some_and(|rest| rest.starts_with(b"."))
+    }
+
     /// The name of the object with that number. Allocates nothing.
     #[must_use]
     pub fn name(&self, object_no: u64) -> ObjectName {

@@ -15,6 +15,7 @@ use super::Image;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::encryption::{Probe, PROBE_SIZE};
 use crate::driver::rbd::format::records::ParentSpec;
+use crate::driver::rbd::requests::{Io, Kind};
 use crate::errno::Errno;
 use crate::host::Request;
 use crate::iov::{GuestIov, ReadMemory};
@@ -47,6 +48,7 @@ impl Image {
     /// See [`Rbd::read`](crate::driver::rbd::Rbd::read).
     pub(crate) async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         range.check_memory(iov.bytes())?;
+        let _tracked = self.state.requests().track(Io::new(Kind::Read, range));
         let dirty = self.cache.read(rq, range).await?;
         if !dirty.covers(range.len()) {
             let attempt = async || {
@@ -69,6 +71,7 @@ impl Image {
         is_durable: bool,
     ) -> Result<(), Error> {
         range.check_memory(iov.bytes())?;
+        let _tracked = self.state.requests().track(Io::new(Kind::Write, range));
         let may_cache = Cell::new(!is_durable && self.cache.is_active());
         let has_written_back = Cell::new(false);
         let attempt = async || loop {
@@ -95,6 +98,7 @@ impl Image {
 
     /// See [`Rbd::write_zeroes`](crate::driver::rbd::Rbd::write_zeroes).
     pub(crate) async fn write_zeroes(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
+        let _tracked = self.state.requests().track(Io::new(Kind::WriteZeroes, range));
         self.write_back_range(rq, range).await?;
         let attempt = async || {
             let guard = self.guard_for(rq, range).await?;
@@ -107,6 +111,7 @@ impl Image {
 
     /// See [`Rbd::discard`](crate::driver::rbd::Rbd::discard).
     pub(crate) async fn discard(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
+        let _tracked = self.state.requests().track(Io::new(Kind::Discard, range));
         self.write_back_range(rq, range).await?;
         let attempt = async || {
             let guard = self.lock.shared(rq, Purpose::Discard).await?;
@@ -151,6 +156,7 @@ impl Image {
     /// See [`Rbd::flush`](crate::driver::rbd::Rbd::flush).
     // DIVERGES: no flush succeeds as long as acknowledged bytes are missing.
     pub(crate) async fn flush(&self, rq: &Request) -> Result<(), Error> {
+        let _tracked = self.state.requests().track(Io::FLUSH);
         self.cache.saw_flush();
         self.make_durable(rq).await
     }
@@ -210,6 +216,7 @@ impl Image {
         want_zero: bool,
         range: ByteRange,
     ) -> Result<BlockStatus, Error> {
+        let _tracked = self.state.requests().track(Io::new(Kind::BlockStatus, range));
         // The block layer counts in sectors, also where the image ends within one.
         if range.end().saturating_sub(self.state.size()) >= SECTOR {
             // Another client may have grown the image, and have written there.

@@ -7,7 +7,7 @@
 //! released it, or its owner is provably dead and was blocklisted before the lock was broken. A lock that a user has set is never touched.
 
 use std::ffi::CString;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::lock::{Cookie, Event, State};
@@ -81,6 +81,7 @@ impl Owner {
         refused_since: &mut Option<Instant>,
     ) -> Result<Next, Error> {
         let info = self.header.lock_info(rq).await?;
+        *self.other_owner.lock().unwrap_or_else(PoisonError::into_inner) = info.lockers.first().map(describe);
         if info.lockers.is_empty() {
             *cookie = None;
             return self.acquire_if_free(rq, watch, cookie).await;
@@ -126,6 +127,11 @@ impl Owner {
             return Ok(Next::Wait(RETRY));
         }
         self.break_lock(rq, owner, &info).await
+    }
+
+    /// The client that owned the lock at the last [`Owner::try_acquire`].
+    pub(crate) fn other_owner(&self) -> Option<String> {
+        self.other_owner.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Acquires the lock if it is free.

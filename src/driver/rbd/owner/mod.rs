@@ -11,6 +11,8 @@ mod quiesce;
 pub(super) mod snapshot_maps;
 pub(super) mod watch;
 
+use std::sync::Mutex;
+
 use lock::{Cookie, ManagedLock};
 use watch::ImageWatcher;
 
@@ -29,6 +31,8 @@ pub(super) struct Owner {
     pub(super) cookie: RwLock<Cookie>,
     pub(super) watcher: ImageWatcher,
     pub(super) jobs: JobQueue,
+    /// The client that owned the lock at the last attempt to acquire it, for messages.
+    other_owner: Mutex<Option<String>>,
 }
 
 impl Owner {
@@ -41,6 +45,7 @@ impl Owner {
             cookie: RwLock::new(None),
             watcher: ImageWatcher::default(),
             jobs: JobQueue::default(),
+            other_owner: Mutex::default(),
         }
     }
 }

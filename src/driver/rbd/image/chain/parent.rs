@@ -254,6 +254,10 @@ impl Parent {
         link_of(state, snapshot) == self.link && (snapshot.info.child_count > 0 || !self.had_clones)
     }
 
+    pub(crate) fn header(&self) -> &Header {
+        &self.header
+    }
+
     pub(crate) fn data(&self) -> &DataObjects {
         &self.data
     }

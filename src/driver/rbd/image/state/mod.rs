@@ -18,6 +18,7 @@ use crate::driver::rbd::format::header::Snapshot;
 use crate::driver::rbd::format::striping::Layout;
 use crate::driver::rbd::owner::Owner;
 use crate::driver::rbd::refusal::Access;
+use crate::driver::rbd::requests::Requests;
 use crate::errno::Errno;
 use crate::host::qemu;
 
@@ -27,6 +28,7 @@ pub(crate) struct ImageState {
     owner: Arc<Owner>,
     data: DataObjects,
     context: ContextLock,
+    requests: Requests,
     /// The raw size in bytes.
     size: AtomicI64,
     /// All snapshots of all kinds, the oldest first.
@@ -50,6 +52,7 @@ impl ImageState {
             owner: Arc::new(owner),
             data,
             context: ContextLock::new(context),
+            requests: Requests::default(),
             size: AtomicI64::new(size),
             snapshots: Mutex::new(Arc::new(snapshots)),
             is_writable: AtomicBool::new(access == Access::Write),
@@ -106,6 +109,10 @@ impl ImageState {
     /// Replaces the snapshots. The caller has the exclusive guard.
     pub(crate) fn set_snapshots(&self, snapshots: Vec<Snapshot>) {
         *self.snapshots.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(snapshots);
+    }
+
+    pub(crate) fn requests(&self) -> &Requests {
+        &self.requests
     }
 
     pub(crate) fn settings(&self) -> &Settings {

@@ -8,6 +8,7 @@
 //! waits for a write that no OSD answers.
 
 mod jobs;
+mod watchdog;
 mod watcher;
 
 use std::sync::atomic::Ordering;
@@ -23,8 +24,9 @@ use crate::driver::rbd::jobs::Closing;
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::refusal::Access;
 use crate::errno::Errno;
-use crate::host::{qemu, spawn_thread};
+use crate::host::{qemu, spawn_thread, Ticker};
 use jobs::Worker;
+use watchdog::Watchdog;
 use watcher::Notifications;
 
 /// How long the main loop waits for the worker. After that the worker goes on in the background.
@@ -38,11 +40,13 @@ impl Image {
     pub(crate) fn start(self) -> Result<Arc<Self>, Errno> {
         let image = Arc::new(self);
         let (ended, watch_thread) = channel::<()>();
+        let mut watchdog = Watchdog::new(Arc::clone(&image), ended.clone());
+        let ticker = Ticker::start(move |now| watchdog.tick(now))?;
         let watching = Arc::clone(&image);
         spawn_thread("qbr-rbd-watch", move || {
             Notifications::keep_registered(&watching);
             // The worker has to drop the last reference.
-            drop(watching);
+            drop((ticker, watching));
             drop(ended);
         })?;
         let worker = Worker::new(Arc::clone(&image));
@@ -161,7 +165,7 @@ impl Image {
     /// [`TIMEOUT`] at most: the main loop must go on while the cluster is away.
     pub(crate) fn close(self: Arc<Self>, connection: Connection) {
         // This has no timeout, as in the C driver: the process may end the moment after. The worker retries and reports a failure.
-        drop(run(async |rq| self.make_durable(rq).await));
+        drop(run(async |rq| self.flush(rq).await));
         let (name, (done, closed)) = (self.state.header().text(), channel());
         self.state.owner().lock.set_wanted(false);
         self.state.owner().jobs.close(Closing { connection, done: Some(done) });
