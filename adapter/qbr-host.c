@@ -82,6 +82,19 @@ void **qbr_host_bs_state(BlockDriverState *bs)
     return bs->opaque;
 }
 
+/* A drain reaches the parents of a node, but not its children. A request keeps the graph from changing. */
+bool qbr_host_bs_is_draining(BlockDriverState *bs)
+{
+    BdrvChild *edge;
+
+    QLIST_FOREACH(edge, &bs->parents, next_parent) {
+        if (edge->klass->parent_is_bds && qbr_host_bs_is_draining(edge->opaque)) {
+            return true;
+        }
+    }
+    return qatomic_read(&bs->quiesce_counter) > 0;
+}
+
 void **qbr_host_reopen_state(BDRVReopenState *state)
 {
     return &state->opaque;

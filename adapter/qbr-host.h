@@ -34,7 +34,7 @@ typedef struct QemuOpts QemuOpts;
 typedef struct ReplicationState ReplicationState;
 
 /* Raised whenever a declaration below changes; an adapter and an archive with different numbers do not register. */
-#define QBR_HOST_VERSION 16u
+#define QBR_HOST_VERSION 17u
 
 /* Modules and built-in drivers alike keep these services to themselves. */
 #ifndef QBR_HOST_API
@@ -84,6 +84,9 @@ QBR_HOST_API uint32_t qbr_host_bs_alignment(BlockDriverState *bs);
 
 /* Whether a node leaves its image to somebody else, as the source of a migration does when that is over. It may not write then. */
 QBR_HOST_API bool qbr_host_bs_is_inactive(BlockDriverState *bs);
+
+/* Whether a drain of the node, or of a node above it, has begun and not ended. Only in a request of the node. */
+QBR_HOST_API bool qbr_host_bs_is_draining(BlockDriverState *bs);
 
 /*
  * From the one to the other the node has no request, also none of a parent that the caller's command does not name. Main loop, outside

@@ -357,7 +357,11 @@ pub unsafe extern "C" fn qbr_rbd_co_preadv(
     };
     // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all operations.
     let iov = unsafe { GuestIov::from_raw(qiov) };
-    let body = async |rq: &_, state: &Rbd| state.read(rq, &iov, range).await.map(|()| 0);
+    let body = async |rq: &_, state: &Rbd| {
+        // SAFETY: the block layer passes a valid node.
+        let node = unsafe { arg::bs(bs) }?;
+        state.read(rq, node, &iov, range).await.map(|()| 0)
+    };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::request(c"qbr_rbd_co_preadv", bs, body) }
 }
@@ -381,11 +385,12 @@ pub unsafe extern "C" fn qbr_rbd_co_pwritev(
     let iov = unsafe { GuestIov::from_raw(qiov) };
     let is_durable = flags & QBR_REQ_FUA != 0;
     let body = async |rq: &_, state: &Rbd| {
+        // SAFETY: the block layer passes a valid node.
+        let node = unsafe { arg::bs(bs) }?;
         if let Some(sector) = state.sector_to_share(range) {
-            // SAFETY: the block layer passes a valid node.
-            unsafe { arg::bs(bs) }?.serialise(sector)?;
+            node.serialise(sector)?;
         }
-        state.write(rq, &iov, range, is_durable).await.map(|()| 0)
+        state.write(rq, node, &iov, range, is_durable).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::request(c"qbr_rbd_co_pwritev", bs, body) }
@@ -404,7 +409,9 @@ pub unsafe extern "C" fn qbr_rbd_co_pwrite_zeroes(
     _flags: c_uint,
 ) -> c_int {
     let body = async |rq: &_, state: &Rbd| -> Result<c_int, RbdError> {
-        state.write_zeroes(rq, ByteRange::new(offset, bytes)?).await.map(|()| 0)
+        // SAFETY: the block layer passes a valid node.
+        let node = unsafe { arg::bs(bs) }?;
+        state.write_zeroes(rq, node, ByteRange::new(offset, bytes)?).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::request(c"qbr_rbd_co_pwrite_zeroes", bs, body) }
@@ -417,7 +424,9 @@ pub unsafe extern "C" fn qbr_rbd_co_pwrite_zeroes(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_rbd_co_pdiscard(bs: *mut BlockDriverState, offset: i64, bytes: i64) -> c_int {
     let body = async |rq: &_, state: &Rbd| -> Result<c_int, RbdError> {
-        state.discard(rq, ByteRange::new(offset, bytes)?).await.map(|()| 0)
+        // SAFETY: the block layer passes a valid node.
+        let node = unsafe { arg::bs(bs) }?;
+        state.discard(rq, node, ByteRange::new(offset, bytes)?).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::request(c"qbr_rbd_co_pdiscard", bs, body) }

@@ -100,6 +100,13 @@ impl Bs {
         unsafe { raw::qbr_host_bs_is_inactive(self.0.as_ptr()) }
     }
 
+    /// Whether a drain of the node, or of a node above it, waits for the node's requests. Only in a request.
+    #[must_use]
+    pub fn is_draining(self) -> bool {
+        // SAFETY: valid by the constructor's contract.
+        unsafe { raw::qbr_host_bs_is_draining(self.0.as_ptr()) }
+    }
+
     /// Drains the node: waits for the requests of all its parents, and blocks new requests until the result is dropped. Main
     /// loop, outside of coroutines.
     pub fn drain(self) -> DrainedSection {

@@ -15,6 +15,7 @@ use super::options::Options;
 use super::refusal::Access;
 use super::trash::remove_orphans;
 use crate::errno::Errno;
+use crate::host::qemu::Bs;
 use crate::host::Request;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
@@ -152,8 +153,14 @@ impl Rbd {
     ///
     /// # Errors
     /// The cluster's.
-    pub async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
-        self.image.read(rq, iov, self.in_image(range)).await
+    pub async fn read(
+        &self,
+        rq: &Request,
+        node: Bs,
+        iov: &GuestIov<'_>,
+        range: ByteRange,
+    ) -> Result<(), Error> {
+        self.image.read(rq, node, iov, self.in_image(range)).await
     }
 
     /// Writes a range; the image grows if the range ends beyond its end. With `is_durable` the bytes are durable on return. See
@@ -164,12 +171,13 @@ impl Rbd {
     pub async fn write(
         &self,
         rq: &Request,
+        node: Bs,
         iov: &GuestIov<'_>,
         range: ByteRange,
         is_durable: bool,
     ) -> Result<(), Error> {
         self.check_writable()?;
-        self.image.write(rq, iov, self.in_image(range), is_durable).await
+        self.image.write(rq, node, iov, self.in_image(range), is_durable).await
     }
 
     /// Makes everything that was acknowledged durable.
@@ -185,21 +193,21 @@ impl Rbd {
     /// # Errors
     /// As [`Rbd::write`]; `ENOTSUP` for an encrypted image, so that the block layer writes the zeroes as data: librbd would decrypt
     /// unallocated zeroes to garbage.
-    pub async fn write_zeroes(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
+    pub async fn write_zeroes(&self, rq: &Request, node: Bs, range: ByteRange) -> Result<(), Error> {
         self.check_writable()?;
         if self.is_decrypted() {
             return Err(Errno::ENOTSUP.into());
         }
-        self.image.write_zeroes(rq, range).await
+        self.image.write_zeroes(rq, node, range).await
     }
 
     /// Frees the whole blocks within a range. The content of the range is unspecified afterwards.
     ///
     /// # Errors
     /// As [`Rbd::write`].
-    pub async fn discard(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
+    pub async fn discard(&self, rq: &Request, node: Bs, range: ByteRange) -> Result<(), Error> {
         self.check_writable()?;
-        self.image.discard(rq, self.in_image(range)).await
+        self.image.discard(rq, node, self.in_image(range)).await
     }
 
     /// Sets the length to `size` bytes. What is added reads as zeroes; what is cut off is gone, except in snapshots.

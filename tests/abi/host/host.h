@@ -61,6 +61,8 @@ struct BlockDriverState {
     int auto_read_only;
     unsigned auto_read_only_asked;
     bool inactive;
+    /* A drain waits for its requests. */
+    _Atomic bool draining;
     /* Its length, if it isn't that of its first child. */
     int64_t length;
     /* Keeps other writes away from what the running request touches, as the block layer does; NULL: nobody does. */

@@ -35,6 +35,12 @@ bool qbr_host_bs_is_inactive(BlockDriverState *bs)
     return bs->inactive;
 }
 
+bool qbr_host_bs_is_draining(BlockDriverState *bs)
+{
+    CHECK(qbr_host_in_coroutine());
+    return bs->draining;
+}
+
 /* Requests of other loops go on, unlike in QEMU: the driver has to keep them away itself, too. */
 void qbr_host_bs_drained_begin(BlockDriverState *bs)
 {

@@ -755,6 +755,9 @@ CHAOS(rbd)
     if (chaos_one_in(3)) {
         ceph_configure("rbd_cache_max_dirty_age", "0.001");
     }
+    if (chaos_one_in(4)) {
+        ceph_configure("rbd_qos_iops_limit", "2000");
+    }
     for (i = 0; i < LOOPS; i++) {
         loops[i] = loop_start();
     }

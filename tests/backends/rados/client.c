@@ -38,6 +38,8 @@ static struct {
     { "rbd_cache_size", "33554432" },
     { "rbd_cache_writethrough_until_flush", "true" },
     { "rbd_config_pool_override_update_timestamp", "0" },
+    { "rbd_qos_exclude_ops", "" },
+    { "rbd_qos_iops_limit", "0" },
     { "rbd_quiesce_notification_attempts", "10" },
     { "rbd_readahead_max_bytes", "524288" },
     { "rbd_default_order", "22" },

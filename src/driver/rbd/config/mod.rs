@@ -5,6 +5,7 @@
 //!
 //! [`Config`] has the values that count, and [`Settings`] keeps it up to date.
 
+mod qos;
 mod resolver;
 mod settings;
 #[cfg(test)]
@@ -13,5 +14,6 @@ mod typed;
 mod unsupported;
 pub(super) mod value;
 
+pub(crate) use qos::{Direction, Limit, Qos, Unit, LIMITS};
 pub(crate) use settings::Settings;
 pub(crate) use typed::{CacheConfig, Config};

@@ -119,3 +119,39 @@ fn unknown_override_gives_a_warning_unless_it_is_for_another_occasion() {
     let warning = "the image's setting rbd_new=a\\nb is not followed: the driver does not know it";
     assert_eq!(resolve(["", "", "rbd_new=a\nb"]).1, [warning]);
 }
+
+#[test]
+fn burst_counts_only_above_its_limit() {
+    let first = |settings| {
+        let (config, warnings) = resolve(["", "", settings]);
+        (config.qos.limits[0].map(|limit| (limit.rate, limit.burst, limit.burst_seconds)), warnings.len())
+    };
+    assert_eq!(first("rbd_qos_iops_limit=2K"), (Some((2000, 2000, 1)), 0));
+    assert_eq!(
+        first("rbd_qos_iops_limit=5 rbd_qos_iops_burst=9 rbd_qos_iops_burst_seconds=3"),
+        (Some((5, 9, 3)), 0)
+    );
+    assert_eq!(
+        first("rbd_qos_iops_limit=5 rbd_qos_iops_burst=4 rbd_qos_iops_burst_seconds=3"),
+        (Some((5, 5, 1)), 1)
+    );
+    assert_eq!(first("rbd_qos_iops_burst=4"), (None, 1));
+}
+
+#[test]
+fn image_lifts_a_limit_of_its_pool_with_zero() {
+    assert!(resolve(["", "rbd_qos_write_bps_limit=1M", ""]).0.qos.is_limited);
+    assert!(!resolve(["", "rbd_qos_write_bps_limit=1M", "rbd_qos_write_bps_limit=0"]).0.qos.is_limited);
+}
+
+#[test]
+fn excluded_operations_are_names_or_bits() {
+    let excluded = |text: &str| {
+        let (Config { qos, .. }, warnings) = resolve(["", "", &format!("rbd_qos_exclude_ops={text}")]);
+        (qos.excludes_reads, qos.excludes_writes, qos.excludes_discards, warnings.len())
+    };
+    assert_eq!(["read,discard", "5"].map(excluded), [(true, false, true, 0); 2]);
+    assert_eq!(["write,write_same", "2"].map(excluded), [(false, true, false, 0); 2]);
+    assert_eq!(["read,trim", "33"].map(excluded), [(false, false, false, 1); 2]);
+    assert_eq!(excluded(""), (false, false, false, 0));
+}

@@ -5,9 +5,10 @@
 
 use std::time::Duration;
 
+use super::qos::Qos;
 use super::resolver::{Level, Resolver};
 use super::unsupported;
-use super::value::{boolean, one_of, seconds, size, uint};
+use super::value::{boolean, one_of, positive, seconds, size, uint};
 use crate::range::as_len;
 
 /// The least [`Config::stall_threshold`].
@@ -18,6 +19,7 @@ const MIN_STALL: Duration = Duration::from_millis(100);
 pub(crate) struct Config {
     /// Constant while the image is open, as in librbd.
     pub(crate) cache: CacheConfig,
+    pub(crate) qos: Qos,
     /// The size of the blocks that a discard frees, in bytes; 0 if discards are exact.
     pub(crate) discard_granularity: u64,
     /// For how many seconds a dead owner of the lock is blocklisted; 0 leaves that to the monitors.
@@ -53,6 +55,7 @@ impl Config {
     pub(super) fn new(resolver: &mut Resolver<'_>, circumstances: Circumstances) -> Self {
         let config = Self {
             cache: CacheConfig::new(resolver, circumstances.is_cached),
+            qos: Qos::new(resolver),
             discard_granularity: discard_granularity(resolver),
             blocklist_expire_seconds: u32::try_from(resolver.get(c"rbd_blocklist_expire_seconds", uint, 0))
                 .unwrap_or(u32::MAX),
@@ -110,9 +113,4 @@ fn discard_granularity(resolver: &mut Resolver<'_>) -> u64 {
     } else {
         0
     }
-}
-
-/// A value of Ceph's type `uint` that is at least 1.
-fn positive(text: &str) -> Option<u64> {
-    uint(text).filter(|number| *number > 0)
 }

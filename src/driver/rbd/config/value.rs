@@ -14,6 +14,11 @@ pub(crate) fn uint(text: &str) -> Option<u64> {
     }
 }
 
+/// A value of Ceph's type `uint` that is at least 1.
+pub(crate) fn positive(text: &str) -> Option<u64> {
+    uint(text).filter(|number| *number > 0)
+}
+
 /// A value of Ceph's type `size`, whose units are powers of 1024. One character may follow the unit, as in `Ki` and `KB`.
 pub(crate) fn size(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at_checked(text.find(|c| !is_numeric(c)).unwrap_or(text.len()))?;

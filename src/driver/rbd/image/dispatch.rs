@@ -15,8 +15,9 @@ use super::Image;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::encryption::{Probe, PROBE_SIZE};
 use crate::driver::rbd::format::records::ParentSpec;
-use crate::driver::rbd::requests::{Io, Kind};
+use crate::driver::rbd::requests::{Io, Kind, Tracked};
 use crate::errno::Errno;
+use crate::host::qemu::Bs;
 use crate::host::Request;
 use crate::iov::{GuestIov, ReadMemory};
 use crate::range::ByteRange;
@@ -45,10 +46,26 @@ impl Image {
         Err(Errno::EIO.into())
     }
 
+    /// The beginning of a request that reads or changes data: counts it as in flight, and waits for the limits.
+    async fn admit(&self, rq: &Request, node: Bs, io: Io) -> Result<Tracked<'_>, Errno> {
+        let (requests, config) = (self.state.requests(), self.state.config());
+        let tracked = requests.track(io);
+        if config.qos.is_limited {
+            Box::pin(requests.throttle(rq, node, self.state.settings(), io, &tracked)).await?;
+        }
+        Ok(tracked)
+    }
+
     /// See [`Rbd::read`](crate::driver::rbd::Rbd::read).
-    pub(crate) async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
+    pub(crate) async fn read(
+        &self,
+        rq: &Request,
+        node: Bs,
+        iov: &GuestIov<'_>,
+        range: ByteRange,
+    ) -> Result<(), Error> {
         range.check_memory(iov.bytes())?;
-        let _tracked = self.state.requests().track(Io::new(Kind::Read, range));
+        let _tracked = self.admit(rq, node, Io::new(Kind::Read, range)).await?;
         let dirty = self.cache.read(rq, range).await?;
         if !dirty.covers(range.len()) {
             let attempt = async || {
@@ -66,12 +83,13 @@ impl Image {
     pub(crate) async fn write(
         &self,
         rq: &Request,
+        node: Bs,
         iov: &GuestIov<'_>,
         range: ByteRange,
         is_durable: bool,
     ) -> Result<(), Error> {
         range.check_memory(iov.bytes())?;
-        let _tracked = self.state.requests().track(Io::new(Kind::Write, range));
+        let _tracked = self.admit(rq, node, Io::new(Kind::Write, range)).await?;
         let may_cache = Cell::new(!is_durable && self.cache.is_active());
         let has_written_back = Cell::new(false);
         let attempt = async || loop {
@@ -97,8 +115,8 @@ impl Image {
     }
 
     /// See [`Rbd::write_zeroes`](crate::driver::rbd::Rbd::write_zeroes).
-    pub(crate) async fn write_zeroes(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
-        let _tracked = self.state.requests().track(Io::new(Kind::WriteZeroes, range));
+    pub(crate) async fn write_zeroes(&self, rq: &Request, node: Bs, range: ByteRange) -> Result<(), Error> {
+        let _tracked = self.admit(rq, node, Io::new(Kind::WriteZeroes, range)).await?;
         self.write_back_range(rq, range).await?;
         let attempt = async || {
             let guard = self.guard_for(rq, range).await?;
@@ -110,8 +128,8 @@ impl Image {
     }
 
     /// See [`Rbd::discard`](crate::driver::rbd::Rbd::discard).
-    pub(crate) async fn discard(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
-        let _tracked = self.state.requests().track(Io::new(Kind::Discard, range));
+    pub(crate) async fn discard(&self, rq: &Request, node: Bs, range: ByteRange) -> Result<(), Error> {
+        let _tracked = self.admit(rq, node, Io::new(Kind::Discard, range)).await?;
         self.write_back_range(rq, range).await?;
         let attempt = async || {
             let guard = self.lock.shared(rq, Purpose::Discard).await?;

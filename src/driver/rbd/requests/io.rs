@@ -3,6 +3,7 @@
 
 //! The description of a request.
 
+use std::ffi::CStr;
 use std::fmt;
 
 use crate::range::ByteRange;
@@ -24,13 +25,15 @@ pub(crate) struct Io {
     pub(crate) kind: Kind,
     pub(crate) offset: i64,
     pub(crate) bytes: i64,
+    /// The name of the limit for which the request waits.
+    pub(crate) limit: Option<&'static CStr>,
 }
 
 impl Io {
-    pub(crate) const FLUSH: Self = Self { kind: Kind::Flush, offset: 0, bytes: 0 };
+    pub(crate) const FLUSH: Self = Self { kind: Kind::Flush, offset: 0, bytes: 0, limit: None };
 
     pub(crate) fn new(kind: Kind, range: ByteRange) -> Self {
-        Self { kind, offset: range.offset(), bytes: range.bytes() }
+        Self { kind, offset: range.offset(), bytes: range.bytes(), limit: None }
     }
 }
 

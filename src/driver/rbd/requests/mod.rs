@@ -1,22 +1,29 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What concerns the guest's requests as such, whichever objects they touch.
+//! What concerns the guest's requests as such, whichever objects they touch: limits, and how long they wait.
 
+mod bucket;
 mod io;
 mod stalls;
+mod throttle;
 
 pub(crate) use io::{Io, Kind};
 pub(crate) use stalls::{Cause, StallLog};
 
 use std::time::{Duration, Instant};
 
-use crate::host::{InFlight, InFlightEntry};
+use super::config::{Limit, Settings};
+use crate::errno::Errno;
+use crate::host::qemu::Bs;
+use crate::host::{InFlight, InFlightEntry, Request};
+use throttle::Throttle;
 
 /// The requests of an open image.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     in_flight: InFlight<Io>,
+    throttle: Throttle,
 }
 
 /// A request counts as in flight until this is dropped.
@@ -26,6 +33,24 @@ impl Requests {
     /// Counts a request as in flight.
     pub(crate) fn track(&self, io: Io) -> Tracked<'_> {
         InFlight::add(&self.in_flight, io)
+    }
+
+    /// Waits until the limits allow a request of `node`, which `tracked` stands for.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    pub(crate) async fn throttle(
+        &self,
+        rq: &Request,
+        node: Bs,
+        settings: &Settings,
+        io: Io,
+        tracked: &Tracked<'_>,
+    ) -> Result<(), Errno> {
+        let waits_for = |limit: &Limit| tracked.update(|io| io.limit = Some(limit.name));
+        self.throttle.wait(rq, io, || settings.config().qos, || node.is_draining(), waits_for).await?;
+        tracked.update(|io| io.limit = None);
+        Ok(())
     }
 
     /// The oldest request in flight, and its age; see [`InFlight::oldest`].

@@ -21,6 +21,8 @@ pub(crate) enum Cause {
     Space(String),
     /// The exclusive lock, whose owner this is.
     Lock(String),
+    /// The limit of this name.
+    Limit(String),
     /// A new watch.
     Watch,
     /// Nothing in the cluster.
@@ -38,6 +40,7 @@ impl fmt::Display for Cause {
                 )
             }
             Self::Lock(owner) => write!(f, "the exclusive lock, which {owner} owns"),
+            Self::Limit(name) => write!(f, "the limit {name}"),
             Self::Watch => f.write_str("the cluster to accept a new watch of the image"),
             Self::Blocked => f.write_str("earlier requests, or maintenance of the image"),
         }
@@ -47,7 +50,8 @@ impl fmt::Display for Cause {
 impl Cause {
     /// For how long after a stall another one with the same kind of cause gets no line.
     fn quiet_time(&self, threshold: Duration) -> Duration {
-        threshold.saturating_mul(2)
+        // A limit is no fault, and a busy guest meets it all day.
+        threshold.saturating_mul(if matches!(self, Self::Limit(_)) { 120 } else { 2 })
     }
 }
 
@@ -124,6 +128,14 @@ mod tests {
     #[test]
     fn stall_that_comes_and_goes_gets_two_lines_a_minute() {
         assert_eq!(lines(130, |second| (second % 2 == 0).then_some(Cause::Watch)), [0, 1, 62, 63, 124, 125]);
+    }
+
+    #[test]
+    fn limit_gets_two_lines_an_hour() {
+        assert_eq!(
+            lines(4000, |second| (second % 2 == 0).then(|| Cause::Limit(String::new()))),
+            [0, 1, 3602, 3603]
+        );
     }
 
     #[test]

@@ -55,7 +55,7 @@ impl Watchdog {
         let oldest = self.image.state.requests().oldest(now);
         // The search begins early, as operations only get their age from it, and a probe needs its time.
         let suspect = oldest.filter(|(_, age)| *age >= part(2));
-        let line = match suspect.map(|(io, age)| (io, age, self.cause(now, part(4)))) {
+        let line = match suspect.map(|(io, age)| (io, age, self.cause(io, now, part(4)))) {
             Some((io, age, cause)) if age >= threshold => {
                 let offset = io.offset.saturating_sub(self.image.state.data().data_offset());
                 self.log.waiting(now, Io { offset, ..io }, age, cause)
@@ -73,7 +73,10 @@ impl Watchdog {
     }
 
     /// What the oldest request waits for. An operation counts when it has been unanswered for `patience`.
-    fn cause(&mut self, now: Instant, patience: Duration) -> Cause {
+    fn cause(&mut self, io: Io, now: Instant, patience: Duration) -> Cause {
+        if let Some(limit) = io.limit {
+            return Cause::Limit(text(limit));
+        }
         if let Some(operation) = self.oldest_operation(now).filter(|operation| operation.age >= patience) {
             let name = text(&operation.object);
             return if self.is_held_back(now, operation) { Cause::Space(name) } else { Cause::Object(name) };

@@ -1,0 +1,92 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Delays requests that exceed a limit. Runs in coroutines, on any thread; the coroutine sleeps, and the event loop goes on.
+//!
+//! A request waits only for time, holds no guard meanwhile, and gives nothing back when it ends. So no request that waits in the cluster, as a
+//! write to a full pool does, delays another one here.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::bucket::{Bucket, Ticket};
+use super::io::{Io, Kind};
+use crate::driver::rbd::config::{Direction, Limit, Qos, Unit, LIMITS};
+use crate::errno::Errno;
+use crate::host::Request;
+
+/// How often a waiting request looks for a drain and for new limits. QEMU tells a node of no drain that begins above it.
+const CHECK: Duration = Duration::from_millis(50);
+
+/// The buckets of an image.
+#[derive(Debug, Default)]
+pub(super) struct Throttle(Mutex<[Bucket; LIMITS]>);
+
+impl Throttle {
+    /// Waits until the limits allow a request, or until `is_draining`. `qos` gives the limits as they are at that moment, and `waits_for` is
+    /// told which one the request waits for.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    // DIVERGES: a drain does not wait for a limit.
+    pub(super) async fn wait(
+        &self,
+        rq: &Request,
+        io: Io,
+        qos: impl Fn() -> Qos,
+        is_draining: impl Fn() -> bool,
+        waits_for: impl Fn(&Limit),
+    ) -> Result<(), Errno> {
+        let mut tickets = None;
+        loop {
+            let Some((deadline, limit)) = self.check(&qos(), io, &mut tickets) else { return Ok(()) };
+            if is_draining() {
+                let mut buckets = self.lock();
+                buckets
+                    .iter_mut()
+                    .zip(tickets.into_iter().flatten())
+                    .for_each(|(bucket, ticket)| bucket.forgive(ticket));
+                return Ok(());
+            }
+            waits_for(&limit);
+            rq.sleep_until(deadline).await?;
+        }
+    }
+
+    /// When a request has to check again, and the limit that delays it most; `None` if it may go on. The first call takes the tickets.
+    fn check(&self, qos: &Qos, io: Io, tickets: &mut Option<[Ticket; LIMITS]>) -> Option<(Instant, Limit)> {
+        let (mut buckets, now) = (self.lock(), Instant::now());
+        buckets.iter_mut().zip(qos.limits).for_each(|(bucket, limit)| bucket.advance(limit, now));
+        let tickets = tickets.get_or_insert_with(|| {
+            let mut limits = qos.limits.iter();
+            buckets.each_mut().map(|bucket| {
+                match limits.next().and_then(|limit| cost(qos, limit.as_ref()?, io)) {
+                    Some(tokens) => bucket.demand(tokens),
+                    None => Ticket::default(),
+                }
+            })
+        });
+        let waits = buckets.iter().zip(tickets).filter_map(|(bucket, ticket)| bucket.wait(*ticket));
+        let (time, limit) = waits.max_by_key(|(time, _)| *time)?;
+        Some((now.checked_add(time.min(CHECK))?, limit))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, [Bucket; LIMITS]> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// How many tokens of a limit a request needs; `None` if the limit does not apply to it.
+fn cost(qos: &Qos, limit: &Limit, io: Io) -> Option<u64> {
+    let (direction, is_excluded) = match io.kind {
+        Kind::Read => (Direction::Read, qos.excludes_reads),
+        Kind::Write => (Direction::Write, qos.excludes_writes),
+        Kind::WriteZeroes | Kind::Discard => (Direction::Write, qos.excludes_discards),
+        Kind::Flush | Kind::BlockStatus => return None,
+    };
+    let applies = !is_excluded && [Direction::Both, direction].contains(&limit.direction);
+    applies.then(|| match limit.unit {
+        Unit::Requests => 1,
+        Unit::Bytes => io.bytes.unsigned_abs(),
+    })
+}
