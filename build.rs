@@ -94,7 +94,7 @@ fn rbd(out: &std::path::Path) {
         builder = builder.allowlist_function(format!("rados_{function}"));
     }
     builder
-        .allowlist_var("LIBRADOS_(CREATE_(EXCLUSIVE|IDEMPOTENT)|OPERATION_(FULL_TRY|ORDER_READS_WRITES))")
+        .allowlist_var("LIBRADOS_(ALLOC_HINT_FLAG_(IN)?COMPRESSIBLE|CREATE_(EXCLUSIVE|IDEMPOTENT)|OPERATION_(FULL_TRY|ORDER_READS_WRITES))")
         .blocklist_type("timespec|timeval|__time_t|__suseconds_t|__syscall_slong_t|time_t")
         .raw_line("use libc::time_t;")
         .generate()

@@ -19,7 +19,8 @@ use crate::sys::rados::{
     rados_create_write_op, rados_read_op_assert_exists, rados_read_op_exec, rados_read_op_read,
     rados_release_read_op, rados_release_write_op, rados_write_op_assert_exists,
     rados_write_op_assert_version, rados_write_op_create, rados_write_op_exec, rados_write_op_remove,
-    rados_write_op_truncate, rados_write_op_write, rados_write_op_write_full, rados_write_op_zero,
+    rados_write_op_set_alloc_hint2, rados_write_op_truncate, rados_write_op_write, rados_write_op_write_full,
+    rados_write_op_zero, LIBRADOS_ALLOC_HINT_FLAG_COMPRESSIBLE, LIBRADOS_ALLOC_HINT_FLAG_INCOMPRESSIBLE,
     LIBRADOS_CREATE_EXCLUSIVE, LIBRADOS_CREATE_IDEMPOTENT, LIBRADOS_OPERATION_FULL_TRY,
     LIBRADOS_OPERATION_ORDER_READS_WRITES,
 };
@@ -208,6 +209,24 @@ impl Answers {
     }
 }
 
+/// Whether an OSD should try to compress data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Compression {
+    /// A pool in the mode `passive` compresses only such data.
+    Compressible,
+    /// A pool in the mode `aggressive` compresses all other data.
+    Incompressible,
+}
+
+/// What an OSD should expect of an object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AllocHint {
+    /// The size that the object will have, in bytes; 0 if that is unknown.
+    pub size: u64,
+    /// Whether its data can be compressed, if that is known.
+    pub compression: Option<Compression>,
+}
+
 /// A compound operation that changes one object.
 #[derive(Debug)]
 pub struct WriteOp(NonNull<c_void>);
@@ -298,6 +317,19 @@ impl WriteOp {
         let idempotent = c_int::try_from(LIBRADOS_CREATE_IDEMPOTENT).unwrap_or(0);
         // SAFETY: the operation is ours; the third argument is not used by the library.
         unsafe { rados_write_op_create(self.0.as_ptr(), idempotent, ptr::null()) }
+        self
+    }
+
+    /// Gives the OSD a hint, which it keeps with the object. Creates the object if it doesn't exist.
+    #[must_use]
+    pub fn alloc_hint(self, hint: AllocHint) -> Self {
+        let flags = match hint.compression {
+            None => 0,
+            Some(Compression::Compressible) => LIBRADOS_ALLOC_HINT_FLAG_COMPRESSIBLE,
+            Some(Compression::Incompressible) => LIBRADOS_ALLOC_HINT_FLAG_INCOMPRESSIBLE,
+        };
+        // SAFETY: the operation is ours.
+        unsafe { rados_write_op_set_alloc_hint2(self.0.as_ptr(), hint.size, hint.size, flags) }
         self
     }
 

@@ -755,6 +755,8 @@ CHAOS(rbd)
     if (chaos_one_in(3)) {
         ceph_configure("rbd_cache_max_dirty_age", "0.001");
     }
+    ceph_configure("rbd_enable_alloc_hint", chaos_one_in(4) ? "false" : "true");
+    ceph_configure("rbd_compression_hint", chaos_one_in(4) ? "compressible" : "none");
     if (chaos_one_in(4)) {
         ceph_configure("rbd_qos_iops_limit", "2000");
     }

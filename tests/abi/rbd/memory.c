@@ -54,6 +54,13 @@ TEST(rbd_steady_writes_allocate_nothing)
     check_with(R_WRITE, 0, (const size_t[]) { 4096, 0 });
 }
 
+TEST(rbd_steady_writes_with_hints_allocate_nothing)
+{
+    ceph_configure("rbd_enable_alloc_hint", "true");
+    ceph_configure("rbd_compression_hint", "compressible");
+    check_with(R_WRITE, 0, (const size_t[]) { 4096, 0 });
+}
+
 TEST(rbd_steady_reads_over_objects_allocate_nothing)
 {
     check_with(R_READ, 1000, (const size_t[]) { 3 * OBJECT, 0 });

@@ -239,3 +239,69 @@ TEST(rbd_settings_of_the_cache_that_change_later_give_a_warning)
     CHECK(is_cached(&bs));
     rbd_close(&bs);
 }
+
+/* --- Hints ------------------------------------------------------------------------------------------------------------------ */
+
+/* A clone without objects, whose parent has the bytes of their positions. */
+static void make_clone(uint64_t features)
+{
+    ceph_image("parent", OBJECTS * OBJECT, ORDER, CEPH_LAYERING);
+    fill_objects("parent", 0, OBJECTS, 0);
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_LAYERING | features);
+    ceph_set_parent(IMAGE, "parent", ceph_snapshot("parent", "s"), OBJECTS * OBJECT);
+}
+
+static void write_block(BlockDriverState *bs, int64_t offset)
+{
+    QEMUIOVector *block = qiov_bytes(BLOCK, offset);
+
+    CHECK_INT(rbd_write(bs, offset, block), 0);
+    qiov_free(block);
+}
+
+TEST(rbd_hint_of_the_size_goes_with_the_first_write_to_each_new_object)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_configure("rbd_enable_alloc_hint", "true");
+    rbd_node(&bs);
+    write_block(&bs, 0);
+    write_block(&bs, BLOCK);
+    write_block(&bs, OBJECT);
+    CHECK_INT(ceph_log_count("hint "), 2);
+    CHECK_INT(ceph_log_count(" 65536+0 "), 2);
+    CHECK_INT(rbd_discard(&bs, 0, OBJECT), 0);
+    write_block(&bs, 0);
+    CHECK_INT(ceph_log_count("hint "), 3);
+    rbd_close(&bs);
+}
+
+TEST(rbd_hint_of_compression_goes_with_each_write_and_creates_no_object_for_zeroes)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_pool_setting("rbd_compression_hint", "compressible");
+    rbd_node(&bs);
+    write_block(&bs, 0);
+    write_block(&bs, BLOCK);
+    CHECK(is_cached(&bs));
+    CHECK_INT(rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = &bs }), 0);
+    CHECK_INT(ceph_log_count(" 0+256 "), 1);
+    CHECK_INT(rbd_zero(&bs, OBJECT, BLOCK, 0), 0);
+    CHECK(!ceph_bytes(ceph_data(IMAGE, 1), &(size_t) { 0 }));
+    rbd_close(&bs);
+}
+
+TEST(rbd_hint_goes_with_a_copyup_and_does_not_hide_the_parent)
+{
+    BlockDriverState bs = { 0 };
+
+    make_clone(0);
+    ceph_image_setting(IMAGE, "rbd_enable_alloc_hint", "true");
+    ceph_image_setting(IMAGE, "rbd_compression_hint", "incompressible");
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    write_block(&bs, BLOCK);
+    CHECK_INT(ceph_log_count(" 65536+512 [0:]\n"), 1);
+    check_image(&bs, 0, OBJECT, 0);
+    rbd_close(&bs);
+}

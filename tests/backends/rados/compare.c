@@ -266,6 +266,17 @@ static void data(void)
     rados_write_op_remove(op);
     operate(io, "remove op", "missing", op);
 
+    /* A hint creates its object, unless the operation has failed before. */
+    op = rados_create_write_op();
+    rados_write_op_assert_exists(op);
+    rados_write_op_set_alloc_hint2(op, 4096, 4096, 0);
+    operate(io, "assert_exists and hint", "missing", op);
+    op = rados_create_write_op();
+    rados_write_op_set_alloc_hint2(op, 4096, 4096, LIBRADOS_ALLOC_HINT_FLAG_COMPRESSIBLE);
+    operate(io, "hint", "missing", op);
+    do_read(io, "missing", 16, 0);
+    do_remove(io, "missing", false);
+
     do_write(io, "one", "0123456789", 5);
     do_read(io, "one", 100, 0);
     do_read(io, "one", 4, 3);

@@ -247,6 +247,7 @@ enum kind {
     ZERO,
     TRUNCATE,
     REMOVE,
+    ALLOC_HINT,
 };
 
 /* One of the things that an operation does. */

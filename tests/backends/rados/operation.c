@@ -150,6 +150,13 @@ void rados_write_op_zero(rados_write_op_t write_op, uint64_t offset, uint64_t le
     add(write_op, (struct member) { .kind = ZERO, .offset = offset, .length = len }, NULL, 0);
 }
 
+void rados_write_op_set_alloc_hint2(rados_write_op_t write_op, uint64_t expected_object_size, uint64_t expected_write_size,
+                                    uint32_t flags)
+{
+    (void)expected_write_size;
+    add(write_op, (struct member) { .kind = ALLOC_HINT, .offset = expected_object_size, .length = flags }, NULL, 0);
+}
+
 void operation_free(struct op *op)
 {
     unsigned i;
@@ -289,7 +296,7 @@ static const struct fault *fault_of(const struct op *op)
 static const char *const kinds[] = {
     [READ] = "read", [STAT] = "stat", [EXEC] = "exec", [CREATE] = "create", [ASSERT_EXISTS] = "assert",
     [ASSERT_VERSION] = "assert", [WRITE] = "write", [WRITE_FULL] = "write_full", [ZERO] = "zero",
-    [TRUNCATE] = "truncate", [REMOVE] = "remove",
+    [TRUNCATE] = "truncate", [REMOVE] = "remove", [ALLOC_HINT] = "hint",
 };
 
 /* Writes an operation down. */
@@ -404,6 +411,9 @@ static int write_member(const struct op *op, const struct member *member, struct
             return -EEXIST;
         }
         object->exists = true;
+        return 0;
+    case ALLOC_HINT:
+        *changed = object->exists = true;
         return 0;
     case ASSERT_EXISTS:
         return object->exists ? 0 : -ENOENT;

@@ -9,8 +9,14 @@ use super::qos::Qos;
 use super::resolver::{Level, Resolver};
 use super::unsupported;
 use super::value::{boolean, one_of, positive, seconds, size, uint};
+use crate::backend::rados::Compression;
 use crate::range::as_len;
 
+const COMPRESSION_HINTS: [(&str, Option<Compression>); 3] = [
+    ("none", None),
+    ("compressible", Some(Compression::Compressible)),
+    ("incompressible", Some(Compression::Incompressible)),
+];
 /// The least [`Config::stall_threshold`].
 const MIN_STALL: Duration = Duration::from_millis(100);
 
@@ -22,6 +28,10 @@ pub(crate) struct Config {
     pub(crate) qos: Qos,
     /// The size of the blocks that a discard frees, in bytes; 0 if discards are exact.
     pub(crate) discard_granularity: u64,
+    /// Whether OSDs are told the size that an object will have.
+    pub(crate) enable_alloc_hint: bool,
+    /// What OSDs are told about compression.
+    pub(crate) compression_hint: Option<Compression>,
     /// For how many seconds a dead owner of the lock is blocklisted; 0 leaves that to the monitors.
     pub(crate) blocklist_expire_seconds: u32,
     /// How many objects maintenance works on at a time; at least 1.
@@ -57,6 +67,8 @@ impl Config {
             cache: CacheConfig::new(resolver, circumstances.is_cached),
             qos: Qos::new(resolver),
             discard_granularity: discard_granularity(resolver),
+            enable_alloc_hint: resolver.get(c"rbd_enable_alloc_hint", boolean, true),
+            compression_hint: resolver.get(c"rbd_compression_hint", one_of(&COMPRESSION_HINTS), None),
             blocklist_expire_seconds: u32::try_from(resolver.get(c"rbd_blocklist_expire_seconds", uint, 0))
                 .unwrap_or(u32::MAX),
             concurrent_management_ops: as_len(resolver.get(c"rbd_concurrent_management_ops", positive, 10)),

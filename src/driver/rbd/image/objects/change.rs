@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::extents::Extents;
 use super::new_object::NewObject;
-use crate::backend::rados::WriteOp;
+use crate::backend::rados::{AllocHint, WriteOp};
 use crate::driver::rbd::data::DataObjects;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::errno::Errno;
@@ -69,7 +69,7 @@ impl Mutation<'_> {
     ///
     /// # Errors
     /// `ENOMEM`; `EINVAL` for a part of an encrypted sector.
-    pub(super) fn into_op(self, data: &DataObjects) -> Result<WriteOp, Errno> {
+    pub(super) fn into_op(self, data: &DataObjects, hint: Option<AllocHint>) -> Result<WriteOp, Errno> {
         let ObjectRange { object, offset, length, .. } = self.range;
         let op = match self.condition {
             Condition::None => WriteOp::new()?,
@@ -77,6 +77,8 @@ impl Mutation<'_> {
             Condition::Version(version) => WriteOp::new()?.assert_version(version),
             Condition::Create(content) => content.finish(),
         };
+        // After the condition, as a hint creates the object.
+        let op = hint.into_iter().fold(op, WriteOp::alloc_hint);
         let Some(change) = self.change else { return Ok(op) };
         Ok(match change {
             Change::Write(span) => op.write_span(span, offset),

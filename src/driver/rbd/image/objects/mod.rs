@@ -19,6 +19,7 @@ mod copyup;
 mod discard;
 mod extents;
 mod generations;
+mod hints;
 mod new_object;
 mod request;
 mod rmw;

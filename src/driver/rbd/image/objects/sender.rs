@@ -12,7 +12,8 @@ use std::ffi::CStr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::change::{Change, Condition, Mutation};
-use crate::backend::rados::{Operation, PoolHandle};
+use super::hints::Hints;
+use crate::backend::rados::{AllocHint, Operation, PoolHandle};
 use crate::driver::rbd::cluster::window::for_each;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::object_map::State;
@@ -28,11 +29,16 @@ const MAX_TIMED_OUT: usize = 65_536;
 pub(crate) struct Sender {
     state: Arc<ImageState>,
     timed_out: Arc<TimedOut>,
+    hints: Hints,
 }
 
 impl Sender {
     pub(super) fn new(state: Arc<ImageState>) -> Self {
-        Self { state, timed_out: Arc::default() }
+        Self { hints: Hints::new(state.object_count()), state, timed_out: Arc::default() }
+    }
+
+    fn hint(&self, mutation: &Mutation<'_>) -> Option<AllocHint> {
+        self.hints.next(&self.state.config(), self.state.layout().object_size(), mutation)
     }
 
     /// Calls `call` with the name of an object, if the object map allows the change.
@@ -67,9 +73,10 @@ impl Sender {
     ) -> Result<Operation, Error> {
         let (range, is_removal) = (mutation.range, matches!(mutation.change, Some(Change::Remove)));
         let is_whole = range.length == self.state.layout().object_size();
+        let hint = self.hint(&mutation);
         // The library's plain calls are cheaper than a compound operation.
         match (&mutation.condition, mutation.change) {
-            (Condition::None, Some(Change::Write(span))) => {
+            (Condition::None, Some(Change::Write(span))) if hint.is_none() => {
                 self.submit(context, range.object, false, |name| {
                     if is_whole {
                         pool.write_full(rq, name, span)
@@ -82,7 +89,7 @@ impl Sender {
                 self.submit(context, range.object, true, |name| pool.remove(rq, name))
             }
             _ => {
-                let op = mutation.into_op(self.state.data())?;
+                let op = mutation.into_op(self.state.data(), hint)?;
                 self.submit(context, range.object, is_removal, |name| pool.change(rq, name, op))
             }
         }
@@ -121,7 +128,8 @@ impl Sender {
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Result<(), Error> {
         let (object, timed_out) = (mutation.range.object, Arc::clone(&self.timed_out));
-        let op = mutation.into_op(self.state.data())?;
+        let hint = self.hint(&mutation);
+        let op = mutation.into_op(self.state.data(), hint)?;
         let in_flight = context.map.as_ref().map(|map| map.begin_one(object));
         let ended = move |result| {
             let result = timed_out.record(object, result);
