@@ -58,6 +58,7 @@ fn rbd(out: &std::path::Path) {
         "conf_set",
         "conf_get",
         "get_instance_id",
+        "get_min_compatible_osd",
         "blocklist_add",
         "wait_for_latest_osdmap",
         "buffer_free",
@@ -94,7 +95,7 @@ fn rbd(out: &std::path::Path) {
         builder = builder.allowlist_function(format!("rados_{function}"));
     }
     builder
-        .allowlist_var("LIBRADOS_(ALLOC_HINT_FLAG_(IN)?COMPRESSIBLE|CREATE_(EXCLUSIVE|IDEMPOTENT)|OPERATION_(FULL_TRY|ORDER_READS_WRITES))")
+        .allowlist_var("LIBRADOS_(ALLOC_HINT_FLAG_(IN)?COMPRESSIBLE|CREATE_(EXCLUSIVE|IDEMPOTENT)|OPERATION_((BALANCE|LOCALIZE)_READS|FULL_TRY|ORDER_READS_WRITES))")
         .blocklist_type("timespec|timeval|__time_t|__suseconds_t|__syscall_slong_t|time_t")
         .raw_line("use libc::time_t;")
         .generate()

@@ -14,8 +14,8 @@ use super::queue::SubmitQueue;
 use crate::errno::Errno;
 use crate::sys::rados::{
     rados_blocklist_add, rados_conf_get, rados_conf_parse_argv, rados_conf_read_file, rados_conf_set,
-    rados_connect, rados_create, rados_get_instance_id, rados_shutdown, rados_t,
-    rados_wait_for_latest_osdmap,
+    rados_connect, rados_create, rados_get_instance_id, rados_get_min_compatible_osd, rados_shutdown,
+    rados_t, rados_wait_for_latest_osdmap,
 };
 
 /// The settings that make the library block the submitting thread; 0 means no limit. The library reads them once, when it connects.
@@ -151,6 +151,16 @@ impl Cluster {
     /// The oldest unanswered operation on an object that `is_wanted` accepts. An age counts from the first call that saw the operation.
     pub fn oldest_unanswered(&self, now: Instant, is_wanted: impl Fn(&CStr) -> bool) -> Option<Unanswered> {
         self.pending.oldest(now, is_wanted)
+    }
+
+    /// Whether reads from replicas are safe: the cluster requires OSDs of Ceph 15 or later. Does not block once a pool has been opened.
+    #[must_use]
+    pub fn has_replica_reads(&self) -> bool {
+        const OCTOPUS: i8 = 15;
+        let mut release = 0;
+        // SAFETY: the cluster is valid (type invariant), and the place is a local variable.
+        let ret = unsafe { rados_get_min_compatible_osd(self.raw.as_ptr(), &raw mut release) };
+        ret == 0 && release >= OCTOPUS
     }
 
     /// The number by which the cluster knows this client.

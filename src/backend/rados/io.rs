@@ -48,6 +48,11 @@ impl Future for Operation {
 }
 
 impl Operation {
+    /// An operation whose completion in the library belongs to a callback.
+    pub(super) fn of(result: Completion) -> Self {
+        Self { landing: result, completion: ptr::null_mut(), queue: None, pending: None }
+    }
+
     /// Takes the operation out of the table of those that wait for a server.
     pub(super) fn untrack(&mut self) {
         self.pending = None;

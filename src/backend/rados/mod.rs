@@ -16,7 +16,7 @@ mod watch;
 
 pub use cluster::Cluster;
 pub use io::Operation;
-pub use op::{AllocHint, Answers, Compression, ReadOp, Replies, WriteOp};
+pub use op::{AllocHint, Answers, Compression, ReadOp, Replica, Replies, WriteOp};
 pub use pending::{Effect, Unanswered};
 pub use pool::PoolHandle;
 pub use watch::{Ack, Watch, Watcher};

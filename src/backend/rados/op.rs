@@ -6,6 +6,8 @@
 use std::ffi::{c_char, c_int, c_void, CStr};
 use std::mem::ManuallyDrop;
 use std::ptr::{self, NonNull};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::Arc;
 
 use super::io::{Operation, Submit};
 use super::pending::Effect;
@@ -21,8 +23,8 @@ use crate::sys::rados::{
     rados_write_op_assert_version, rados_write_op_create, rados_write_op_exec, rados_write_op_remove,
     rados_write_op_set_alloc_hint2, rados_write_op_truncate, rados_write_op_write, rados_write_op_write_full,
     rados_write_op_zero, LIBRADOS_ALLOC_HINT_FLAG_COMPRESSIBLE, LIBRADOS_ALLOC_HINT_FLAG_INCOMPRESSIBLE,
-    LIBRADOS_CREATE_EXCLUSIVE, LIBRADOS_CREATE_IDEMPOTENT, LIBRADOS_OPERATION_FULL_TRY,
-    LIBRADOS_OPERATION_ORDER_READS_WRITES,
+    LIBRADOS_CREATE_EXCLUSIVE, LIBRADOS_CREATE_IDEMPOTENT, LIBRADOS_OPERATION_BALANCE_READS,
+    LIBRADOS_OPERATION_FULL_TRY, LIBRADOS_OPERATION_LOCALIZE_READS, LIBRADOS_OPERATION_ORDER_READS_WRITES,
 };
 
 /// The output of one step of a [`ReadOp`], or of a notify.
@@ -64,6 +66,18 @@ impl Drop for Output {
     }
 }
 
+/// Which OSD gets a read. One that is not the primary passes the read on if its copy may be stale.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Replica {
+    /// The primary OSD.
+    #[default]
+    Primary,
+    /// One that is chosen at random.
+    Any,
+    /// The nearest one, by the client's `crush_location`.
+    Nearest,
+}
+
 /// A compound operation that reads from one object.
 #[derive(Debug)]
 pub struct ReadOp {
@@ -72,6 +86,7 @@ pub struct ReadOp {
     #[expect(clippy::vec_box, reason = "the library keeps their addresses")]
     outputs: Vec<Box<Output>>,
     in_order: bool,
+    replica: Replica,
 }
 
 impl ReadOp {
@@ -82,7 +97,9 @@ impl ReadOp {
     pub fn new() -> Result<Self, Errno> {
         // SAFETY: no precondition.
         let raw = unsafe { rados_create_read_op() };
-        NonNull::new(raw).map(|raw| Self { raw, outputs: Vec::new(), in_order: false }).ok_or(Errno::ENOMEM)
+        NonNull::new(raw)
+            .map(|raw| Self { raw, outputs: Vec::new(), in_order: false, replica: Replica::Primary })
+            .ok_or(Errno::ENOMEM)
     }
 
     /// Orders the read after all changes of the object that this client has sent before, including those that have timed out. Otherwise
@@ -96,7 +113,12 @@ impl ReadOp {
     /// The flags of the operation.
     fn flags(&self) -> c_int {
         if !self.in_order {
-            return 0;
+            let flags = match self.replica {
+                Replica::Primary => 0,
+                Replica::Any => LIBRADOS_OPERATION_BALANCE_READS,
+                Replica::Nearest => LIBRADOS_OPERATION_LOCALIZE_READS,
+            };
+            return c_int::try_from(flags).unwrap_or(0);
         }
         // In a full pool the library holds back reads that are ordered with writes, unless they have FULL_TRY.
         c_int::try_from(LIBRADOS_OPERATION_ORDER_READS_WRITES | LIBRADOS_OPERATION_FULL_TRY).unwrap_or(0)
@@ -421,6 +443,55 @@ impl PoolHandle {
     /// `ENOMEM`.
     pub fn exists_in_order(&self, rq: &Request, object: &CStr) -> Result<Operation, Errno> {
         Ok(self.submit(rq, object, Effect::Read, ReadOp::new()?.in_order().assert_exists().into_call()))
+    }
+
+    /// As [`PoolHandle::read`], from a replica. Allocates unless that is the primary.
+    pub fn read_from(
+        &self,
+        rq: &Request,
+        replica: Replica,
+        object: &CStr,
+        to: Span<'_>,
+        offset: u64,
+    ) -> Operation {
+        if replica == Replica::Primary || to.length() == 0 {
+            return self.read(rq, object, to, offset);
+        }
+        // Only a compound operation takes flags, and it stores the count of bytes in place of returning it.
+        Operation::of(rq.submit(|token| {
+            let (mut op, count) = (ReadOp::new()?, Arc::new(AtomicUsize::new(0)));
+            op.replica = replica;
+            // SAFETY: the operation is ours, a span stays valid until the promise below is completed, and so does the count.
+            unsafe {
+                rados_read_op_read(
+                    op.raw.as_ptr(),
+                    offset,
+                    to.length(),
+                    to.as_ptr().cast(),
+                    count.as_ptr(),
+                    ptr::null_mut(),
+                );
+            }
+            let promise = token.promise();
+            let ended = move |result: Result<(), Errno>| {
+                let count = i64::try_from(count.load(Ordering::Acquire)).unwrap_or(i64::MAX);
+                promise.complete(result.map_or_else(|errno| errno.to_ret().into(), |()| count));
+            };
+            self.submit_detached(object, Effect::Read, ended, op.into_call())
+        }))
+    }
+
+    /// As [`PoolHandle::exists`], from a replica.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    pub fn exists_at(&self, rq: &Request, replica: Replica, object: &CStr) -> Result<Operation, Errno> {
+        if replica == Replica::Primary {
+            return Ok(self.exists(rq, object));
+        }
+        let mut op = ReadOp::new()?.assert_exists();
+        op.replica = replica;
+        Ok(self.submit(rq, object, Effect::Read, op.into_call()))
     }
 
     /// As [`PoolHandle::exists_in_order`], for no request; `ended` is as for [`PoolHandle::change_detached`].

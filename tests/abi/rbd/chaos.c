@@ -757,6 +757,7 @@ CHAOS(rbd)
     }
     ceph_configure("rbd_enable_alloc_hint", chaos_one_in(4) ? "false" : "true");
     ceph_configure("rbd_compression_hint", chaos_one_in(4) ? "compressible" : "none");
+    ceph_configure("rbd_read_from_replica_policy", chaos_one_in(4) ? "localize" : "default");
     if (chaos_one_in(4)) {
         ceph_configure("rbd_qos_iops_limit", "2000");
     }

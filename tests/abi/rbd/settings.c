@@ -305,3 +305,51 @@ TEST(rbd_hint_goes_with_a_copyup_and_does_not_hide_the_parent)
     check_image(&bs, 0, OBJECT, 0);
     rbd_close(&bs);
 }
+
+/* --- Replicas --------------------------------------------------------------------------------------------------------------- */
+
+TEST(rbd_replica_answers_reads_of_data_short_objects_and_holes)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(2 * OBJECT);
+
+    ceph_pool_setting("rbd_read_from_replica_policy", "localize");
+    rbd_node(&bs);
+    ceph_fill(ceph_data(IMAGE, 0), 0, 1000, 0);
+    ceph_log_clear();
+    CHECK_INT(rbd_read(&bs, 0, qiov), 0);
+    check_bytes(qiov, 0, 1000, 0);
+    check_zeroes(qiov, 1000, 2 * OBJECT - 1000);
+    CHECK_INT(ceph_log_count(" localize"), 2);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
+TEST(rbd_replica_read_that_fails_or_is_refused_gives_its_error)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(BLOCK);
+
+    ceph_pool_setting("rbd_read_from_replica_policy", "balance");
+    rbd_node(&bs);
+    ceph_fail_object(ceph_data(IMAGE, 0), CEPH_READ_OP, 0, 1, ETIMEDOUT);
+    CHECK_INT(rbd_read(&bs, 0, qiov), -ETIMEDOUT);
+    ceph_fail_some(CEPH_READ_OP, 0, 1, EROFS);
+    CHECK_INT(rbd_read(&bs, 0, qiov), -EROFS);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
+TEST(rbd_replica_of_the_parent_alone_is_read_with_the_setting_for_parents)
+{
+    BlockDriverState bs = { 0 };
+
+    make_clone(0);
+    ceph_image_setting(IMAGE, "rbd_balance_parent_reads", "true");
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    ceph_log_clear();
+    check_image(&bs, 0, BLOCK, 0);
+    CHECK_INT(ceph_log_count(" balance"), 1);
+    CHECK_INT(ceph_log_count(" 0+4096 @1 balance\n"), 1);
+    rbd_close(&bs);
+}

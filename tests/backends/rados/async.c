@@ -445,7 +445,11 @@ int rados_aio_read_op_operate(rados_read_op_t read_op, rados_ioctx_t io, rados_c
     struct op op = of_many(read_op);
 
     op.in_order = flags & LIBRADOS_OPERATION_ORDER_READS_WRITES;
+    op.replica = flags & LIBRADOS_OPERATION_BALANCE_READS ? "balance" : flags & LIBRADOS_OPERATION_LOCALIZE_READS ? "localize" : NULL;
     ceph_acquire();
+    if (op.replica && strncmp(oid, "rbd_data.", 9) && strncmp(oid, "rb.", 3)) {
+        ceph_violate("a replica was asked for metadata");
+    }
     if (op.in_order && !(flags & LIBRADOS_OPERATION_FULL_TRY)) {
         ceph_violate("a read would wait for space in a full pool");
     }

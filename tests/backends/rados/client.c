@@ -44,6 +44,7 @@ static struct {
     { "rbd_qos_exclude_ops", "" },
     { "rbd_qos_iops_limit", "0" },
     { "rbd_quiesce_notification_attempts", "10" },
+    { "rbd_read_from_replica_policy", "default" },
     { "rbd_readahead_max_bytes", "524288" },
     { "rbd_default_order", "22" },
     { "rbd_default_format", "2" },
@@ -272,6 +273,13 @@ uint64_t rados_get_instance_id(rados_t cluster)
     }
     ceph_release_lock();
     return client->number;
+}
+
+int rados_get_min_compatible_osd(rados_t cluster, int8_t *require_osd_release)
+{
+    (void)cluster;
+    *require_osd_release = 18;
+    return 0;
 }
 
 int rados_blocklist_add(rados_t cluster, char *client_address, uint32_t expire_seconds)

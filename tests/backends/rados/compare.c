@@ -243,6 +243,36 @@ static void call(const char *object, const char *method, const void *input, size
 
 /* --- What is compared ------------------------------------------------------------------------------------------------------- */
 
+/* A compound read returns 0, and stores how many bytes it has got. */
+static void read_replica(const char *object, size_t length, uint64_t offset)
+{
+    rados_read_op_t op = rados_create_read_op();
+    struct waiter waiter;
+    char buffer[100], what[200];
+    size_t count = 0;
+    int ret;
+
+    rados_read_op_read(op, offset, length, buffer, &count, NULL);
+    begin(&waiter);
+    ret = end(&waiter, rados_aio_read_op_operate(op, io, waiter.completion, object, LIBRADOS_OPERATION_LOCALIZE_READS));
+    rados_release_read_op(op);
+    snprintf(what, sizeof(what), "read of a replica of %s = %d", object, ret);
+    bytes(what, buffer, ret ? 0 : count);
+}
+
+static void replicas(void)
+{
+    int8_t release = 0;
+    int ret = rados_get_min_compatible_osd(cluster, &release);
+
+    printf("replicas may be read = %d %d\n", ret, release >= 15);
+    read_replica("rbd_data.replica", 16, 0);
+    do_write(io, "rbd_data.replica", "0123456789", 5);
+    read_replica("rbd_data.replica", 100, 0);
+    read_replica("rbd_data.replica", 4, 1000);
+    do_remove(io, "rbd_data.replica", false);
+}
+
 static void data(void)
 {
     rados_write_op_t op;
@@ -921,6 +951,7 @@ int main(int argc, char **argv)
         do_remove(io, left[i], true);
     }
     data();
+    replicas();
     snapshots();
     header();
     names();

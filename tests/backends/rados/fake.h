@@ -278,7 +278,8 @@ void ceph_namespace(const char *name);
  *     KIND OBJECT OFFSET+LENGTH [SEQ:ID,ID] = ERROR
  *
  * KIND is read, write, write_full, zero, truncate, remove, create, stat, assert, exec (then there is the method in
- * place of the range), hint (size and flags in place of the range), notify. The snapshots follow changes, "@ID" reads of a snapshot, "= ERROR" failures.
+ * place of the range), hint (size and flags in place of the range), notify. The snapshots follow changes, "@ID" reads of a snapshot, "balance" or "localize" reads of replicas,
+ * "= ERROR" failures.
  */
 const char *ceph_log(void);
 void ceph_log_clear(void);

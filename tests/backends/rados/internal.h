@@ -301,6 +301,8 @@ struct op {
     struct completion *completion;
     /* A read that waits for the changes before it. */
     bool in_order;
+    /* "balance" or "localize", for a read that a replica may answer. */
+    const char *replica;
     bool full_try;
     /* Its client has given it up. */
     bool late;

@@ -323,6 +323,9 @@ static void note(const struct op *op, int ret)
         } else if (op->snap != NO_SNAP) {
             ceph_note(" @%llu", (unsigned long long)op->snap);
         }
+        if (op->replica) {
+            ceph_note(" %s", op->replica);
+        }
         if (ret < 0) {
             ceph_note(" = %d", ret);
         }

@@ -47,7 +47,7 @@ pub(crate) fn connect(options: &Options, key: Option<&CString>) -> Result<Cluste
     cluster.set(READ_POLICY, c"default").map_err(|errno| Error::Setting { key: text(READ_POLICY), errno })?;
     if policy.as_c_str() != c"default" {
         qemu::report_warning(&format!(
-            "rbd: {}={} is not followed; all reads go to the primary OSD",
+            "rbd: {}={} is not followed; use rbd_read_from_replica_policy",
             text(READ_POLICY),
             text(&policy)
         ));

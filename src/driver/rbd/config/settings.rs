@@ -156,6 +156,7 @@ impl Sources {
 
     /// Makes the configuration that follows `old`, and the warnings that are new.
     fn resolve(&mut self, pool: &PoolHandle, old: Option<&Config>) -> (Config, Vec<String>) {
+        self.circumstances.has_replica_reads = pool.cluster().has_replica_reads();
         let client = |key: &CStr| pool.cluster().get(key);
         let mut resolver = Resolver::new(&client, &self.pool, &self.image);
         let mut config = Config::new(&mut resolver, self.circumstances);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::resolver::Resolver;
 use super::typed::{Circumstances, Config};
+use crate::backend::rados::Replica;
 use crate::driver::rbd::format::replies::Pairs;
 
 /// Settings as `key=value key=value`.
@@ -91,7 +92,7 @@ fn each_setting_that_forbids_dirty_bytes_does_so() {
 #[test]
 fn rbd_cache_that_the_node_overrules_gives_a_warning() {
     let outcome = |is_cached, levels| {
-        let (config, warnings) = resolve_in(Circumstances { is_cached }, levels);
+        let (config, warnings) = resolve_in(Circumstances { is_cached, ..Circumstances::default() }, levels);
         (config.cache.max_dirty > 0, warnings.len())
     };
     assert_eq!(outcome(Some(true), ["rbd_cache=false", "", ""]), (true, 1));
@@ -154,4 +155,24 @@ fn excluded_operations_are_names_or_bits() {
     assert_eq!(["write,write_same", "2"].map(excluded), [(false, true, false, 0); 2]);
     assert_eq!(["read,trim", "33"].map(excluded), [(false, false, false, 1); 2]);
     assert_eq!(excluded(""), (false, false, false, 0));
+}
+
+#[test]
+fn policy_for_reads_wins_over_the_settings_for_snapshots_and_parents() {
+    use Replica::{Any, Nearest, Primary};
+    let policy = |has_replica_reads, settings| {
+        let (config, warnings) =
+            resolve_in(Circumstances { is_cached: None, has_replica_reads }, ["", "", settings]);
+        ([config.read_policy.head, config.read_policy.snapshot, config.read_policy.parent], warnings.len())
+    };
+    assert_eq!(
+        policy(true, "rbd_read_from_replica_policy=localize rbd_balance_snap_reads=true"),
+        ([Nearest; 3], 0)
+    );
+    assert_eq!(
+        policy(true, "rbd_balance_snap_reads=true rbd_localize_snap_reads=true"),
+        ([Primary, Any, Any], 0)
+    );
+    assert_eq!(policy(false, "rbd_localize_parent_reads=true"), ([Primary, Primary, Nearest], 0));
+    assert_eq!(policy(false, "rbd_read_from_replica_policy=balance"), ([Primary; 3], 1));
 }

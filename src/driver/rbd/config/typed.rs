@@ -9,7 +9,7 @@ use super::qos::Qos;
 use super::resolver::{Level, Resolver};
 use super::unsupported;
 use super::value::{boolean, one_of, positive, seconds, size, uint};
-use crate::backend::rados::Compression;
+use crate::backend::rados::{Compression, Replica};
 use crate::range::as_len;
 
 const COMPRESSION_HINTS: [(&str, Option<Compression>); 3] = [
@@ -32,6 +32,8 @@ pub(crate) struct Config {
     pub(crate) enable_alloc_hint: bool,
     /// What OSDs are told about compression.
     pub(crate) compression_hint: Option<Compression>,
+    /// Which OSDs get the reads of data.
+    pub(crate) read_policy: ReadPolicy,
     /// For how many seconds a dead owner of the lock is blocklisted; 0 leaves that to the monitors.
     pub(crate) blocklist_expire_seconds: u32,
     /// How many objects maintenance works on at a time; at least 1.
@@ -53,11 +55,23 @@ pub(crate) struct CacheConfig {
     pub(crate) writethrough_until_flush: bool,
 }
 
+/// Which OSDs get reads of data.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct ReadPolicy {
+    /// For the image as it is now.
+    pub(crate) head: Replica,
+    /// For a snapshot of the image.
+    pub(crate) snapshot: Replica,
+    pub(crate) parent: Replica,
+}
+
 /// What decides whether a setting can be followed.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Circumstances {
     /// Whether the node has `cache.direct=off`; `None` unless there is a node that may write.
     pub(super) is_cached: Option<bool>,
+    /// Whether replicas can be read while they are written.
+    pub(super) has_replica_reads: bool,
 }
 
 impl Config {
@@ -69,6 +83,7 @@ impl Config {
             discard_granularity: discard_granularity(resolver),
             enable_alloc_hint: resolver.get(c"rbd_enable_alloc_hint", boolean, true),
             compression_hint: resolver.get(c"rbd_compression_hint", one_of(&COMPRESSION_HINTS), None),
+            read_policy: ReadPolicy::new(resolver, circumstances.has_replica_reads),
             blocklist_expire_seconds: u32::try_from(resolver.get(c"rbd_blocklist_expire_seconds", uint, 0))
                 .unwrap_or(u32::MAX),
             concurrent_management_ops: as_len(resolver.get(c"rbd_concurrent_management_ops", positive, 10)),
@@ -79,6 +94,41 @@ impl Config {
         };
         unsupported::check(resolver);
         config
+    }
+}
+
+impl ReadPolicy {
+    /// For the open image itself, or for its open snapshot.
+    pub(crate) fn of_image(self, is_snapshot: bool) -> Replica {
+        if is_snapshot {
+            self.snapshot
+        } else {
+            self.head
+        }
+    }
+
+    fn new(resolver: &mut Resolver<'_>, has_replica_reads: bool) -> Self {
+        let policies =
+            [("default", Replica::Primary), ("balance", Replica::Any), ("localize", Replica::Nearest)];
+        let head = match resolver.find(c"rbd_read_from_replica_policy", one_of(&policies)) {
+            Some(found) if found.value != Replica::Primary && !has_replica_reads => {
+                resolver.refuse(&found, "the cluster allows OSDs older than Ceph 15");
+                Replica::Primary
+            }
+            found => found.map_or(Replica::Primary, |found| found.value),
+        };
+        let mut unless_policy = |balance, localize, otherwise| match (
+            head,
+            resolver.get(balance, boolean, false),
+            resolver.get(localize, boolean, false),
+        ) {
+            (Replica::Primary, true, _) => Replica::Any,
+            (Replica::Primary, false, true) => Replica::Nearest,
+            _ => otherwise,
+        };
+        let snapshot = unless_policy(c"rbd_balance_snap_reads", c"rbd_localize_snap_reads", head);
+        let parent = unless_policy(c"rbd_balance_parent_reads", c"rbd_localize_parent_reads", snapshot);
+        Self { head, snapshot, parent }
     }
 }
 

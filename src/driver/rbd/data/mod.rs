@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use super::format::header::Identity;
 use super::format::striping::{Layout, ObjectRange};
-use crate::backend::rados::{Operation, PoolHandle};
+use crate::backend::rados::{Operation, PoolHandle, Replica};
 use crate::errno::Errno;
 use crate::host::Request;
 use crate::iov::Span;
@@ -94,13 +94,33 @@ impl DataObjects {
     }
 
     /// Starts to read a range of one object. The result is the number of bytes, or `-ENOENT`.
-    pub(crate) fn read(&self, rq: &Request, object: &ObjectRange, to: Span<'_>) -> Operation {
-        self.pool.read(rq, self.identity.names.name(object.object).as_c_str(), to, object.offset)
+    pub(crate) fn read(
+        &self,
+        rq: &Request,
+        replica: Replica,
+        object: &ObjectRange,
+        to: Span<'_>,
+    ) -> Operation {
+        self.pool.read_from(
+            rq,
+            replica,
+            self.identity.names.name(object.object).as_c_str(),
+            to,
+            object.offset,
+        )
     }
 
     /// Starts to ask whether an object exists. The result is 0 or `-ENOENT`.
     pub(crate) fn stat(&self, rq: &Request, object: u64) -> Operation {
         self.pool.exists(rq, self.identity.names.name(object).as_c_str())
+    }
+
+    /// As [`DataObjects::stat`], from a replica.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    pub(crate) fn stat_at(&self, rq: &Request, replica: Replica, object: u64) -> Result<Operation, Errno> {
+        self.pool.exists_at(rq, replica, self.identity.names.name(object).as_c_str())
     }
 
     /// Whether an object exists.

@@ -68,8 +68,9 @@ impl Image {
         let _tracked = self.admit(rq, node, Io::new(Kind::Read, range)).await?;
         let dirty = self.cache.read(rq, range).await?;
         if !dirty.covers(range.len()) {
+            let policy = self.state.config().read_policy;
             let attempt = async || {
-                let sources = self.chain.read(rq, range, ReadMemory::Guest(iov)).await?;
+                let sources = self.chain.read(rq, range, ReadMemory::Guest(iov), policy).await?;
                 self.refresh.validate(rq, sources).await
             };
             self.restart(rq, attempt).await?;

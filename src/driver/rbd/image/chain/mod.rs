@@ -25,6 +25,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::state::{ImageState, WriteContext};
 use crate::driver::rbd::cluster::window::ret_of;
+use crate::driver::rbd::config::ReadPolicy;
 use crate::driver::rbd::data::ChainCrypto;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::object_map::ObjectMap;
@@ -161,6 +162,7 @@ impl Chain {
         rq: &Request,
         range: ByteRange,
         memory: ReadMemory<'_>,
+        policy: ReadPolicy,
     ) -> Result<Sources, Error> {
         let ancestry = if self.overlap() > 0 { self.ancestry() } else { Ancestry::default() };
         let mut own = Own { chain: self, may_predict: true, has_unconfirmed_hole: false };
@@ -175,7 +177,7 @@ impl Chain {
         if let Some((object, span)) =
             data.layout().objects(range).next().filter(is_plain).zip(memory.span(0, range.len()))
         {
-            let ret = ret_of(data.read(rq, &object, span).await);
+            let ret = ret_of(data.read(rq, policy.of_image(data.snapshot.is_some()), &object, span).await);
             if ret == range.bytes() {
                 own.found(object.object, true);
                 return Ok(Sources::default());
@@ -183,7 +185,7 @@ impl Chain {
             first = Some((object, ret));
         }
         let outcome = loop {
-            let mut reader = Reader::new(ancestry.walk(data), memory, own);
+            let mut reader = Reader::new(ancestry.walk(data), memory, own, policy);
             match first.take() {
                 Some((object, ret)) => reader.push_result(part, object, ret)?,
                 None => reader.push(part),
@@ -215,7 +217,9 @@ impl Chain {
         ranges: impl Iterator<Item = ByteRange>,
         memory: Span<'_>,
     ) -> Result<Vec<Range<usize>>, Error> {
-        let mut reader = Reader::new(ancestry.walk(self.state.data()), ReadMemory::Buffer(memory), ());
+        let policy = self.state.config().read_policy;
+        let mut reader =
+            Reader::new(ancestry.walk(self.state.data()), ReadMemory::Buffer(memory), (), policy);
         reader.collect_holes();
         let mut at: usize = 0;
         for range in ranges {

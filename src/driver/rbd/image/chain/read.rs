@@ -12,6 +12,7 @@ use std::ops::Range;
 use super::walk::{Part, Walk};
 use crate::backend::rados::Operation;
 use crate::driver::rbd::cluster::window::Window;
+use crate::driver::rbd::config::ReadPolicy;
 use crate::driver::rbd::format::striping::{ObjectRange, Objects};
 use crate::errno::Errno;
 use crate::host::{Buffer, Lent, Pool, Request};
@@ -82,13 +83,14 @@ pub(super) struct Reader<'a, O> {
     current: Option<(Part, Objects)>,
     memory: ReadMemory<'a>,
     own: O,
+    policy: ReadPolicy,
     outcome: Outcome,
 }
 
 impl<'a, O: OwnObjects> Reader<'a, O> {
     /// A reader without a range.
-    pub(super) fn new(walk: Walk<'a>, memory: ReadMemory<'a>, own: O) -> Self {
-        Self { walk, current: None, memory, own, outcome: Outcome::default() }
+    pub(super) fn new(walk: Walk<'a>, memory: ReadMemory<'a>, own: O, policy: ReadPolicy) -> Self {
+        Self { walk, current: None, memory, own, policy, outcome: Outcome::default() }
     }
 
     /// Has the reader list the holes in [`Outcome::holes`], and leave their memory untouched.
@@ -198,12 +200,17 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     fn start(&self, rq: &Request, task: &Task, lent: Option<&Lent<'_>>) -> Result<Operation, Errno> {
         let (data, stored) = (self.walk.data(task.part.depth), self.stored_range(task.part, &task.object));
         let length = as_len(stored.length);
+        let replica = if task.part.depth == 0 {
+            self.policy.of_image(data.snapshot.is_some())
+        } else {
+            self.policy.parent
+        };
         let span = match task.target {
-            Target::Nothing => return Ok(data.stat(rq, stored.object)),
+            Target::Nothing => return data.stat_at(rq, replica, stored.object),
             Target::Memory => self.memory.span(task.part.at.saturating_add(as_len(stored.first)), length),
             Target::Bounce(offset) => lent.and_then(|lent| lent.span(offset, length)),
         };
-        Ok(data.read(rq, &stored, span.ok_or(Errno::EINVAL)?))
+        Ok(data.read(rq, replica, &stored, span.ok_or(Errno::EINVAL)?))
     }
 
     /// Handles what the library has returned for a task.
@@ -303,7 +310,7 @@ pub(crate) async fn read_raw(
     let lent = buffer.lend();
     let read = async {
         let memory = ReadMemory::Buffer(lent.span(0, range.len()).ok_or(Errno::EINVAL)?);
-        let mut reader = Reader::new(walk.raw(), memory, ());
+        let mut reader = Reader::new(walk.raw(), memory, (), ReadPolicy::default());
         reader.push(Part { depth, range, at: 0 });
         reader.run(rq, &Pool::new()).await
     };

@@ -11,6 +11,7 @@ use std::iter;
 use super::change::{Change, Condition, Mutation};
 use super::new_object::NewObject;
 use super::request::{Objects, Options};
+use crate::driver::rbd::config::ReadPolicy;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::state::{WhenFull, WriteContext};
@@ -63,7 +64,8 @@ pub(super) async fn write_sector(
 async fn read(rq: &Request, objects: &Objects, sector: ByteRange, buffer: &mut Buffer) -> Result<(), Error> {
     let lent = buffer.lend();
     let read = match lent.span(0, sector.len()) {
-        Some(span) => objects.chain().read(rq, sector, ReadMemory::Buffer(span)).await,
+        // From the primary OSD, whose version the write asserts.
+        Some(span) => objects.chain().read(rq, sector, ReadMemory::Buffer(span), ReadPolicy::default()).await,
         None => Err(Errno::EINVAL.into()),
     };
     lent.returned(rq).await;
