@@ -42,7 +42,7 @@ pub(crate) enum Job {
     Measure,
     /// Acquire the exclusive lock again after another client has released it.
     Reacquire,
-    /// Look for changes of the settings.
+    /// Look for changes of the settings, and update the times of access and modification.
     Poll,
 }
 

@@ -758,6 +758,8 @@ CHAOS(rbd)
     ceph_configure("rbd_enable_alloc_hint", chaos_one_in(4) ? "false" : "true");
     ceph_configure("rbd_compression_hint", chaos_one_in(4) ? "compressible" : "none");
     ceph_configure("rbd_read_from_replica_policy", chaos_one_in(4) ? "localize" : "default");
+    ceph_configure("rbd_atime_update_interval", "60");
+    ceph_configure("rbd_mtime_update_interval", "60");
     if (chaos_one_in(4)) {
         ceph_configure("rbd_qos_iops_limit", "2000");
     }

@@ -353,3 +353,77 @@ TEST(rbd_replica_of_the_parent_alone_is_read_with_the_setting_for_parents)
     CHECK_INT(ceph_log_count(" 0+4096 @1 balance\n"), 1);
     rbd_close(&bs);
 }
+
+/* --- Times of access and modification --------------------------------------------------------------------------------------- */
+
+static void keep_times(const char *interval)
+{
+    ceph_configure("rbd_atime_update_interval", interval);
+    ceph_configure("rbd_mtime_update_interval", interval);
+}
+
+TEST(rbd_times_are_stored_once_in_their_interval)
+{
+    BlockDriverState bs = { 0 };
+    unsigned i;
+
+    keep_times("1000");
+    rbd_node(&bs);
+    for (i = 0; i < 20; i++) {
+        check_hole(&bs, OBJECT, BLOCK);
+    }
+    ceph_wait_for(CEPH_WRITE_OP, 1);
+    CHECK_INT(ceph_log_count("modify_timestamp"), 0);
+    for (i = 0; i < 20; i++) {
+        write_block(&bs, 0);
+    }
+    ceph_wait_for(CEPH_WRITE_OP, 2);
+    rbd_close(&bs);
+    CHECK_INT(ceph_log_count("set_access_timestamp"), 1);
+    CHECK_INT(ceph_log_count("set_modify_timestamp"), 1);
+}
+
+TEST(rbd_times_that_are_new_enough_are_left_alone)
+{
+    BlockDriverState bs = { 0 };
+    uint32_t stored[2] = { time(NULL) - 100, 0 };
+
+    keep_times("1000");
+    ceph_reply("get_access_timestamp", stored, sizeof(stored));
+    rbd_node(&bs);
+    check_hole(&bs, OBJECT, BLOCK);
+    write_block(&bs, 0);
+    ceph_wait_for(CEPH_WRITE_OP, 1);
+    rbd_close(&bs);
+    CHECK_INT(ceph_log_count("get_access_timestamp"), 1);
+    CHECK_INT(ceph_log_count("set_access_timestamp"), 0);
+}
+
+TEST(rbd_times_are_stored_again_after_their_interval_and_after_an_error)
+{
+    BlockDriverState bs = { 0 };
+
+    keep_times("1");
+    /* Some requests per second are enough. */
+    ceph_configure("rbd_qos_iops_limit", "20");
+    rbd_node(&bs);
+    ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 1, EPERM);
+    while (ceph_log_count("set_modify_timestamp") < 3) {
+        write_block(&bs, 0);
+    }
+    rbd_close(&bs);
+}
+
+TEST(rbd_times_delay_no_request)
+{
+    BlockDriverState bs = { 0 };
+
+    keep_times("1000");
+    rbd_node(&bs);
+    ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
+    write_block(&bs, 0);
+    ceph_wait_for_held(1);
+    write_block(&bs, 0);
+    ceph_release_all();
+    rbd_close(&bs);
+}

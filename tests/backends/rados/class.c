@@ -5,6 +5,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <time.h>
 
 #include "internal.h"
 
@@ -310,10 +311,24 @@ static int get_all_features(struct header *header, struct bytes *out)
 }
 
 /* Getters without arguments. */
+static int get_access_timestamp(struct header *header, struct bytes *out)
+{
+    bytes_u64(out, header->access_time);
+    return 0;
+}
+
+static int get_modify_timestamp(struct header *header, struct bytes *out)
+{
+    bytes_u64(out, header->modify_time);
+    return 0;
+}
+
 static const struct {
     const char *name;
     int (*call)(struct header *header, struct bytes *out);
 } plain_getters[] = {
+    { "get_access_timestamp", get_access_timestamp },
+    { "get_modify_timestamp", get_modify_timestamp },
     { "get_object_prefix", get_object_prefix },
     { "get_stripe_unit_count", get_stripe_unit_count },
     { "get_data_pool", get_data_pool },
@@ -435,10 +450,26 @@ static int snapshot_trash_add(struct header *header, struct input *in)
     return 0;
 }
 
+static int set_access_timestamp(struct header *header, struct input *in)
+{
+    (void)in;
+    header->access_time = time(NULL);
+    return 0;
+}
+
+static int set_modify_timestamp(struct header *header, struct input *in)
+{
+    (void)in;
+    header->modify_time = time(NULL);
+    return 0;
+}
+
 static const struct {
     const char *name;
     int (*call)(struct header *header, struct input *in);
 } changes[] = {
+    { "set_access_timestamp", set_access_timestamp },
+    { "set_modify_timestamp", set_modify_timestamp },
     { "set_size", set_size },
     { "set_flags", set_flags },
     { "set_stripe_unit_count", set_stripe_unit_count },

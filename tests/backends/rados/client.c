@@ -41,6 +41,9 @@ static struct {
     { "rbd_compression_hint", "none" },
     /* Not Ceph's default: most tests tell a plain write from a compound one, which a hint would make of it. */
     { "rbd_enable_alloc_hint", "false" },
+    /* Not Ceph's defaults either: these operations would come between those that tests count. */
+    { "rbd_atime_update_interval", "0" },
+    { "rbd_mtime_update_interval", "0" },
     { "rbd_qos_exclude_ops", "" },
     { "rbd_qos_iops_limit", "0" },
     { "rbd_quiesce_notification_attempts", "10" },

@@ -543,6 +543,16 @@ static void header(void)
     do_read(io, "header", 10, 0);
 }
 
+/* The times themselves differ from run to run, so only the results are compared. */
+static void timestamps(void)
+{
+    call("header", "set_access_timestamp", NULL, 0);
+    call("header", "set_modify_timestamp", NULL, 0);
+    call("missing", "set_modify_timestamp", NULL, 0);
+    ask("missing", "get_modify_timestamp", NULL, 0, 0);
+    do_stat(io, "missing");
+}
+
 static void names(void)
 {
     static const unsigned char id[] = { 3, 0, 0, 0, 'a', 'b', 'c' };
@@ -954,6 +964,7 @@ int main(int argc, char **argv)
     replicas();
     snapshots();
     header();
+    timestamps();
     names();
     format1();
     locks();

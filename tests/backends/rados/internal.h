@@ -119,6 +119,9 @@ struct header {
     uint64_t count;
     uint64_t overlap;
     int64_t data_pool;
+    /* Seconds since 1970; 0 until a client sets them. */
+    uint32_t access_time;
+    uint32_t modify_time;
     /* The image and its snapshot; empty if there is none. */
     char parent[MAX_NAME];
     uint64_t parent_snapshot;

@@ -34,6 +34,10 @@ pub(crate) struct Config {
     pub(crate) compression_hint: Option<Compression>,
     /// Which OSDs get the reads of data.
     pub(crate) read_policy: ReadPolicy,
+    /// How often the time of the last read is stored at most; zero for never.
+    pub(crate) atime_update_interval: Duration,
+    /// The same for the last change.
+    pub(crate) mtime_update_interval: Duration,
     /// For how many seconds a dead owner of the lock is blocklisted; 0 leaves that to the monitors.
     pub(crate) blocklist_expire_seconds: u32,
     /// How many objects maintenance works on at a time; at least 1.
@@ -84,6 +88,8 @@ impl Config {
             enable_alloc_hint: resolver.get(c"rbd_enable_alloc_hint", boolean, true),
             compression_hint: resolver.get(c"rbd_compression_hint", one_of(&COMPRESSION_HINTS), None),
             read_policy: ReadPolicy::new(resolver, circumstances.has_replica_reads),
+            atime_update_interval: Duration::from_secs(resolver.get(c"rbd_atime_update_interval", uint, 60)),
+            mtime_update_interval: Duration::from_secs(resolver.get(c"rbd_mtime_update_interval", uint, 60)),
             blocklist_expire_seconds: u32::try_from(resolver.get(c"rbd_blocklist_expire_seconds", uint, 0))
                 .unwrap_or(u32::MAX),
             concurrent_management_ops: as_len(resolver.get(c"rbd_concurrent_management_ops", positive, 10)),

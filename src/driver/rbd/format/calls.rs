@@ -187,6 +187,35 @@ pub fn metadata_list(after: &[u8], limit: u64) -> Call {
     Call::rbd(c"metadata_list", Encoder::new().bytes(after).u64(limit))
 }
 
+/// The times in a header by which an operator sees that the image is in use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Timestamp {
+    /// The last read.
+    Access,
+    /// The last change of data.
+    Modify,
+}
+
+/// One of the times.
+#[must_use]
+pub fn get_timestamp(which: Timestamp) -> Call {
+    let method = match which {
+        Timestamp::Access => c"get_access_timestamp",
+        Timestamp::Modify => c"get_modify_timestamp",
+    };
+    Call::rbd(method, Encoder::new())
+}
+
+/// Sets one of the times to that of the OSD's clock.
+#[must_use]
+pub fn set_timestamp(which: Timestamp) -> Call {
+    let method = match which {
+        Timestamp::Access => c"set_access_timestamp",
+        Timestamp::Modify => c"set_modify_timestamp",
+    };
+    Call::rbd(method, Encoder::new())
+}
+
 /// All features that the cluster knows; `ENOENT` if the object isn't there.
 #[must_use]
 pub fn get_all_features() -> Call {

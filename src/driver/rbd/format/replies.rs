@@ -6,6 +6,8 @@
 //!
 //! Source: RBD format document, section 5.1. Every function fails if the reply is damaged.
 
+use std::time::Duration;
+
 use super::calls::{SnapContext, NO_SNAPSHOT};
 use super::encoding::{DecodeError, Decoder, Reason};
 use super::features::{Features, Flags, OpFeatures};
@@ -47,6 +49,15 @@ pub fn object_prefix(reply: &[u8]) -> Reply<&[u8]> {
 /// If the reply is damaged.
 pub fn flags(reply: &[u8]) -> Reply<Flags> {
     Decoder::new("get_flags", reply).u64("flags").map(Flags)
+}
+
+/// `get_access_timestamp` and `get_modify_timestamp`: the time since 1970.
+///
+/// # Errors
+/// If the reply is damaged.
+pub fn timestamp(reply: &[u8]) -> Reply<Duration> {
+    let time = Decoder::new("get_timestamp", reply).time("timestamp")?;
+    Ok(Duration::new(time.seconds.into(), time.nanoseconds))
 }
 
 /// `get_snapcontext`.

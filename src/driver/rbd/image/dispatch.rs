@@ -15,6 +15,7 @@ use super::Image;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::encryption::{Probe, PROBE_SIZE};
 use crate::driver::rbd::format::records::ParentSpec;
+use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::requests::{Io, Kind, Tracked};
 use crate::errno::Errno;
 use crate::host::qemu::Bs;
@@ -46,12 +47,15 @@ impl Image {
         Err(Errno::EIO.into())
     }
 
-    /// The beginning of a request that reads or changes data: counts it as in flight, and waits for the limits.
+    /// The beginning of a request that reads or changes data: counts it as in flight, waits for the limits, and has the header's time follow.
     async fn admit(&self, rq: &Request, node: Bs, io: Io) -> Result<Tracked<'_>, Errno> {
         let (requests, config) = (self.state.requests(), self.state.config());
         let tracked = requests.track(io);
         if config.qos.is_limited {
             Box::pin(requests.throttle(rq, node, self.state.settings(), io, &tracked)).await?;
+        }
+        if requests.timestamps().record(io.kind, &config) {
+            self.state.owner().jobs.add(Job::Poll);
         }
         Ok(tracked)
     }

@@ -1,12 +1,13 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What concerns the guest's requests as such, whichever objects they touch: limits, and how long they wait.
+//! What concerns the guest's requests as such, whichever objects they touch: limits, timestamps, and how long they wait.
 
 mod bucket;
 mod io;
 mod stalls;
 mod throttle;
+mod timestamps;
 
 pub(crate) use io::{Io, Kind};
 pub(crate) use stalls::{Cause, StallLog};
@@ -18,12 +19,14 @@ use crate::errno::Errno;
 use crate::host::qemu::Bs;
 use crate::host::{InFlight, InFlightEntry, Request};
 use throttle::Throttle;
+use timestamps::Timestamps;
 
 /// The requests of an open image.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     in_flight: InFlight<Io>,
     throttle: Throttle,
+    timestamps: Timestamps,
 }
 
 /// A request counts as in flight until this is dropped.
@@ -51,6 +54,10 @@ impl Requests {
         self.throttle.wait(rq, io, || settings.config().qos, || node.is_draining(), waits_for).await?;
         tracked.update(|io| io.limit = None);
         Ok(())
+    }
+
+    pub(crate) fn timestamps(&self) -> &Timestamps {
+        &self.timestamps
     }
 
     /// The oldest request in flight, and its age; see [`InFlight::oldest`].

@@ -6,7 +6,7 @@
 use std::sync::mpsc::{Receiver, Sender};
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::backend::rados::Ack;
 use crate::driver::rbd::error::Error;
@@ -84,8 +84,9 @@ impl Worker {
     }
 
     async fn poll(&self, rq: &Request) -> Result<(), Error> {
-        let state = &self.image.state;
+        let (state, now) = (&self.image.state, Instant::now());
         state.owner().jobs.add_after(Job::Poll, POLL);
+        state.requests().timestamps().update(rq, state.header(), &state.config(), now).await;
         state.settings().poll(rq).await
     }
 

@@ -1,0 +1,98 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The times of access and modification in the header. Source: RBD format document, section 8.3.
+//!
+//! The first request of an interval sets a flag, and the worker does the rest. No request waits for that, and errors are ignored: a client may
+//! be allowed only to read.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+use super::io::Kind;
+use crate::driver::rbd::cluster::header::Header;
+use crate::driver::rbd::cluster::lookup;
+use crate::driver::rbd::config::Config;
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::calls::{self, Timestamp};
+use crate::driver::rbd::format::replies;
+use crate::host::Request;
+
+/// Both times of an image.
+#[derive(Debug, Default)]
+pub(crate) struct Timestamps {
+    access: Stamp,
+    modify: Stamp,
+}
+
+#[derive(Debug, Default)]
+struct Stamp {
+    /// There has been a request in this interval.
+    is_used: AtomicBool,
+    /// When the worker has looked at the header in this interval, and how old the time there was then.
+    checked: Mutex<Option<(Instant, Duration)>>,
+}
+
+impl Timestamps {
+    fn of(&self, which: Timestamp, config: &Config) -> (&Stamp, Duration) {
+        match which {
+            Timestamp::Access => (&self.access, config.atime_update_interval),
+            Timestamp::Modify => (&self.modify, config.mtime_update_interval),
+        }
+    }
+
+    /// Records a read, or a request that changes data. True if the worker has to call [`Timestamps::update`] now.
+    pub(crate) fn record(&self, kind: Kind, config: &Config) -> bool {
+        let (stamp, interval) =
+            self.of(if kind == Kind::Read { Timestamp::Access } else { Timestamp::Modify }, config);
+        !interval.is_zero()
+            && !stamp.is_used.load(Ordering::Relaxed)
+            && !stamp.is_used.swap(true, Ordering::Relaxed)
+    }
+
+    /// Stores the times that are due, and ends the intervals that are over at `now`. Only for the worker.
+    pub(crate) async fn update(&self, rq: &Request, header: &Header, config: &Config, now: Instant) {
+        for which in [Timestamp::Access, Timestamp::Modify] {
+            let (stamp, interval) = self.of(which, config);
+            let checked = *stamp.checked();
+            match checked {
+                None if stamp.is_used.load(Ordering::Relaxed) => {
+                    let age = store_if_older(rq, header, which, interval).await.unwrap_or_default();
+                    *stamp.checked() = Some((now, age));
+                }
+                Some((at, age)) if now.saturating_duration_since(at).saturating_add(age) >= interval => {
+                    *stamp.checked() = None;
+                    stamp.is_used.store(false, Ordering::Relaxed);
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+impl Stamp {
+    fn checked(&self) -> MutexGuard<'_, Option<(Instant, Duration)>> {
+        self.checked.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Stores the present time unless the header has one that is newer than `interval`, as when many clients read one image. Returns the age of the
+/// time that the header has afterwards.
+async fn store_if_older(
+    rq: &Request,
+    header: &Header,
+    which: Timestamp,
+    interval: Duration,
+) -> Result<Duration, Error> {
+    if !matches!(header.kind, lookup::Kind::Format2(_)) {
+        return Ok(Duration::ZERO);
+    }
+    let stored = replies::timestamp(header.ask(rq, &[calls::get_timestamp(which)]).await?.last())?;
+    let age = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(stored);
+    if age < interval {
+        return Ok(age);
+    }
+    header.call(rq, &calls::set_timestamp(which)).await?;
+    Ok(Duration::ZERO)
+}
