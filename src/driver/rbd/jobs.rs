@@ -44,11 +44,13 @@ pub(crate) enum Job {
     Reacquire,
     /// Look for changes of the settings, and update the times of access and modification.
     Poll,
+    /// Copy up objects for which the parent was read.
+    CopyOnRead,
 }
 
 impl Job {
     /// All jobs, in the order in which the worker runs them.
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 10] = [
         Self::NotifyAcquired,
         Self::Release,
         Self::ReleaseStale,
@@ -58,6 +60,7 @@ impl Job {
         Self::Measure,
         Self::Reacquire,
         Self::Poll,
+        Self::CopyOnRead,
     ];
 
     fn bit(self) -> u16 {

@@ -760,6 +760,7 @@ CHAOS(rbd)
     ceph_configure("rbd_read_from_replica_policy", chaos_one_in(4) ? "localize" : "default");
     ceph_configure("rbd_atime_update_interval", "60");
     ceph_configure("rbd_mtime_update_interval", "60");
+    ceph_configure("rbd_clone_copy_on_read", chaos_one_in(3) ? "true" : "false");
     if (chaos_one_in(4)) {
         ceph_configure("rbd_qos_iops_limit", "2000");
     }

@@ -427,3 +427,98 @@ TEST(rbd_times_delay_no_request)
     ceph_release_all();
     rbd_close(&bs);
 }
+
+/* --- Copy-on-read ----------------------------------------------------------------------------------------------------------- */
+
+#define WITH_MAP (CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP)
+
+static void open_copying(BlockDriverState *bs, uint64_t features, int flags)
+{
+    make_clone(features);
+    ceph_image_setting(IMAGE, "rbd_clone_copy_on_read", "true");
+    rbd_open_ok(bs, IMAGE_OPTIONS, flags);
+}
+
+/* Waits until an operation has tried to create an object. */
+static void wait_for_copy(uint64_t object)
+{
+    char line[100];
+
+    snprintf(line, sizeof(line), "create %s ", ceph_data(IMAGE, object));
+    ceph_wait_for_log(line, 1);
+}
+
+static bool has_object(uint64_t object)
+{
+    return ceph_bytes(ceph_data(IMAGE, object), &(size_t) { 0 });
+}
+
+TEST(rbd_copy_on_read_copies_the_objects_of_a_read_and_no_others)
+{
+    BlockDriverState bs = { 0 };
+    unsigned i;
+
+    open_copying(&bs, 0, QBR_O_RDWR);
+    check_image(&bs, OBJECT + 5, 8 * OBJECT, OBJECT + 5);
+    for (i = 1; i <= 9; i++) {
+        wait_for_copy(i);
+    }
+    ceph_log_clear();
+    check_image(&bs, OBJECT, 9 * OBJECT, OBJECT);
+    rbd_close(&bs);
+    CHECK(!has_object(0) && has_object(1) && has_object(9) && !has_object(10));
+}
+
+TEST(rbd_copy_on_read_waits_until_a_write_has_acquired_the_lock)
+{
+    BlockDriverState bs = { 0 };
+
+    open_copying(&bs, WITH_MAP, QBR_O_RDWR);
+    check_image(&bs, OBJECT, BLOCK, OBJECT);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    write_block(&bs, 0);
+    wait_for_copy(1);
+    CHECK_INT(ceph_map_state(IMAGE, 1), CEPH_EXISTS);
+    check_image(&bs, 0, 2 * OBJECT, 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_copy_on_read_of_a_reader_writes_nothing)
+{
+    BlockDriverState bs = { 0 };
+
+    open_copying(&bs, 0, 0);
+    check_image(&bs, 0, OBJECTS * OBJECT, 0);
+    rbd_close(&bs);
+    CHECK_INT(ceph_count(CEPH_WRITE_OP), 0);
+}
+
+TEST(rbd_copy_on_read_does_not_overwrite_a_write_that_overtakes_it)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *whole = qiov_bytes(OBJECT, 777);
+
+    open_copying(&bs, 0, QBR_O_RDWR);
+    ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
+    check_image(&bs, 0, BLOCK, 0);
+    ceph_wait_for_held(1);
+    CHECK_INT(rbd_write(&bs, 0, whole), 0);
+    ceph_release_all();
+    check_image(&bs, 0, OBJECT, 777);
+    rbd_close(&bs);
+    qiov_free(whole);
+}
+
+TEST(rbd_copy_on_read_in_a_full_pool_leaves_the_map_right)
+{
+    BlockDriverState bs = { 0 };
+
+    open_copying(&bs, WITH_MAP, QBR_O_RDWR);
+    write_block(&bs, 0);
+    ceph_full(EDQUOT);
+    check_image(&bs, OBJECT, BLOCK, OBJECT);
+    wait_for_copy(1);
+    rbd_close(&bs);
+    CHECK(!has_object(1));
+    CHECK_INT(ceph_map_state(IMAGE, 1), CEPH_ABSENT);
+}

@@ -38,6 +38,7 @@ static struct {
     { "rbd_cache_size", "33554432" },
     { "rbd_cache_writethrough_until_flush", "true" },
     { "rbd_config_pool_override_update_timestamp", "0" },
+    { "rbd_clone_copy_on_read", "false" },
     { "rbd_compression_hint", "none" },
     /* Not Ceph's default: most tests tell a plain write from a compound one, which a hint would make of it. */
     { "rbd_enable_alloc_hint", "false" },

@@ -195,16 +195,33 @@ void ceph_log_clear(void)
     ceph_release_lock();
 }
 
-unsigned ceph_log_count(const char *part)
+static unsigned log_count(const char *part)
 {
     const char *at = history;
     unsigned count = 0;
 
-    ceph_acquire();
     while ((at = strstr(at, part))) {
         count++;
         at += strlen(part);
     }
+    return count;
+}
+
+unsigned ceph_log_count(const char *part)
+{
+    unsigned count;
+
+    ceph_acquire();
+    count = log_count(part);
     ceph_release_lock();
     return count;
+}
+
+void ceph_wait_for_log(const char *part, unsigned count)
+{
+    ceph_acquire();
+    while (log_count(part) < count) {
+        pthread_cond_wait(&ceph_changed, &ceph_lock);
+    }
+    ceph_release_lock();
 }

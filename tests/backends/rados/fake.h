@@ -285,6 +285,8 @@ const char *ceph_log(void);
 void ceph_log_clear(void);
 /* How often that stands in the log. */
 unsigned ceph_log_count(const char *part);
+/* Waits until it stands there that often. */
+void ceph_wait_for_log(const char *part, unsigned count);
 
 /* --- Clients -------------------------------------------------------------------------------------------------------------- */
 

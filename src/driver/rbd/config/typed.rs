@@ -38,6 +38,8 @@ pub(crate) struct Config {
     pub(crate) atime_update_interval: Duration,
     /// The same for the last change.
     pub(crate) mtime_update_interval: Duration,
+    /// Whether a read of a parent causes a copyup.
+    pub(crate) copy_on_read: bool,
     /// For how many seconds a dead owner of the lock is blocklisted; 0 leaves that to the monitors.
     pub(crate) blocklist_expire_seconds: u32,
     /// How many objects maintenance works on at a time; at least 1.
@@ -90,6 +92,7 @@ impl Config {
             read_policy: ReadPolicy::new(resolver, circumstances.has_replica_reads),
             atime_update_interval: Duration::from_secs(resolver.get(c"rbd_atime_update_interval", uint, 60)),
             mtime_update_interval: Duration::from_secs(resolver.get(c"rbd_mtime_update_interval", uint, 60)),
+            copy_on_read: resolver.get(c"rbd_clone_copy_on_read", boolean, false),
             blocklist_expire_seconds: u32::try_from(resolver.get(c"rbd_blocklist_expire_seconds", uint, 0))
                 .unwrap_or(u32::MAX),
             concurrent_management_ops: as_len(resolver.get(c"rbd_concurrent_management_ops", positive, 10)),

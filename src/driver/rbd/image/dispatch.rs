@@ -75,6 +75,9 @@ impl Image {
             let policy = self.state.config().read_policy;
             let attempt = async || {
                 let sources = self.chain.read(rq, range, ReadMemory::Guest(iov), policy).await?;
+                if sources.ancestry.is_some() {
+                    self.writer.copy_on_read().record(range);
+                }
                 self.refresh.validate(rq, sources).await
             };
             self.restart(rq, attempt).await?;

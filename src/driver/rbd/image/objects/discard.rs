@@ -124,7 +124,7 @@ impl Discard<'_> {
 
     /// Takes objects out of the object map again that a full pool has refused to create. `rbd flatten` of Ceph 16 trusts the map, and would
     /// lose their parent data.
-    async fn correct_map(self, objects: impl Iterator<Item = u64>) -> Result<(), Error> {
+    pub(super) async fn correct_map(self, objects: impl Iterator<Item = u64>) -> Result<(), Error> {
         let (rq, state) = (self.rq, self.objects.state());
         let Some(map) = &self.context.map else { return Ok(()) };
         for object in

@@ -8,6 +8,7 @@
 //!
 //! - [`Writer`] brings a guest's write into shape: it merges, encrypts, and reads the rest of a sector.
 //! - [`Discard`] chooses between removing, truncating and zeroing.
+//! - [`CopyOnRead`](copy_on_read::CopyOnRead) copies up what a guest has read.
 //! - [`Objects`] runs the steps of every change: object map, operation, copyup.
 //! - [`Copyup`](copyup::Copyup) gives an object its parent's data.
 //! - [`Sender`](sender::Sender) submits an operation. No other code changes a data object.
@@ -15,6 +16,7 @@
 mod batches;
 mod buffer_pool;
 mod change;
+mod copy_on_read;
 mod copyup;
 mod discard;
 mod extents;

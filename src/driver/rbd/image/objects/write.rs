@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::{iter, mem};
 
 use super::change::Change;
+use super::copy_on_read::CopyOnRead;
 use super::request::{with_offsets, Objects, Options};
 use super::rmw;
 use super::scheduler::{Leader, Role, Scheduler};
@@ -30,6 +31,7 @@ const MAX_MERGED: usize = 128 << 10;
 pub(crate) struct Writer {
     objects: Arc<Objects>,
     scheduler: Scheduler,
+    copy_on_read: CopyOnRead,
     /// Bounce buffers. A request takes them before those of a copyup or of a read. With one pool for all, requests that hold their first buffer
     /// could use all memory, and wait for their second one for ever.
     buffers: Pool<Buffer>,
@@ -37,7 +39,13 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(crate) fn new(objects: Arc<Objects>) -> Self {
-        Self { objects, scheduler: Scheduler::default(), buffers: Pool::new() }
+        let copy_on_read = CopyOnRead::new(Arc::clone(&objects));
+        Self { objects, scheduler: Scheduler::default(), copy_on_read, buffers: Pool::new() }
+    }
+
+    /// The writes that reads cause.
+    pub(crate) fn copy_on_read(&self) -> &CopyOnRead {
+        &self.copy_on_read
     }
 
     /// Writes a range within the image. If it is not aligned to encrypted sectors, the caller keeps other writes out of those sectors.

@@ -76,6 +76,10 @@ impl Worker {
                 Job::Measure => image.usage.measure(rq).await,
                 Job::Reacquire => image.lock.reacquire(rq).await,
                 Job::Poll => self.poll(rq).await,
+                Job::CopyOnRead => {
+                    image.writer.copy_on_read().run(rq).await;
+                    continue;
+                }
             };
             if result.is_err() && matches!(job, Job::Release | Job::ReleaseStale) {
                 queue.add_after(job, RETRY);

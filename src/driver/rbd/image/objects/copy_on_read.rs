@@ -1,0 +1,119 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Copy-on-read: the worker copies up the objects for which a guest has read the parent. Source: RBD format document, section 15.3.
+//!
+//! It is only an optimisation. So no request waits for it, it waits neither for space nor for the exclusive lock, and it ignores errors.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::iter;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::copyup::Miss;
+use super::discard::Discard;
+use super::request::Objects;
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::striping::ObjectRange;
+use crate::driver::rbd::image::state::{Purpose, WhenFull, WriteContext};
+use crate::driver::rbd::jobs::{Job, RETRY};
+use crate::driver::rbd::owner::object_map::is_full;
+use crate::driver::rbd::refusal::Access;
+use crate::host::Request;
+use crate::range::ByteRange;
+
+/// How many objects wait at most. A later read brings the others back.
+const MAX_QUEUED: usize = 4096;
+/// How many objects are remembered as queued or tried.
+const MAX_KNOWN: usize = 65_536;
+/// How many objects one job copies side by side. The worker's other jobs wait meanwhile.
+const BATCH: usize = 4;
+
+/// The copy-on-read of an image.
+#[derive(Debug)]
+pub(crate) struct CopyOnRead {
+    objects: Arc<Objects>,
+    queue: Mutex<Queue>,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    waiting: VecDeque<u64>,
+    /// An object whose parent data is all zeroes stays missing, and must not be tried for each read.
+    known: BTreeSet<u64>,
+}
+
+impl CopyOnRead {
+    pub(super) fn new(objects: Arc<Objects>) -> Self {
+        Self { objects, queue: Mutex::default() }
+    }
+
+    fn queue(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_enabled(&self) -> bool {
+        let state = self.objects.state();
+        state.config().copy_on_read && state.access() == Access::Write
+    }
+
+    /// Records that a read of a range has got data from a parent. Does not wait.
+    pub(crate) fn record(&self, range: ByteRange) {
+        if !self.is_enabled() {
+            return;
+        }
+        let (state, mut queue) = (self.objects.state(), self.queue());
+        let before = queue.waiting.len();
+        if queue.known.len() >= MAX_KNOWN {
+            queue.known.clear();
+        }
+        for ObjectRange { object, .. } in state.layout().objects(range) {
+            if queue.waiting.len() < MAX_QUEUED && queue.known.insert(object) {
+                queue.waiting.push_back(object);
+            }
+        }
+        let has_grown = queue.waiting.len() > before;
+        drop(queue);
+        if has_grown {
+            state.owner().jobs.add(Job::CopyOnRead);
+        }
+    }
+
+    /// Copies some objects, and queues the job for the next ones. Only for the worker.
+    // DIVERGES: copy-on-read waits until a write has acquired the exclusive lock.
+    pub(crate) async fn run(&self, rq: &Request) {
+        let state = self.objects.state();
+        if !self.is_enabled() {
+            *self.queue() = Queue::default();
+            return;
+        }
+        let Some(guard) = state.try_shared() else {
+            state.owner().jobs.add_after(Job::CopyOnRead, RETRY);
+            return;
+        };
+        let next = iter::from_fn(|| self.queue().waiting.pop_front());
+        let missing = next.filter(|object| self.objects.may_need_copyup(&guard, *object));
+        let batch = missing.take(BATCH.min(self.objects.copyup().concurrency()));
+        rq.join_all(batch, async |rq, object| drop(self.copy(rq, &guard, object).await)).await;
+        if !self.queue().waiting.is_empty() {
+            state.owner().jobs.add(Job::CopyOnRead);
+        }
+    }
+
+    async fn copy(&self, rq: &Request, context: &WriteContext, object: u64) -> Result<(), Error> {
+        let (objects, copyup) = (&*self.objects, self.objects.copyup());
+        let whole = ObjectRange::of(object, 0, objects.state().layout().object_size());
+        // As a discard, this must not wait for a write that waits for space.
+        let miss = Miss {
+            generation: copyup.generation(),
+            is_guess: context.valid_map().is_none(),
+            purpose: Purpose::Discard,
+            when_full: WhenFull::Try,
+        };
+        match copyup.change(rq, context, &whole, None, miss).await {
+            Err(Error::Errno(errno)) if is_full(errno) => {
+                Discard { rq, objects, context }.correct_map(iter::once(object)).await
+            }
+            result => result,
+        }
+    }
+}
