@@ -285,6 +285,27 @@ mod tests {
     }
 
     #[test]
+    fn every_setting_of_ceph_that_an_open_image_looks_up_is_in_the_manual() {
+        let manual = read("docs/rbd.md");
+        let names: Vec<&str> = rows(&manual).into_iter().flat_map(|row| ticked(row[0])).collect();
+        let mut settings = 0;
+        for file in ["typed", "qos", "unsupported"] {
+            let source = read(format!("src/driver/rbd/config/{file}.rs"));
+            for key in
+                source.split("c\"rbd_").skip(1).map(|rest| format!("rbd_{}", rest.split('"').next().unwrap()))
+            {
+                let covers = |name: &&str| {
+                    name.split_once('*')
+                        .map_or(*name == key, |(start, end)| key.starts_with(start) && key.ends_with(end))
+                };
+                assert!(names.iter().any(covers), "docs/rbd.md has no row for {key}");
+                settings += 1;
+            }
+        }
+        assert!(settings > 60, "the settings were not found: {settings}");
+    }
+
+    #[test]
     fn every_driver_is_in_the_readme() {
         let readme = read("README.md");
         for (name, _) in files("adapter") {
