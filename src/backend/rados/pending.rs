@@ -11,7 +11,7 @@ use crate::host::{InFlight, InFlightEntry};
 use crate::sys::rados::{rados_aio_is_complete, rados_completion_t};
 
 /// How many bytes of an object's name are kept.
-const NAME_SIZE: usize = 80;
+const NAME_SIZE: usize = 64;
 
 /// What an operation does to its object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,7 +4,9 @@
 //! The way of each request through the layers. Runs in coroutines, on any thread. All offsets and sizes are raw.
 
 use std::cell::Cell;
+use std::future::Future;
 use std::sync::atomic::Ordering;
+use std::sync::Arc;
 
 use super::cache::{Admission, WriteBack};
 use super::chain::{read_start, BlockStatus};
@@ -12,6 +14,7 @@ use super::objects::Discard;
 use super::operations::{Layers, Operation};
 use super::state::{Purpose, SharedGuard};
 use super::Image;
+use crate::driver::rbd::config::Config;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::encryption::{Probe, PROBE_SIZE};
 use crate::driver::rbd::format::records::ParentSpec;
@@ -47,17 +50,24 @@ impl Image {
         Err(Errno::EIO.into())
     }
 
-    /// The beginning of a request that reads or changes data: counts it as in flight, waits for the limits, and has the header's time follow.
-    async fn admit(&self, rq: &Request, node: Bs, io: Io) -> Result<Tracked<'_>, Errno> {
+    /// The beginning of a request that reads or changes data: counts it as in flight, and has the header's time follow.
+    fn begin(&self, io: Io) -> (Tracked<'_>, Arc<Config>) {
         let (requests, config) = (self.state.requests(), self.state.config());
-        let tracked = requests.track(io);
-        if config.qos.is_limited {
-            Box::pin(requests.throttle(rq, node, self.state.settings(), io, &tracked)).await?;
-        }
         if requests.timestamps().record(io.kind, &config) {
             self.state.owner().jobs.add(Job::Poll);
         }
-        Ok(tracked)
+        (requests.track(io), config)
+    }
+
+    /// Waits for the limits. Callers first check that there are any, which spares other requests this future.
+    fn throttle<'a>(
+        &'a self,
+        rq: &'a Request,
+        node: Bs,
+        io: Io,
+        tracked: &'a Tracked<'a>,
+    ) -> impl Future<Output = Result<(), Errno>> + 'a {
+        Box::pin(self.state.requests().throttle(rq, node, self.state.settings(), io, tracked))
     }
 
     /// See [`Rbd::read`](crate::driver::rbd::Rbd::read).
@@ -69,12 +79,15 @@ impl Image {
         range: ByteRange,
     ) -> Result<(), Error> {
         range.check_memory(iov.bytes())?;
-        let _tracked = self.admit(rq, node, Io::new(Kind::Read, range)).await?;
+        let io = Io::new(Kind::Read, range);
+        let (tracked, config) = self.begin(io);
+        if config.qos.is_limited {
+            self.throttle(rq, node, io, &tracked).await?;
+        }
         let dirty = self.cache.read(rq, range).await?;
         if !dirty.covers(range.len()) {
-            let policy = self.state.config().read_policy;
             let attempt = async || {
-                let sources = self.chain.read(rq, range, ReadMemory::Guest(iov), policy).await?;
+                let sources = self.chain.read(rq, range, ReadMemory::Guest(iov), config.read_policy).await?;
                 if sources.ancestry.is_some() {
                     self.writer.copy_on_read().record(range);
                 }
@@ -97,7 +110,11 @@ impl Image {
         is_durable: bool,
     ) -> Result<(), Error> {
         range.check_memory(iov.bytes())?;
-        let _tracked = self.admit(rq, node, Io::new(Kind::Write, range)).await?;
+        let io = Io::new(Kind::Write, range);
+        let (tracked, config) = self.begin(io);
+        if config.qos.is_limited {
+            self.throttle(rq, node, io, &tracked).await?;
+        }
         let may_cache = Cell::new(!is_durable && self.cache.is_active());
         let has_written_back = Cell::new(false);
         let attempt = async || loop {
@@ -124,7 +141,11 @@ impl Image {
 
     /// See [`Rbd::write_zeroes`](crate::driver::rbd::Rbd::write_zeroes).
     pub(crate) async fn write_zeroes(&self, rq: &Request, node: Bs, range: ByteRange) -> Result<(), Error> {
-        let _tracked = self.admit(rq, node, Io::new(Kind::WriteZeroes, range)).await?;
+        let io = Io::new(Kind::WriteZeroes, range);
+        let (tracked, config) = self.begin(io);
+        if config.qos.is_limited {
+            self.throttle(rq, node, io, &tracked).await?;
+        }
         self.write_back_range(rq, range).await?;
         let attempt = async || {
             let guard = self.guard_for(rq, range).await?;
@@ -137,7 +158,11 @@ impl Image {
 
     /// See [`Rbd::discard`](crate::driver::rbd::Rbd::discard).
     pub(crate) async fn discard(&self, rq: &Request, node: Bs, range: ByteRange) -> Result<(), Error> {
-        let _tracked = self.admit(rq, node, Io::new(Kind::Discard, range)).await?;
+        let io = Io::new(Kind::Discard, range);
+        let (tracked, config) = self.begin(io);
+        if config.qos.is_limited {
+            self.throttle(rq, node, io, &tracked).await?;
+        }
         self.write_back_range(rq, range).await?;
         let attempt = async || {
             let guard = self.lock.shared(rq, Purpose::Discard).await?;
