@@ -308,6 +308,11 @@ void qbr_host_error_free(Error *error)
     error_free(error);
 }
 
+void qbr_host_info_report(const char *message)
+{
+    info_report("%s", message);
+}
+
 void qbr_host_error_report(const char *message)
 {
     error_report("%s", message);

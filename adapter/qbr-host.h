@@ -34,7 +34,7 @@ typedef struct QemuOpts QemuOpts;
 typedef struct ReplicationState ReplicationState;
 
 /* Raised whenever a declaration below changes; an adapter and an archive with different numbers do not register. */
-#define QBR_HOST_VERSION 17u
+#define QBR_HOST_VERSION 18u
 
 /* Modules and built-in drivers alike keep these services to themselves. */
 #ifndef QBR_HOST_API
@@ -408,6 +408,7 @@ QBR_HOST_API void qbr_host_error_free(Error *error);
 /* Prints an error or a warning where QEMU prints them. */
 QBR_HOST_API void qbr_host_error_report(const char *message);
 QBR_HOST_API void qbr_host_warn_report(const char *message);
+QBR_HOST_API void qbr_host_info_report(const char *message);
 
 /* Prints @line to standard error and ends the process with status 1, which is what blkverify promises to do. */
 QBR_HOST_API void qbr_host_exit_with(const char *line) __attribute__((noreturn));

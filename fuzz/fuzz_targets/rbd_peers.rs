@@ -6,7 +6,7 @@
 
 use libfuzzer_sys::fuzz_target;
 use qemu_block_rs::driver::rbd::format::lock::Info;
-use qemu_block_rs::driver::rbd::format::notify::{decode_response, Message, Reply};
+use qemu_block_rs::driver::rbd::format::notify::{decode_response, Notification, Reply};
 
 fuzz_target!(|data: &[u8]| {
     if let Ok(info) = Info::decode(data) {
@@ -14,9 +14,12 @@ fuzz_target!(|data: &[u8]| {
             assert!(!owner.address.to_string().is_empty() && owner.cookie.starts_with(b"auto "));
         }
     }
-    match Message::decode(data) {
-        Ok(message @ (Message::Maintenance(_) | Message::Other(_))) => drop(message.encode()),
-        Ok(message) => assert_eq!(Message::decode(&message.encode()), Ok(message)),
+    match Notification::decode(data) {
+        Ok(Notification::Message(message)) => {
+            assert_eq!(Notification::decode(&message.encode()), Ok(Notification::Message(message)));
+        }
+        Ok(Notification::Request(_, operation)) => assert!(!operation.to_string().contains(char::is_control)),
+        Ok(Notification::Unsupported | Notification::Malformed) => {}
         Err(error) => assert!(error.at <= data.len()),
     }
     if let Ok(reply) = Reply::decode(data) {

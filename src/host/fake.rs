@@ -110,4 +110,5 @@ absent! {
     qbr_host_error_set(errp: *mut *mut Error, message: *const c_char, hint: *const c_char);
     qbr_host_error_report(message: *const c_char);
     qbr_host_warn_report(message: *const c_char);
+    qbr_host_info_report(message: *const c_char);
 }

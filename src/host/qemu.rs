@@ -236,3 +236,10 @@ pub fn report_warning(message: &str) {
     // SAFETY: the string lives until the call returns.
     unsafe { raw::qbr_host_warn_report(message.as_ptr()) }
 }
+
+/// Prints a line of information where QEMU prints its warnings.
+pub fn report_info(message: &str) {
+    let message = c_text(message);
+    // SAFETY: the string lives until the call returns.
+    unsafe { raw::qbr_host_info_report(message.as_ptr()) }
+}

@@ -186,6 +186,9 @@ pub enum Error {
     /// Another request has changed what this one relied on, such as an entry of the object map. The request starts again.
     #[error("the image has changed meanwhile")]
     Again,
+    /// A flatten would copy the parent's data without encrypting it with the clone's key.
+    #[error("the clone has an encryption key of its own, and the node was opened without it; run 'rbd flatten' with the passphrase when the image is closed")]
+    FlattenWithoutKey,
     /// An errno without further context.
     #[error("{0}")]
     Errno(Errno),
@@ -214,6 +217,7 @@ impl ToErrno for Error {
             | Self::Errno(errno) => *errno,
             Self::NoSnapshot { .. } => Errno::ENOENT,
             Self::LockHeld { .. } => Errno::EBUSY,
+            Self::FlattenWithoutKey => Errno::from_code(libc::EPERM),
             Self::LockLost => Errno::ENOLCK,
             Self::ParentMoved | Self::Replaced { .. } => Errno::from_code(libc::ESTALE),
             Self::Blocklisted(_) => Errno::from_code(libc::ESHUTDOWN),
@@ -298,6 +302,14 @@ pub(super) fn is_refusal(errno: Errno) -> bool {
         libc::EOPNOTSUPP,
     ];
     REFUSALS.contains(&errno.code())
+}
+
+/// `None` in place of `ENOENT`, for a step that an earlier attempt or another client may have done.
+pub(super) fn unless_gone<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
+    match result {
+        Err(errno) if errno == Errno::ENOENT => Ok(None),
+        result => result.map(Some),
+    }
 }
 
 #[cfg(test)]

@@ -6,19 +6,25 @@
 use std::ffi::CString;
 use std::sync::Arc;
 
+use super::cluster::connect::text;
 use super::cluster::connect::Key;
 use super::cluster::share::Connection;
 use super::error::Error;
 use super::format::encryption::Probe;
-use super::image::{BlockStatus, Image, Operation};
+use super::format::names;
+use super::format::operation::{Operation, Quiesce, SnapshotName};
+use super::image::{BlockStatus, Image};
 use super::options::Options;
 use super::refusal::Access;
 use super::trash::remove_orphans;
-use crate::errno::Errno;
+use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::Bs;
 use crate::host::Request;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
+
+/// A name with this many bytes doesn't fit in QEMU's table of snapshots.
+const NAME_SIZE: usize = 128;
 
 /// The options and the connection with which an image was opened.
 #[derive(Debug)]
@@ -216,8 +222,7 @@ impl Rbd {
     /// As [`Rbd::write`]; `EFBIG` for a size that no image can have.
     pub async fn truncate(&self, rq: &Request, size: u64) -> Result<(), Error> {
         self.check_writable()?;
-        let start = u64::try_from(self.data_offset()).unwrap_or(0);
-        self.image.execute(rq, Operation::Resize(size.saturating_add(start))).await.map(drop)
+        self.image.execute(rq, &Operation::Resize { size, allow_shrink: true }, None).await.map(drop)
     }
 
     /// The block status of the beginning of a range. Without `want_zero` everything may be reported as data.
@@ -252,7 +257,16 @@ impl Rbd {
     /// `EINVAL` without a name; `ERANGE` for a name that is too long; `EEXIST`; as [`Rbd::write`].
     // DIVERGES: the id of another disk's snapshot is ignored; the C driver refuses one that is not the name.
     pub async fn snapshot_create(&self, rq: &Request, name: &[u8]) -> Result<(), Error> {
-        self.image.execute(rq, Operation::SnapshotCreate(name)).await.map(drop)
+        match name.len() {
+            0 => return Err(snapshot_error("create", name, Errno::EINVAL.into())),
+            NAME_SIZE.. => return Err(snapshot_error("create", name, Errno::ERANGE.into())),
+            _ => names::check_image(name)?,
+        }
+        let created = self
+            .image
+            .execute(rq, &Operation::SnapCreate(SnapshotName::user(name), Quiesce::Required), None)
+            .await;
+        created.map(drop).map_err(|error| snapshot_error("create", name, error))
     }
 
     /// Removes a snapshot, which may be named by its id. Main loop; blocks on the network.
@@ -266,11 +280,11 @@ impl Rbd {
         id: Option<&[u8]>,
         name: Option<&[u8]>,
     ) -> Result<(), Error> {
-        let operation = Operation::SnapshotRemove(name.or(id).unwrap_or_default());
-        if name.is_none() || id.is_some_and(|id| !id.is_empty() && Some(id) != name) {
-            return Err(operation.explain(Errno::EINVAL.into()));
-        }
-        let orphan = self.image.execute(rq, operation).await?;
+        let failed = |error| snapshot_error("delete", name.or(id).unwrap_or_default(), error);
+        let name = name.filter(|name| id.is_none_or(|id| id.is_empty() || id == *name));
+        let operation =
+            Operation::SnapRemove(SnapshotName::user(name.ok_or_else(|| failed(Errno::EINVAL.into()))?));
+        let orphan = self.image.execute(rq, &operation, None).await.map_err(failed)?;
         remove_orphans(&self.origin.options, self.origin.key.as_ref(), orphan);
         Ok(())
     }
@@ -280,7 +294,8 @@ impl Rbd {
     /// # Errors
     /// `ENOENT`; as [`Rbd::write`], and then some objects may have been rolled back and others not.
     pub async fn snapshot_goto(&self, rq: &Request, name: &[u8]) -> Result<(), Error> {
-        self.image.execute(rq, Operation::Rollback(name)).await.map(drop)
+        let rolled_back = self.image.execute(rq, &Operation::Rollback(SnapshotName::user(name)), None).await;
+        rolled_back.map(drop).map_err(|error| snapshot_error("go to", name, error))
     }
 
     /// Releases the exclusive lock before another process takes over the image. Main loop; blocks for some seconds at most.
@@ -297,5 +312,23 @@ impl Rbd {
     /// `ETIMEDOUT` if the header can't be read; another attempt may succeed.
     pub fn invalidate_cache(&self) -> Result<(), Error> {
         self.image.invalidate_cache()
+    }
+}
+
+/// The error for the user: it names the snapshot, unless the message of `error` says more.
+fn snapshot_error(what: &'static str, name: &[u8], error: Error) -> Error {
+    match error {
+        Error::Feature(_)
+        | Error::SnapshotEncryption(_)
+        | Error::LockHeld { .. }
+        | Error::LockRefused { .. }
+        | Error::LockLost
+        | Error::Blocklist { .. }
+        | Error::Blocklisted(_) => error,
+        error => Error::Snapshot {
+            what,
+            snapshot: text(&CString::new(name).unwrap_or_default()),
+            errno: error.errno(),
+        },
     }
 }

@@ -19,6 +19,7 @@ use super::load::{load, Keys, Passphrase};
 use super::node::{Mode, Origin, Rbd};
 use super::options::{Encryption, Options, OptionsError, LEGACY_WARNING};
 use super::refusal::Access;
+use super::trash::remove_orphans;
 use crate::backend::crypto::{CryptoError, Secret};
 use crate::backend::rados::PoolHandle;
 use crate::errno::{Errno, ToErrno};
@@ -125,6 +126,8 @@ fn connect_and_open(
         image.start().map_err(|errno| open_error(options, "starting its threads", errno))
     });
     let image = opened.inspect_err(|error| connection.record_error(error.errno()))?;
+    let (connect, secret) = (options.clone(), key.clone());
+    image.set_remove_orphan(Box::new(move |orphan| remove_orphans(&connect, secret.as_ref(), Some(orphan))));
     match begin(&image, options, access) {
         Ok(probe) => {
             let origin = Origin { options: options.clone(), connection, key, probe };

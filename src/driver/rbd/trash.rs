@@ -9,8 +9,8 @@ use super::cluster::header::Header;
 use super::cluster::run;
 use super::cluster::share::Connection;
 use super::error::Error;
+use super::format::operation::Operation;
 use super::format::records::ParentSpec;
-use super::image::Operation;
 use super::load::{load, Keys};
 use super::options::Options;
 use super::refusal::Access;
@@ -40,8 +40,9 @@ fn remove(options: &Options, key: Option<&Key>, spec: &ParentSpec) -> Result<Opt
     let parent = run(async |rq| load(rq, header, None, &Keys::Passphrases(Vec::new()), Access::Write).await)?
         .start()?;
     let removed = parent.watch().map_err(Error::from).and_then(|()| parent.refresh());
-    let removed = removed
-        .and_then(|()| run(async |rq| parent.execute(rq, Operation::TrashRemove(spec.snapshot)).await));
+    let removed = removed.and_then(|()| {
+        run(async |rq| parent.execute(rq, &Operation::TrashRemove(spec.snapshot), None).await)
+    });
     parent.close(connection);
     removed
 }

@@ -179,6 +179,9 @@ const char *warning_take(void);
 const char *warning_wait(void);
 /* The last one of that many warnings, which then don't count any more. */
 const char *warnings_take(unsigned count);
+/* How many lines of information were printed; waits for the one with that index, from 0. */
+unsigned infos_reported(void);
+const char *info_wait(unsigned index);
 
 /* --- Guest memory (qiov.c) ------------------------------------------------------------------------------------------------ */
 

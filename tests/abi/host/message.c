@@ -18,6 +18,9 @@ static unsigned errors;
 static unsigned warnings;
 static char last[1024];
 static char last_warning[1024];
+static char infos[64][512];
+static unsigned info_count;
+static pthread_cond_t informed = PTHREAD_COND_INITIALIZER;
 
 void qbr_host_error_set(Error **errp, const char *message, const char *hint)
 {
@@ -145,6 +148,29 @@ void qbr_host_warn_report(const char *message)
     snprintf(last_warning, sizeof(last_warning), "%s", message);
     pthread_cond_broadcast(&warned);
     pthread_mutex_unlock(&lock);
+}
+
+void qbr_host_info_report(const char *message)
+{
+    pthread_mutex_lock(&lock);
+    snprintf(infos[info_count++ % 64], sizeof(infos[0]), "%s", message);
+    pthread_cond_broadcast(&informed);
+    pthread_mutex_unlock(&lock);
+}
+
+unsigned infos_reported(void)
+{
+    return read_count(&info_count);
+}
+
+const char *info_wait(unsigned index)
+{
+    pthread_mutex_lock(&lock);
+    while (info_count <= index) {
+        pthread_cond_wait(&informed, &lock);
+    }
+    pthread_mutex_unlock(&lock);
+    return infos[index % 64];
 }
 
 void qbr_host_exit_with(const char *line)

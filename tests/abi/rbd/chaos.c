@@ -2,7 +2,7 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
  * Random trials of the rbd driver: up to two clients on one image, each with requests in several event loops, while the cluster chooses
- * the order of what it does, answers late or not at all, and the image and the nodes change.
+ * the order of what it does, answers late or not at all, the image and the nodes change, and an operator asks for maintenance.
  *
  * Every sector that is read is compared with what it may hold, and every snapshot with what the image was. In the end each client gets
  * the lock again, and none that lives was shut out.
@@ -17,6 +17,7 @@
 #include "../history.h"
 #include "../host/thread.h"
 #include "luks.h"
+#include "operator.h"
 
 #define CLIENTS 2
 #define LOOPS 2
@@ -492,6 +493,87 @@ static void check_snapshot(struct snapshot *snapshot)
     go_on();
 }
 
+/* --- An operator's requests -------------------------------------------------------------------------------------------------- */
+
+/* Whether the owner has done it. It may have lost the lock, or the request may not fit the image, or be a repetition. */
+static bool served(const char *what, struct order order)
+{
+    int ret = order_run(order);
+
+    return ret != NO_OWNER && ret != -ERESTART && ret != -ENOTSUP && ret != -EINVAL && ret != -EEXIST && succeeded(what, ret);
+}
+
+static void operator_snapshot(void)
+{
+    struct snapshot *snapshot = &snapshots[snapshot_count];
+    uint64_t since = history_now();
+    static unsigned number;
+
+    if (snapshot_count < MAX_PICTURES) {
+        snprintf(snapshot->name, sizeof(snapshot->name), "o%u", number++);
+        if (served("an operator's snapshot", order_snap_create(snapshot->name, 0, 2 * chaos_below(3)))) {
+            snapshot->picture = picture_take(sectors, since);
+            snapshot_count++;
+        }
+    }
+}
+
+/* The guests go on below the new end. */
+static void operator_shrink(void)
+{
+    unsigned size = chaos_below(sectors + 1), count;
+    uint64_t begun;
+
+    size -= data_start ? size % cipher_sectors : 0;
+    count = sectors - size;
+    hold_all();
+    begun = history_begin(size, count, 0);
+    sectors = size;
+    let_all_go();
+    if (!served("an operator's shrink", order_resize((uint64_t)size * SECTOR, true))) {
+        calm();
+        CHECK_INT(rbd_truncate(&any_node()->bs, (int64_t)size * SECTOR), 0);
+        go_on();
+    }
+    history_end(size, count, begun, true);
+}
+
+/* Snapshots of a clone with a key of its own keep a header that only opens with a parent, as with librbd. */
+static void operator_flatten(void)
+{
+    if (!data_start || !ceph_image_snapshots(IMAGE)) {
+        served("a flatten", order_flatten());
+    }
+}
+
+/* Maintenance that changes no byte, beside everything else. */
+static void *maintain(void *opaque)
+{
+    while (!trial_over) {
+        usleep(chaos_below(6000));
+        switch (chaos_below(7)) {
+        case 0:
+            if (!data_start) {
+                operator_flatten();
+            }
+            break;
+        case 1 ... 2:
+            served("a rebuild", order_rebuild());
+            break;
+        case 3 ... 4:
+            served("a sparsify", order_sparsify(4096));
+            break;
+        case 5:
+            served("a change of features", order_features(CEPH_OBJECT_MAP, !chaos_one_in(3)));
+            break;
+        default:
+            served("a change of metadata", order_metadata("key", chaos_one_in(2) ? "value" : NULL));
+            break;
+        }
+    }
+    return opaque;
+}
+
 /* --- Changes of a node ------------------------------------------------------------------------------------------------------- */
 
 /* Reopens it with that access; the reopen may be aborted. */
@@ -662,7 +744,7 @@ static void make_image(void)
     unsigned order = 12 + chaos_below(3);
     bool is_clone;
 
-    features = CEPH_LAYERING | kinds[chaos_below(4)];
+    features = CEPH_LAYERING | kinds[chaos_below(4)] | (chaos_one_in(2) ? CEPH_DEEP_FLATTEN : 0);
     stripe_count = chaos_one_in(3) ? 2 + chaos_below(2) : 1;
     object_sectors = (1 << order) / SECTOR;
     /* Some have more objects than one request has in flight. */
@@ -728,10 +810,12 @@ static void check_all(void)
 
 CHAOS(rbd)
 {
-    static void (*const changes[])(void) = { resize, create_snapshot, create_snapshot, goto_snapshot, delete_snapshot, reopen, migrate, ask_size };
+    static void (*const changes[])(void) = { resize, create_snapshot, create_snapshot, goto_snapshot, delete_snapshot, reopen, migrate, ask_size,
+                                               operator_snapshot, operator_shrink, operator_flatten };
     struct loop *loops[LOOPS];
     struct co *workers[CLIENTS][WORKERS];
-    pthread_t troublemaker;
+    pthread_t troublemaker, operator;
+    bool has_operator = chaos_one_in(2);
     unsigned i, j, steps = chaos_below(12);
     unsigned next_rarity;
 
@@ -779,6 +863,7 @@ CHAOS(rbd)
         }
     }
     CHECK(!pthread_create(&troublemaker, NULL, trouble, NULL));
+    CHECK(!has_operator || !pthread_create(&operator, NULL, maintain, NULL));
     for (i = 0; i < steps; i++) {
         usleep(chaos_below(3000));
         changes[chaos_below(sizeof(changes) / sizeof(changes[0]))]();
@@ -789,6 +874,9 @@ CHAOS(rbd)
     trial_over = true;
     pthread_join(troublemaker, NULL);
     calm();
+    if (has_operator) {
+        pthread_join(operator, NULL);
+    }
     for (i = 0; i < clients; i++) {
         for (j = 0; j < WORKERS; j++) {
             co_join(workers[i][j]);

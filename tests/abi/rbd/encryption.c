@@ -3,6 +3,7 @@
 /* Encrypted images: whatever is done with them, no byte of the guest's or of a parent reaches the cluster as it is. */
 
 #include "luks.h"
+#include "operator.h"
 
 #define PARENT "parent"
 /* More than a header and 16 objects need. */
@@ -527,35 +528,53 @@ TEST(rbd_encrypted_object_that_ends_within_a_sector_loses_that_one_only)
     close_encrypted(&bs);
 }
 
-/* Requests for maintenance: version, length, operation, payload. */
-static const unsigned char flatten[34] = { 7, 1, 28, 0, 0, 0, 6 };
-static const unsigned char resize[43] = { 7, 1, 37, 0, 0, 0, 7 };
-static const unsigned char rebuild[34] = { 7, 1, 28, 0, 0, 0, 10 };
+static void check_flatten(unsigned version)
+{
+    BlockDriverState bs = { 0 };
+    size_t length;
 
-static int answer_of_encrypted_owner(const unsigned char *request, size_t length)
+    encrypted_clone(&bs, version, CEPH_EXCLUSIVE_LOCK);
+    write_at(&bs, 0, BLOCK, 1);
+    CHECK_INT(order_run(order_flatten()), 0);
+    CHECK(!ceph_image_overlap(IMAGE) && !memcmp(ceph_bytes(ceph_data(IMAGE, 0), &length), "LUKS", 4));
+    open_again(&bs);
+    check_image(&bs, 0, BLOCK, 1);
+    check_image(&bs, BLOCK, OBJECTS * OBJECT - BLOCK, BLOCK);
+    close_encrypted(&bs);
+}
+
+TEST(rbd_luks1_clone_is_flattened_with_its_key)
+{
+    check_flatten(1);
+}
+
+TEST(rbd_luks2_clone_is_flattened_with_its_key)
+{
+    check_flatten(2);
+}
+
+TEST(rbd_clone_with_a_key_of_its_own_is_not_flattened_without_the_key)
 {
     BlockDriverState bs = { 0 };
 
     encrypted_clone(&bs, 1, CEPH_EXCLUSIVE_LOCK);
-    write_at(&bs, 0, BLOCK, 1);
-    CHECK_INT(ceph_tell(ceph_header(IMAGE), request, length), 1);
     close_encrypted(&bs);
-    return ceph_answer();
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(rbd_snapshot(&bs, "takes the lock"), 0);
+    CHECK_INT(order_run(order_flatten()), -EPERM);
+    CHECK_CONTAINS(info_wait(1), "with the passphrase");
+    CHECK(ceph_image_overlap(IMAGE));
+    rbd_close(&bs);
 }
 
-TEST(rbd_encrypted_clone_is_not_left_to_a_client_that_flattens)
+TEST(rbd_size_in_a_request_does_not_count_the_luks_header)
 {
-    CHECK_INT(answer_of_encrypted_owner(flatten, sizeof(flatten)), -EPERM);
-    CHECK_CONTAINS(warning_take(), "'rbd flatten' was refused");
-}
+    BlockDriverState bs = { 0 };
 
-TEST(rbd_encrypted_image_is_not_left_to_a_client_that_resizes)
-{
-    CHECK_INT(answer_of_encrypted_owner(resize, sizeof(resize)), -EPERM);
-    CHECK_CONTAINS(warning_take(), "'rbd resize' was refused");
-}
-
-TEST(rbd_encrypted_image_is_left_to_a_client_whose_work_needs_no_key)
-{
-    CHECK_INT(answer_of_encrypted_owner(rebuild, sizeof(rebuild)), -EOPNOTSUPP);
+    encrypted_node(&bs, 1, CEPH_EXCLUSIVE_LOCK);
+    write_at(&bs, 2 * OBJECT - BLOCK, BLOCK, 1);
+    CHECK_INT(order_run(order_resize(2 * OBJECT, true)), 0);
+    CHECK_INT(rbd.getlength(&bs), 2 * OBJECT);
+    check_image(&bs, 2 * OBJECT - BLOCK, BLOCK, 1);
+    close_encrypted(&bs);
 }

@@ -6,6 +6,7 @@
  */
 
 #include "map.h"
+#include "operator.h"
 
 #include <sys/mman.h>
 
@@ -129,6 +130,61 @@ static int write_and_rollback(BlockDriverState *bs)
     return ret ? ret : roll_back(bs, 0);
 }
 
+/* Has the owner run an operation. A client that is killed notifies no result, so this waits for its log. */
+static int serve(struct order order)
+{
+    unsigned line = infos_reported();
+    int ret = order_send(&order);
+
+    return ret ? -EIO : strstr(info_wait(line + 1), "is done") ? 0 : -EIO;
+}
+
+static int flatten(BlockDriverState *bs)
+{
+    (void)bs;
+    ceph_expect();
+    return serve(order_flatten());
+}
+
+static int deep_flatten(BlockDriverState *bs)
+{
+    ceph_set_features(IMAGE, ceph_image_features(IMAGE) | CEPH_DEEP_FLATTEN);
+    ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
+    return flatten(bs);
+}
+
+static int shrink_for_another_client(BlockDriverState *bs)
+{
+    int ret;
+
+    (void)bs;
+    memset(ceph_expect() + OBJECT + BLOCK, 0, SIZE - OBJECT - BLOCK);
+    ret = serve(order_resize(OBJECT + BLOCK, true));
+    return ret ? ret : serve(order_resize(SIZE, false));
+}
+
+static int sparsify(BlockDriverState *bs)
+{
+    QEMUIOVector *qiov = qiov_flat(2 * OBJECT);
+    int ret;
+
+    memset(qiov->iov->iov_base, 0, 2 * OBJECT);
+    memset(ceph_expect() + 3 * OBJECT, 0, 2 * OBJECT);
+    ret = rbd_write(bs, 3 * OBJECT, qiov);
+    qiov_free(qiov);
+    ret = ret ? ret : snapshot(bs, "zeroes");
+    return ret ? ret : serve(order_sparsify(BLOCK));
+}
+
+static int new_object_map(BlockDriverState *bs)
+{
+    int ret = write_at(bs, OBJECT, BLOCK, 5);
+
+    ret = ret ? ret : serve(order_features(CEPH_OBJECT_MAP, false));
+    ret = ret ? ret : serve(order_features(CEPH_OBJECT_MAP, true));
+    return ret ? ret : serve(order_rebuild());
+}
+
 struct trial {
     int (*change)(BlockDriverState *bs);
     uint64_t features;
@@ -205,6 +261,19 @@ OBSERVED(shrink_and_grow)
 OBSERVED(new_snapshot)
 OBSERVED(two_removals)
 OBSERVED(write_and_rollback)
+OBSERVED(shrink_for_another_client)
+OBSERVED(sparsify)
+OBSERVED(new_object_map)
+
+TEST(rbd_clone_is_right_at_every_point_of_flatten)
+{
+    kill_at_every_point(flatten, FAST, true);
+}
+
+TEST(rbd_clone_is_right_at_every_point_of_deep_flatten)
+{
+    kill_at_every_point(deep_flatten, FAST, true);
+}
 
 TEST(rbd_diffs_stay_right_when_a_full_pool_refuses_the_copy_for_a_discard)
 {

@@ -310,6 +310,13 @@ static int get_all_features(struct header *header, struct bytes *out)
     return 0;
 }
 
+static int snapshot_get_limit(struct header *header, struct bytes *out)
+{
+    (void)header;
+    bytes_u64(out, UINT64_MAX);
+    return 0;
+}
+
 /* Getters without arguments. */
 static int get_access_timestamp(struct header *header, struct bytes *out)
 {
@@ -335,6 +342,7 @@ static const struct {
     { "get_snapcontext", get_snapcontext },
     { "op_features_get", op_features_get },
     { "parent_get", parent_get },
+    { "snapshot_get_limit", snapshot_get_limit },
 };
 
 /* --- Changes of headers ------------------------------------------------------------------------------------------------------ */
@@ -407,12 +415,17 @@ static int add_snapshot(struct header *header, const char *name, uint64_t id, ui
 
 static int snapshot_add(struct header *header, struct input *in)
 {
-    char name[MAX_NAME];
+    char name[MAX_NAME], version[6];
+    uint32_t kind = 0;
     uint64_t id;
 
     take_text(in, name);
     id = take_u64(in);
-    return in->short_of ? -EINVAL : add_snapshot(header, name, id, 0);
+    if (in->left) {
+        take(in, version, sizeof(version));
+        kind = take_u32(in);
+    }
+    return in->short_of ? -EINVAL : add_snapshot(header, name, id, kind);
 }
 
 static int snapshot_remove(struct header *header, struct input *in)
@@ -464,6 +477,45 @@ static int set_modify_timestamp(struct header *header, struct input *in)
     return 0;
 }
 
+static int set_features(struct header *header, struct input *in)
+{
+    uint64_t features = take_u64(in), mask = take_u64(in);
+
+    if (in->short_of) {
+        return -EINVAL;
+    }
+    header->features = (header->features & ~mask) | (features & mask);
+    return 0;
+}
+
+static int parent_detach(struct header *header, struct input *in)
+{
+    bool is_needed = false;
+    unsigned i;
+
+    (void)in;
+    if (!*header->parent) {
+        return -ENOENT;
+    }
+    header->overlap = 0;
+    for (i = 0; i < header->snapshots; i++) {
+        if (header->features & CEPH_DEEP_FLATTEN) {
+            header->snapshot[i].overlap = 0;
+        }
+        is_needed |= header->snapshot[i].overlap != 0;
+    }
+    if (!is_needed) {
+        *header->parent = 0;
+    }
+    return 0;
+}
+
+/* The members of a mirror snapshot are not kept. */
+static int set_copy_progress(struct header *header, struct input *in)
+{
+    return snapshot_of(header, take_u64(in)) ? 0 : -ENOENT;
+}
+
 static const struct {
     const char *name;
     int (*call)(struct header *header, struct input *in);
@@ -471,6 +523,9 @@ static const struct {
     { "set_access_timestamp", set_access_timestamp },
     { "set_modify_timestamp", set_modify_timestamp },
     { "set_size", set_size },
+    { "set_features", set_features },
+    { "parent_detach", parent_detach },
+    { "mirror_image_snapshot_set_copy_progress", set_copy_progress },
     { "set_flags", set_flags },
     { "set_stripe_unit_count", set_stripe_unit_count },
     { "snapshot_add", snapshot_add },
@@ -792,6 +847,52 @@ static void put_override(const char *object, const char *key, const char *value)
     ceph_release_lock();
 }
 
+static int metadata_remove(struct object *object, struct input *in)
+{
+    char key[MAX_NAME];
+
+    take_text(in, key);
+    put_metadata(object, key, NULL);
+    return in->short_of ? -EINVAL : 0;
+}
+
+const char *ceph_image_metadata(const char *image, const char *key)
+{
+    char name[2 * MAX_NAME];
+    struct object *object;
+    int at;
+
+    snprintf(name, sizeof(name), "metadata_%s", key);
+    ceph_acquire();
+    object = store_get(2, "", ceph_header(image));
+    at = name_at(object, name);
+    ceph_release_lock();
+    return at < 0 ? NULL : object->names->at[at].value;
+}
+
+static int dir_rename_image(struct object *object, struct input *in)
+{
+    struct bytes old = { .length = 0 }, new = { .length = 0 };
+    char names[3][MAX_NAME];
+    unsigned i;
+    int ret;
+
+    for (i = 0; i < 3; i++) {
+        take_text(in, names[i]);
+    }
+    bytes_text(&old, names[0]);
+    bytes_text(&old, names[2]);
+    bytes_text(&new, names[1]);
+    bytes_text(&new, names[2]);
+    ret = dir_image(object, &(struct input) { .at = old.data, .left = old.length }, false);
+    if (!ret) {
+        ret = dir_image(object, &(struct input) { .at = new.data, .left = new.length }, true);
+    }
+    free(old.data);
+    free(new.data);
+    return ret;
+}
+
 void ceph_pool_setting(const char *key, const char *value)
 {
     put_override("rbd_info", key, value);
@@ -974,6 +1075,37 @@ static int read_method(struct object *object, const char *method, struct input *
     return -EOPNOTSUPP;
 }
 
+static bool has_erasure_coding;
+
+void ceph_erasure_coding(void)
+{
+    ceph_acquire();
+    has_erasure_coding = true;
+    ceph_release_lock();
+}
+
+/* Objects have no holes here, so only zeroes at the end go. */
+static int sparsify(struct object *object, struct input *in)
+{
+    uint64_t block = take_u64(in);
+    bool remove_empty = take_u8(in);
+    size_t end = object->length;
+
+    if (has_erasure_coding) {
+        return -EOPNOTSUPP;
+    }
+    while (end && !object->data[end - 1]) {
+        end--;
+    }
+    end = (end + block - 1) / block * block;
+    if (end >= object->length && (end || !remove_empty)) {
+        return CLASS_UNCHANGED;
+    }
+    store_set_length(object, end);
+    object->exists = end || !remove_empty;
+    return 0;
+}
+
 static int write_method(struct object *object, const char *method, struct input *in)
 {
     unsigned i;
@@ -994,6 +1126,15 @@ static int write_method(struct object *object, const char *method, struct input 
     }
     if (!object->exists) {
         return -ENOENT;
+    }
+    if (!strcmp(method, "sparsify")) {
+        return sparsify(object, in);
+    }
+    if (!strcmp(method, "metadata_remove")) {
+        return metadata_remove(object, in);
+    }
+    if (!strcmp(method, "dir_rename_image")) {
+        return dir_rename_image(object, in);
     }
     if (!strcmp(method, "set_id")) {
         return set_id(object, in);

@@ -589,6 +589,48 @@ static void names(void)
     ask("dir", "dir_state_assert", "\0", 1, 0);
 }
 
+/* What the owner of the lock calls for other clients. After header() and names(). */
+static void maintenance(void)
+{
+    static const unsigned char lock_on[] = { 4, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0 };
+    static const unsigned char keep[] = { 0, 16, 0, 0, 0, 0, 0, 0, 0 }, remove[] = { 0, 16, 0, 0, 0, 0, 0, 0, 1 };
+    static const char zeroes[8192], a_to_b[] = "\1\0\0\0a\1\0\0\0b\2\0\0\00012";
+    rados_write_op_t op;
+    uint64_t version;
+
+    call("header", "set_features", lock_on, sizeof(lock_on));
+    ask("header", "get_features", now, 9, 0);
+    call("header", "parent_detach", NULL, 0);
+    ask("header", "snapshot_get_limit", NULL, 0, 0);
+    call("header", "mirror_image_snapshot_set_copy_progress", "\7\0\0\0\0\0\0\0\1\0\0\0\0\0\0\0\0", 17);
+    call("info", "metadata_remove", "\6\0\0\0conf_b", 10);
+    call("info", "metadata_remove", "\6\0\0\0conf_b", 10);
+    call("info", "metadata_set", "\1\0\0\0\6\0\0\0conf_a\1\0\0\0002", 19);
+    ask("info", "metadata_list", "\0\0\0\0\100\0\0\0\0\0\0\0", 12, 0);
+    call("dir", "dir_rename_image", a_to_b, sizeof(a_to_b) - 1);
+    call("dir", "dir_add_image", "\1\0\0\0a\2\0\0\00012", 11);
+    call("dir", "dir_rename_image", a_to_b, sizeof(a_to_b) - 1);
+    ask("dir", "dir_get_name", "\2\0\0\00012", 6, 0);
+
+    call("sparse", "sparsify", remove, sizeof(remove));
+    op = rados_create_write_op();
+    rados_write_op_write(op, zeroes, sizeof(zeroes), 0);
+    operate(io, "zeroes", "sparse", op);
+    do_write(io, "sparse", "data", 0);
+    call("sparse", "sparsify", remove, sizeof(remove));
+    do_read(io, "sparse", 10, 4090);
+    version = version_of("sparse");
+    call("sparse", "sparsify", remove, sizeof(remove));
+    printf("nothing to do keeps the version: %d\n", version == version_of("sparse"));
+    op = rados_create_write_op();
+    rados_write_op_write(op, zeroes, 4, 0);
+    operate(io, "zeroes", "sparse", op);
+    call("sparse", "sparsify", keep, sizeof(keep));
+    do_read(io, "sparse", 10, 0);
+    call("sparse", "sparsify", remove, sizeof(remove));
+    do_stat(io, "sparse");
+}
+
 static void format1(void)
 {
     static const char text[] = "<<< Rados Block Device Image >>>\n";
@@ -928,7 +970,7 @@ static void settings(void)
 int main(int argc, char **argv)
 {
     static const char *const left[] = { "one", "two", "header", "flagged", "id", "dir", "info", "a.rbd", "watched", "locked", MAP,
-                                        "s-before", "s-between", "s-after", "s-gone" };
+                                        "s-before", "s-between", "s-after", "s-gone", "sparse" };
     rados_ioctx_t missing;
     unsigned i;
     int ret;
@@ -966,6 +1008,7 @@ int main(int argc, char **argv)
     header();
     timestamps();
     names();
+    maintenance();
     format1();
     locks();
     maps();

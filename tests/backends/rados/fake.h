@@ -88,6 +88,8 @@ void ceph_pass_objects(void);
 void ceph_next_return(enum ceph_call call, int ret);
 /* No read brings more than that many bytes. */
 void ceph_most(size_t bytes);
+/* The pools have erasure coding, so no method can read and write a data object. */
+void ceph_erasure_coding(void);
 /* What a method of a class answers from now on; NULL bytes take that back. */
 void ceph_reply(const char *method, const void *bytes, size_t length);
 /* Every operation calls back twice. */
@@ -137,6 +139,13 @@ unsigned ceph_finish_telling(const struct notification *notification);
 bool ceph_was_answered(void);
 /* The result in that answer: 0 or -errno. */
 int ceph_answer(void);
+/* As ceph_tell(), for any thread: whether there was an answer, which is put into @result then. */
+bool ceph_ask(const char *object, const void *message, size_t length, int *result);
+/*
+ * How many notifications were sent whose operation and payload begin with @start. The next @size bytes of the newest one are put into @rest.
+ * Waits for at most @milliseconds while there are fewer than @count.
+ */
+unsigned ceph_sent(const void *start, size_t length, void *rest, size_t size, unsigned count, unsigned milliseconds);
 /* The watches of an object are lost, as when the connection was. Waits for them to hear it; how many there were. */
 unsigned ceph_break_watches(const char *object, int error);
 /* The next watches are lost before they are there: the error comes before the call returns. */
@@ -159,6 +168,7 @@ void ceph_deaf_watcher(bool on);
 #define CEPH_EXCLUSIVE_LOCK 0x4
 #define CEPH_OBJECT_MAP 0x8
 #define CEPH_FAST_DIFF 0x10
+#define CEPH_DEEP_FLATTEN 0x20
 #define CEPH_JOURNALING 0x40
 #define CEPH_DATA_POOL 0x80
 #define CEPH_OPERATIONS 0x100
@@ -193,6 +203,10 @@ void ceph_set_parent(const char *image, const char *parent, uint64_t snapshot, u
  */
 void ceph_flatten(const char *image);
 uint64_t ceph_image_size(const char *image);
+uint64_t ceph_image_features(const char *image);
+uint64_t ceph_image_overlap(const char *image);
+/* The value of a key in the image's metadata; NULL without the key. */
+const char *ceph_image_metadata(const char *image, const char *key);
 unsigned ceph_image_snapshots(const char *image);
 bool ceph_image_exists(const char *image);
 /* The name of the header, and of a data object; valid for the next few calls. */

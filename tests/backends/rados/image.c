@@ -279,6 +279,26 @@ void ceph_flatten(const char *image)
     ceph_release_lock();
 }
 
+uint64_t ceph_image_features(const char *image)
+{
+    uint64_t features;
+
+    ceph_acquire();
+    features = store_header(image)->features;
+    ceph_release_lock();
+    return features;
+}
+
+uint64_t ceph_image_overlap(const char *image)
+{
+    uint64_t overlap;
+
+    ceph_acquire();
+    overlap = store_header(image)->overlap;
+    ceph_release_lock();
+    return overlap;
+}
+
 uint64_t ceph_image_size(const char *image)
 {
     struct object *object;

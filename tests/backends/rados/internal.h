@@ -221,6 +221,8 @@ void bytes_u32(struct bytes *bytes, uint32_t value);
 void bytes_u64(struct bytes *bytes, uint64_t value);
 void bytes_text(struct bytes *bytes, const char *text);
 
+/* What a method returns that has succeeded without changing its object. */
+#define CLASS_UNCHANGED 1
 /* Calls a method of an object; 0 with a reply, or -errno. @may_change: in a write. */
 int class_call(struct object *object, const char *class, const char *method, uint64_t client, struct bytes input,
                struct bytes *reply, bool may_change);
@@ -340,6 +342,8 @@ void async_look(void);
 void lock_check(const struct op *op);
 /* What is sent to a data object a valid object map has to know before. With the lock. */
 void map_check_sent(const struct op *op);
+/* Whether an operation leaves what its data object reads as, in all versions. */
+bool map_keeps_content(const struct op *op);
 /* After a change of an object: only the holder of the image's lock changes its map. With the lock. */
 void map_check_done(const struct op *op, bool existed);
 /* After a change of a data object: a valid map knows whether it is there. With the lock. */

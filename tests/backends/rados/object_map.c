@@ -391,6 +391,19 @@ static bool is_unknown(int state)
     return state == CEPH_ABSENT || state == CEPH_CLEAN;
 }
 
+bool map_keeps_content(const struct op *op)
+{
+    const struct object *header = store_header_of(op->pool->id, op->namespace, op->name);
+    const struct member *first = op->member, *last = &op->member[op->count - 1];
+
+    if (!header || !header->header) {
+        return false;
+    }
+    return !strcmp(first->method, "sparsify") || (first->kind == ASSERT_VERSION && (last->kind == TRUNCATE || last->kind == REMOVE))
+        /* A copyup for all snapshots. */
+        || (first->kind == CREATE && header->header->snapshots && !op->context.count);
+}
+
 void map_check_sent(const struct op *op)
 {
     const struct object *object = store_find(op->pool->id, op->namespace, op->name);
@@ -404,6 +417,9 @@ void map_check_sent(const struct op *op)
     snprintf(name.namespace, sizeof(name.namespace), "%s", op->namespace);
     snprintf(name.name, sizeof(name.name), "%s", op->name);
     state = state_of(&name);
+    if (map_keeps_content(op) && (state != CEPH_ABSENT || op->member[0].kind != CREATE)) {
+        return;
+    }
     if (is_unknown(state) && leaves_it(op, existed)) {
         ceph_violate("an object is written that the map doesn't know");
     }

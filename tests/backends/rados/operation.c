@@ -462,8 +462,8 @@ static int write_member(const struct op *op, const struct member *member, struct
     default:
         ret = class_call(object, member->class, member->method, op->client->number, member->input, &reply, true);
         free(reply.data);
-        *changed |= ret >= 0;
-        return ret;
+        *changed |= !ret;
+        return ret == CLASS_UNCHANGED ? 0 : ret;
     }
 }
 
@@ -496,7 +496,9 @@ static int perform_writes(struct op *op)
         store_keep(object, copy, &op->context);
         op->completion->version = object->version;
         map_check_done(op, existed);
-        map_check_there(object);
+        if (!map_keeps_content(op)) {
+            map_check_there(object);
+        }
         observer_changed(op->client);
         if (!object->exists) {
             watch_lose(op->pool->id, op->namespace, op->name, ENOTCONN);

@@ -5,6 +5,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <time.h>
 
 #include "internal.h"
 
@@ -210,6 +211,7 @@ static struct notification *notify(uint64_t sender, int64_t pool, const char *na
     notification->message = message;
     notification->next = notifications;
     notifications = notification;
+    pthread_cond_broadcast(&ceph_changed);
     ceph_note("notify %s %zu\n", name, message.length);
     for (watch = watches; watch; watch = watch->next) {
         if (watches_this(watch, pool, namespace, name)) {
@@ -452,6 +454,44 @@ unsigned ceph_finish_telling(const struct notification *notification)
 unsigned ceph_tell_as(uint64_t client, const char *object, const void *message, size_t length)
 {
     return ceph_finish_telling(start_telling(client, object, message, length));
+}
+
+bool ceph_ask(const char *object, const void *message, size_t length, int *answer)
+{
+    const struct notification *notification = ceph_start_telling(object, message, length);
+
+    ceph_acquire();
+    while (notification->left) {
+        pthread_cond_wait(&ceph_changed, &ceph_lock);
+    }
+    *answer = notification->result;
+    ceph_release_lock();
+    return notification->answered;
+}
+
+unsigned ceph_sent(const void *start, size_t length, void *rest, size_t size, unsigned count, unsigned milliseconds)
+{
+    const struct notification *notification;
+    struct timespec deadline;
+    unsigned found;
+
+    clock_gettime(CLOCK_REALTIME, &deadline);
+    deadline.tv_nsec += milliseconds % 1000 * 1000000;
+    deadline.tv_sec += milliseconds / 1000 + deadline.tv_nsec / 1000000000;
+    deadline.tv_nsec %= 1000000000;
+    ceph_acquire();
+    do {
+        found = 0;
+        for (notification = notifications; notification; notification = notification->next) {
+            const struct bytes *message = &notification->message;
+
+            if (message->length >= OPERATION_AT + length + size && !memcmp(message->data + OPERATION_AT, start, length) && !found++) {
+                memcpy(rest, message->data + OPERATION_AT + length, size);
+            }
+        }
+    } while (found < count && !pthread_cond_timedwait(&ceph_changed, &ceph_lock, &deadline));
+    ceph_release_lock();
+    return found;
 }
 
 bool ceph_was_answered(void)

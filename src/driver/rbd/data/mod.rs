@@ -134,6 +134,22 @@ impl DataObjects {
         }
     }
 
+    /// The version of an object after the changes that this client has sent; `None` if the object is missing. Two equal versions have the
+    /// same content. Source: RBD format document, section 21.4.
+    ///
+    /// # Errors
+    /// The cluster's.
+    pub(crate) async fn version(&self, rq: &Request, object: u64) -> Result<Option<u64>, Errno> {
+        let mut stat = match self.snapshot {
+            None => self.pool.exists_in_order(rq, self.identity.names.name(object).as_c_str())?,
+            Some(_) => self.stat(rq, object),
+        };
+        match (&mut stat).await.and_then(Errno::check) {
+            Err(errno) if errno == Errno::ENOENT => Ok(None),
+            found => found.map(|_| Some(stat.version())),
+        }
+    }
+
     /// Encrypts bytes in place that begin at `offset` in an object. Does nothing without encryption.
     ///
     /// # Errors

@@ -9,6 +9,7 @@ use std::ffi::CStr;
 
 use super::encoding::{DecodeError, Decoder, Encoder, Reason};
 use super::features::{Features, Flags};
+use super::records::SnapshotKind;
 
 /// A call of a method of an object class.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -253,11 +254,38 @@ pub fn set_stripe_unit_count(unit: u64, count: u64) -> Call {
     Call::rbd(c"set_stripe_unit_count", Encoder::new().u64(unit).u64(count))
 }
 
-/// Adds a user snapshot: `ESTALE` if there is a newer snapshot, `EEXIST` if the name is taken, `EDQUOT` above the snapshot limit.
+/// Adds a snapshot: `ESTALE` if there is a newer one, `EEXIST` if its namespace has one of that name, `EDQUOT` above the limit.
 #[must_use]
-pub fn snapshot_add(name: &[u8], id: u64) -> Call {
-    let user = |members: Encoder| members.u32(0);
-    Call::rbd(c"snapshot_add", Encoder::new().bytes(name).u64(id).versioned(1, 1, user))
+pub fn snapshot_add(name: &[u8], id: u64, kind: &SnapshotKind) -> Call {
+    Call::rbd(c"snapshot_add", kind.encode(Encoder::new().bytes(name).u64(id)))
+}
+
+/// How many snapshots the image may have.
+#[must_use]
+pub fn snapshot_get_limit() -> Call {
+    Call::rbd(c"snapshot_get_limit", Encoder::new())
+}
+
+/// Sets those features that are in `mask`.
+#[must_use]
+pub fn set_features(features: Features, mask: Features) -> Call {
+    Call::rbd(c"set_features", Encoder::new().u64(features.bits()).u64(mask.bits()))
+}
+
+/// Sets a key of the metadata, or removes the key if there is no value.
+#[must_use]
+pub fn metadata_update(key: &[u8], value: Option<&[u8]>) -> Call {
+    match value {
+        Some(value) => Call::rbd(c"metadata_set", Encoder::new().count(1).bytes(key).bytes(value)),
+        None => Call::rbd(c"metadata_remove", Encoder::new().bytes(key)),
+    }
+}
+
+/// For a data object: frees its blocks of `block` bytes that are zeroes, and on request removes an object that is all zeroes. `ENOENT` if
+/// the object is missing; `EOPNOTSUPP` in a pool with erasure coding.
+#[must_use]
+pub fn sparsify(block: u64, remove_empty: bool) -> Call {
+    Call::rbd(c"sparsify", Encoder::new().u64(block).bool(remove_empty))
 }
 
 /// Removes a snapshot: `EBUSY` if it is protected or has clones.
@@ -321,7 +349,10 @@ mod tests {
     fn mutators_take_what_a_real_cluster_accepted() {
         assert_eq!(set_size(8 << 20).input, hex("0000800000000000"));
         assert_eq!(set_flags(Flags(3), Flags(3)).input, hex("03000000000000000300000000000000"));
-        assert_eq!(snapshot_add(b"s1", 9).input, hex("020000007331090000000000000001010400000000000000"));
+        assert_eq!(
+            snapshot_add(b"s1", 9, &SnapshotKind::User).input,
+            hex("020000007331090000000000000001010400000000000000")
+        );
         assert_eq!(snapshot_remove(9).input, hex("0900000000000000"));
         assert_eq!(metadata_list(b"conf_", 64).input, hex("05000000636f6e665f4000000000000000"));
     }

@@ -15,6 +15,12 @@ pub fn child_detach(snapshot: u64, child: &ChildSpec) -> Call {
     Call::rbd(c"child_detach", child.encode(Encoder::new().u64(snapshot)))
 }
 
+/// Ends the overlap of a clone, and with deep-flatten that of its snapshots: `ENOENT` without a parent.
+#[must_use]
+pub fn parent_detach() -> Call {
+    Call::rbd(c"parent_detach", Encoder::new())
+}
+
 /// Removes a v1 clone from `rbd_children` in the clone's pool: `ENOENT` if it isn't listed.
 #[must_use]
 pub fn remove_child(parent: &ParentSpec, child: &[u8]) -> Call {

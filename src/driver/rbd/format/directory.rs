@@ -22,6 +22,12 @@ pub fn dir_remove_image(name: &[u8], id: &[u8]) -> Call {
     Call::rbd(c"dir_remove_image", Encoder::new().bytes(name).bytes(id))
 }
 
+/// Renames an image in the directory: `EEXIST` if the new name is taken.
+#[must_use]
+pub fn dir_rename_image(old: &[u8], new: &[u8], id: &[u8]) -> Call {
+    Call::rbd(c"dir_rename_image", Encoder::new().bytes(old).bytes(new).bytes(id))
+}
+
 /// Fails with `ENOENT` if images can't be added to the namespace.
 #[must_use]
 pub fn dir_assert_ready() -> Call {

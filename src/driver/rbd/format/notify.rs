@@ -6,9 +6,15 @@
 //! Source: RBD format document, section 11. A watcher must acknowledge every notification, even one that it can't decode.
 
 use super::encoding::{DecodeError, Decoder, Encoder};
+use super::features::Features;
+use super::operation::{Operation, Quiesce, SnapshotName};
+use super::records::SnapshotKind;
 
 /// The version of the messages that this client sends. Received messages may have any version.
 const VERSION: u8 = 7;
+/// Flags of a request to create a snapshot.
+const SKIP_QUIESCE: u64 = 2;
+const IGNORE_QUIESCE_ERROR: u64 = 4;
 
 /// A client: its connection and its watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -55,25 +61,23 @@ pub enum Message {
         /// 0, or a negative errno.
         result: i32,
     },
-    /// The owner of the lock is to copy the parent's data into the image, and to detach the image from its parent.
-    Flatten(RequestId),
-    /// The owner of the lock is to resize the image.
-    Resize {
-        /// The new size in bytes.
-        size: u64,
-        /// The request.
-        request: RequestId,
-        /// Whether the image may become smaller.
-        may_shrink: bool,
-    },
     /// A snapshot is about to be created: clients are to pause their writes.
     Quiesce(RequestId),
     /// The snapshot is over: clients may resume their writes.
     Unquiesce(RequestId),
-    /// A maintenance request to the lock's owner that this driver does not support, with its operation code (8 or higher).
-    Maintenance(u32),
-    /// An unknown notification, with its operation code.
-    Other(u32),
+}
+
+/// What a watcher has received.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Notification {
+    /// A message to all watchers.
+    Message(Message),
+    /// A request that the owner of the lock runs an operation.
+    Request(RequestId, Operation),
+    /// A request that this driver does not know, or one of a client that is too old to send an id.
+    Unsupported,
+    /// A request whose arguments are damaged.
+    Malformed,
 }
 
 /// Reads a client id.
@@ -96,44 +100,81 @@ fn encode_request(encoder: Encoder, request: RequestId) -> Encoder {
     encode_client(encoder, request.client).u64(request.number)
 }
 
-impl Message {
-    /// Decodes a notification; an empty payload is a [`Message::HeaderUpdate`].
+impl Notification {
+    /// Decodes a notification; an empty one is a [`Message::HeaderUpdate`].
     ///
     /// # Errors
-    /// If it is damaged.
+    /// If the notification is damaged, and is no request.
     pub fn decode(payload: &[u8]) -> Result<Self, DecodeError> {
         if payload.is_empty() {
-            return Ok(Self::HeaderUpdate);
+            return Ok(Self::Message(Message::HeaderUpdate));
         }
-        // The fields read here are the same in all versions, so any compat version is accepted.
+        // All versions begin in the same way, whichever version they require of their readers.
         Decoder::new("notification", payload).versioned("notification", u8::MAX, |version, d| {
-            Ok(match d.u32("operation")? {
-                0 => Self::AcquiredLock(decode_client(d)?),
-                1 => Self::ReleasedLock(decode_client(d)?),
-                2 => Self::RequestLock(decode_client(d)?),
-                3 => Self::HeaderUpdate,
-                4 => Self::AsyncProgress {
+            Ok(Self::Message(match d.u32("operation")? {
+                0 => Message::AcquiredLock(decode_client(d)?),
+                1 => Message::ReleasedLock(decode_client(d)?),
+                2 => Message::RequestLock(decode_client(d)?),
+                3 => Message::HeaderUpdate,
+                4 => Message::AsyncProgress {
                     request: decode_request(d)?,
                     done: d.u64("offset")?,
                     total: d.u64("total")?,
                 },
-                5 => Self::AsyncComplete { request: decode_request(d)?, result: d.i32("result")? },
-                6 => Self::Flatten(decode_request(d)?),
-                7 => Self::Resize {
-                    size: d.u64("size")?,
-                    request: decode_request(d)?,
-                    // Before version 4 a sender could not forbid shrinking.
-                    may_shrink: version < 4 || d.bool("allow_shrink")?,
-                },
-                18 => Self::Quiesce(decode_request(d)?),
-                19 => Self::Unquiesce(decode_request(d)?),
-                number @ (8..=17 | 20) => Self::Maintenance(number),
-                number => Self::Other(number),
-            })
+                5 => Message::AsyncComplete { request: decode_request(d)?, result: d.i32("result")? },
+                18 => Message::Quiesce(decode_request(d)?),
+                19 => Message::Unquiesce(decode_request(d)?),
+                number => return Ok(Self::decode_operation(number, version, d).unwrap_or(Self::Malformed)),
+            }))
         })
     }
 
-    /// Encodes the notification. [`Message::Maintenance`] and [`Message::Other`] are encoded as their operation code alone.
+    fn decode_operation(number: u32, version: u8, d: &mut Decoder<'_>) -> Result<Self, DecodeError> {
+        let snapshot = |d: &mut Decoder<'_>| {
+            let name = d.text("snap_name")?.to_vec();
+            Ok::<_, DecodeError>(SnapshotName { name, kind: SnapshotKind::decode(d)? })
+        };
+        let (operation, id) = match number {
+            6 => (Operation::Flatten, decode_request(d)?),
+            7 => {
+                let (size, id) = (d.u64("size")?, decode_request(d)?);
+                // Older senders could not forbid a shrink.
+                (Operation::Resize { size, allow_shrink: version < 4 || d.bool("allow_shrink")? }, id)
+            }
+            10 => (Operation::RebuildObjectMap, decode_request(d)?),
+            17 => {
+                let id = decode_request(d)?;
+                (Operation::Sparsify(d.u64("sparse_size")?), id)
+            }
+            _ if version < VERSION => return Ok(Self::Unsupported),
+            8 => {
+                let (name, id) = (snapshot(d)?, decode_request(d)?);
+                let quiesce = match d.u64("flags")? {
+                    flags if flags & SKIP_QUIESCE != 0 => Quiesce::Skip,
+                    flags if flags & IGNORE_QUIESCE_ERROR != 0 => Quiesce::IgnoreError,
+                    _ => Quiesce::Required,
+                };
+                (Operation::SnapCreate(name, quiesce), id)
+            }
+            9 => (Operation::SnapRemove(snapshot(d)?), decode_request(d)?),
+            14 => (Operation::Rename(d.text("image_name")?.to_vec()), decode_request(d)?),
+            15 => {
+                let features = Features::from_bits(d.u64("features")?);
+                (Operation::UpdateFeatures { features, enable: d.bool("enabled")? }, decode_request(d)?)
+            }
+            20 => {
+                let key = d.bytes("key")?.to_vec();
+                let value = d.optional("value", |d| d.bytes("value").map(<[u8]>::to_vec))?;
+                (Operation::Metadata { key, value }, decode_request(d)?)
+            }
+            _ => return Ok(Self::Unsupported),
+        };
+        Ok(Self::Request(id, operation))
+    }
+}
+
+impl Message {
+    /// Encodes the message.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let members = |e: Encoder| match *self {
@@ -146,13 +187,8 @@ impl Message {
                 encode_request(e.u32(4), request).u64(done).u64(total)
             }
             Self::AsyncComplete { request, result } => encode_request(e.u32(5), request).i32(result),
-            Self::Flatten(request) => encode_request(e.u32(6), request),
-            Self::Resize { size, request, may_shrink } => {
-                encode_request(e.u32(7).u64(size), request).bool(may_shrink)
-            }
             Self::Quiesce(request) => encode_request(e.u32(18), request),
             Self::Unquiesce(request) => encode_request(e.u32(19), request),
-            Self::Maintenance(number) | Self::Other(number) => e.u32(number),
         };
         Encoder::new().versioned(VERSION, 1, members).finish()
     }
@@ -247,18 +283,6 @@ mod tests {
                 Message::AsyncComplete { request: resizer, result: -27 },
             ),
             (
-                "0701 1c000000 06000000 2f12000000000000 b046013ca97f0000 0100000000000000",
-                Message::Flatten(request(0x122f, 0x7fa9_3c01_46b0)),
-            ),
-            (
-                "0701 25000000 07000000 0000c00300000000 1712000000000000 d01600ec617f0000 0100000000000000 00",
-                Message::Resize { size: 60 << 20, request: resizer, may_shrink: false },
-            ),
-            (
-                "0701 25000000 07000000 0000800000000000 2112000000000000 d0160020247f0000 0100000000000000 01",
-                Message::Resize { size: 8 << 20, request: request(0x1221, 0x7f24_2000_16d0), may_shrink: true },
-            ),
-            (
                 "0701 1c000000 12000000 1512000000000000 20440080b17f0000 0100000000000000",
                 Message::Quiesce(request(0x1215, 0x7fb1_8000_4420)),
             ),
@@ -271,48 +295,94 @@ mod tests {
                 Message::AcquiredLock(client(0x1215, 0x7fb1_8000_4420)),
             ),
         ] {
-            assert_eq!(Message::decode(&hex(bytes)), Ok(message.clone()), "{bytes}");
+            assert_eq!(Notification::decode(&hex(bytes)), Ok(Notification::Message(message.clone())), "{bytes}");
             assert_eq!(message.encode(), hex(bytes), "{message:?}");
         }
     }
 
-    #[test]
-    fn maintenance_that_librbd_asks_for_is_known_by_its_number() {
-        for (bytes, number) in [
+    /// Requests as librbd has sent them.
+    fn requests() -> Vec<(Vec<u8>, Operation)> {
+        let (features, user) = (Features::from_bits, SnapshotName::user);
+        let (key, value) = (b"conf_rbd_cache".to_vec(), Some(b"false".to_vec()));
+        let all = [
+            ("0701 1c000000 06000000 2f12000000000000 b046013ca97f0000 0100000000000000", Operation::Flatten),
+            (
+                "0701 25000000 07000000 0000c00300000000 1712000000000000 d01600ec617f0000 0100000000000000 00",
+                Operation::Resize { size: 60 << 20, allow_shrink: false },
+            ),
+            (
+                "0701 25000000 07000000 0000800000000000 2112000000000000 d0160020247f0000 0100000000000000 01",
+                Operation::Resize { size: 8 << 20, allow_shrink: true },
+            ),
             (
                 "0701 33000000 08000000 01000000 61 0101 04000000 00000000 1912000000000000 e02e0194147f0000
                  0100000000000000 0000000000000000",
-                8,
+                Operation::SnapCreate(user(b"a"), Quiesce::Required),
             ),
             (
                 "0701 2b000000 09000000 01000000 61 0101 04000000 00000000 1f12000000000000 e00f0054797f0000
                  0100000000000000",
-                9,
+                Operation::SnapRemove(user(b"a")),
             ),
-            ("0701 1c000000 0a000000 2b12000000000000 b014004cb47f0000 0100000000000000", 10),
-            ("0701 25000000 0f000000 1000000000000000 00 2712000000000000 90150090757f0000 0100000000000000", 15),
-            ("0701 25000000 0f000000 1800000000000000 01 2912000000000000 901500a8717f0000 0100000000000000", 15),
-            ("0701 24000000 11000000 2d12000000000000 901500b0527f0000 0100000000000000 0010000000000000", 17),
+            ("0701 1c000000 0a000000 2b12000000000000 b014004cb47f0000 0100000000000000", Operation::RebuildObjectMap),
+            (
+                "0701 25000000 0f000000 1000000000000000 00 2712000000000000 90150090757f0000 0100000000000000",
+                Operation::UpdateFeatures { features: features(0x10), enable: false },
+            ),
+            (
+                "0701 25000000 0f000000 1800000000000000 01 2912000000000000 901500a8717f0000 0100000000000000",
+                Operation::UpdateFeatures { features: features(0x18), enable: true },
+            ),
+            (
+                "0701 24000000 11000000 2d12000000000000 901500b0527f0000 0100000000000000 0010000000000000",
+                Operation::Sparsify(4096),
+            ),
             (
                 "0701 38000000 14000000 0e000000 636f6e665f7262645f6361636865 01 05000000 66616c7365
                  2512000000000000 e0150028237f0000 0100000000000000",
-                20,
+                Operation::Metadata { key, value },
             ),
-        ] {
-            assert_eq!(Message::decode(&hex(bytes)), Ok(Message::Maintenance(number)), "{bytes}");
+        ];
+        all.into_iter().map(|(bytes, operation)| (hex(bytes), operation)).collect()
+    }
+
+    #[test]
+    fn requests_are_those_that_librbd_sends() {
+        for (bytes, expected) in requests() {
+            let Ok(Notification::Request(id, operation)) = Notification::decode(&bytes) else {
+                panic!("{expected}")
+            };
+            assert_eq!((id.number, id.client.instance >> 8, operation), (1, 0x12, expected));
+        }
+    }
+
+    #[test]
+    fn request_that_ends_early_is_malformed() {
+        for (mut bytes, operation) in requests() {
+            while bytes[2] > 4 {
+                bytes.pop();
+                bytes[2] = bytes[2].saturating_sub(1);
+                assert_eq!(Notification::decode(&bytes), Ok(Notification::Malformed), "{operation}");
+            }
         }
     }
 
     #[test]
     fn messages_of_older_and_newer_peers_are_read() {
-        assert_eq!(Message::decode(b""), Ok(Message::HeaderUpdate));
-        let old = hex("0201 14000000 01000000 1512000000000000 20440080b17f0000");
-        assert_eq!(Message::decode(&old), Ok(Message::ReleasedLock(client(0x1215, 0x7fb1_8000_4420))));
-        let old =
-            hex("0201 24000000 07000000 0000800000000000 2112000000000000 d0160020247f0000 0100000000000000");
-        assert!(matches!(Message::decode(&old), Ok(Message::Resize { may_shrink: true, .. })));
-        assert_eq!(Message::decode(&hex("0901 05000000 63000000 aa")), Ok(Message::Other(99)));
-        assert!(Message::decode(&hex("0701 04000000 00000000")).is_err());
+        let decode = |bytes| Notification::decode(&hex(bytes));
+        assert_eq!(decode(""), Ok(Notification::Message(Message::HeaderUpdate)));
+        let released = Notification::Message(Message::ReleasedLock(client(0x1215, 0x7fb1_8000_4420)));
+        assert_eq!(decode("0201 14000000 01000000 1512000000000000 20440080b17f0000"), Ok(released));
+        let old = decode(
+            "0201 24000000 07000000 0000800000000000 2112000000000000 d0160020247f0000 0100000000000000",
+        );
+        assert!(matches!(old, Ok(Notification::Request(_, Operation::Resize { allow_shrink: true, .. }))));
+        assert_eq!(
+            decode("0601 13000000 08000000 01000000 61 0101 04000000 00000000"),
+            Ok(Notification::Unsupported)
+        );
+        assert_eq!(decode("0901 05000000 63000000 aa"), Ok(Notification::Unsupported));
+        assert!(decode("0701 04000000 00000000").is_err());
     }
 
     #[test]
@@ -348,10 +418,20 @@ mod tests {
 
     proptest! {
         #[test]
+        fn request_with_changed_bytes_is_decoded_or_refused(index: prop::sample::Index, changes: Vec<(prop::sample::Index, u8)>) {
+            let mut bytes = index.get(&requests()).0.clone();
+            for (at, byte) in changes.into_iter().take(3) {
+                *at.get_mut(&mut bytes) = byte;
+            }
+            if let Ok(Notification::Request(_, operation)) = Notification::decode(&bytes) {
+                prop_assert!(!operation.to_string().contains(char::is_control));
+            }
+        }
+
+        #[test]
         fn any_payload_is_a_message_or_an_error(payload: Vec<u8>) {
-            if let Ok(message) = Message::decode(&payload) {
-                let known = !matches!(message, Message::Maintenance(_) | Message::Other(_));
-                prop_assert!(!known || Message::decode(&message.encode()) == Ok(message));
+            if let Ok(Notification::Message(message)) = Notification::decode(&payload) {
+                prop_assert_eq!(Notification::decode(&message.encode()), Ok(Notification::Message(message)));
             }
             drop((Reply::decode(&payload), decode_response(&payload)));
         }

@@ -78,13 +78,39 @@ pub enum SnapshotKind {
         /// The namespace type before the removal; 0 is a user snapshot.
         original_type: u32,
     },
-    /// Made by mirroring.
-    Mirror,
-    /// An unknown namespace, with its type.
-    Other(u32),
+    /// Made by mirroring, with the encoded members.
+    Mirror(Vec<u8>),
+    /// A namespace that this driver does not know, with its number and its encoded members.
+    Other(u32, Vec<u8>),
 }
 
 impl SnapshotKind {
+    /// Whether both are the same namespace. The members of a mirror snapshot change while it is copied, so they don't count.
+    #[must_use]
+    pub fn is_same(&self, other: &Self) -> bool {
+        self == other || matches!((self, other), (Self::Mirror(_), Self::Mirror(_)))
+    }
+
+    /// Whether this is a mirror snapshot of the primary image, demoted or not.
+    #[must_use]
+    pub fn is_primary_mirror(&self) -> bool {
+        matches!(self, Self::Mirror(members) if matches!(members.first(), Some(0 | 1)))
+    }
+
+    /// Encodes the namespace.
+    #[must_use]
+    pub fn encode(&self, encoder: Encoder) -> Encoder {
+        encoder.versioned(1, 1, |e| match self {
+            Self::User => e.u32(0),
+            Self::Group { pool, group_id, snapshot_id } => {
+                e.u32(1).i64(*pool).bytes(group_id).bytes(snapshot_id)
+            }
+            Self::Trash { original_name, original_type } => e.u32(2).bytes(original_name).u32(*original_type),
+            Self::Mirror(members) => e.u32(3).raw(members),
+            Self::Other(number, members) => e.u32(*number).raw(members),
+        })
+    }
+
     /// Decodes a snapshot namespace.
     ///
     /// # Errors
@@ -102,8 +128,8 @@ impl SnapshotKind {
                     original_name: d.text("original_name")?.to_vec(),
                     original_type: d.u32("original_type")?,
                 },
-                3 => Self::Mirror,
-                other => Self::Other(other),
+                3 => Self::Mirror(d.raw("members", d.left())?.to_vec()),
+                other => Self::Other(other, d.raw("members", d.left())?.to_vec()),
             })
         })
     }
@@ -206,13 +232,19 @@ mod tests {
             snapshot_id: b"1249dd893a9".to_vec(),
         };
         assert_eq!(all(&hex(group), SnapshotKind::decode), expected);
+        assert_eq!(expected.encode(Encoder::new()).finish(), hex(group));
         for state in ["00", "01"] {
             let mirror = format!(
                 "0101 22000000 03000000 {state} 01 00000000 00000000 feffffffffffffff 0000000000000000 00000000"
             );
-            assert_eq!(all(&hex(&mirror), SnapshotKind::decode), SnapshotKind::Mirror);
+            let kind = all(&hex(&mirror), SnapshotKind::decode);
+            assert!(kind.is_primary_mirror());
+            assert_eq!(kind.encode(Encoder::new()).finish(), hex(&mirror));
         }
-        assert_eq!(all(&hex("0101 06000000 09000000 aabb"), SnapshotKind::decode), SnapshotKind::Other(9));
+        assert_eq!(
+            all(&hex("0101 06000000 09000000 aabb"), SnapshotKind::decode),
+            SnapshotKind::Other(9, vec![0xaa, 0xbb])
+        );
         assert_eq!(all(&hex("01010400000000000000"), SnapshotKind::decode), SnapshotKind::User);
     }
 }

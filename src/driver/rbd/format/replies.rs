@@ -201,6 +201,14 @@ pub fn metadata(reply: &[u8]) -> Reply<Pairs> {
     Decoder::new("metadata_list", reply).list("pairs", 8, pair)
 }
 
+/// Decodes the reply to `snapshot_get_limit`.
+///
+/// # Errors
+/// If the reply is damaged.
+pub fn snapshot_limit(reply: &[u8]) -> Reply<u64> {
+    Decoder::new("snapshot_get_limit", reply).u64("limit")
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::hex::hex;

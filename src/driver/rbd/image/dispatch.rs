@@ -11,12 +11,14 @@ use std::sync::Arc;
 use super::cache::{Admission, WriteBack};
 use super::chain::{read_start, BlockStatus};
 use super::objects::Discard;
-use super::operations::{Layers, Operation};
+use super::operations::{Progress, Task};
 use super::state::{Purpose, SharedGuard};
 use super::Image;
 use crate::driver::rbd::config::Config;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::encryption::{Probe, PROBE_SIZE};
+use crate::driver::rbd::format::notify::RequestId;
+use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::requests::{Io, Kind, Tracked};
@@ -189,7 +191,7 @@ impl Image {
         self.refresh.doubt_size();
         drop(self.lock.shared(rq, Purpose::Write).await?);
         // Loaded before the size, as a request that grows the image meanwhile raises the size first.
-        let reported_size = self.reported_size.load(Ordering::Acquire);
+        let reported_size = self.node.reported_size.load(Ordering::Acquire);
         if size <= self.state.size() {
             return Ok(());
         }
@@ -197,7 +199,8 @@ impl Image {
         if size <= reported_size {
             return Err(Errno::EINVAL.into());
         }
-        match self.execute(rq, Operation::Grow(size)).await {
+        let grow = Operation::Grow(size.saturating_sub(self.state.data().data_offset()).unsigned_abs());
+        match self.execute(rq, &grow, None).await {
             // DIVERGES: QEMU pauses the virtual machine for this one alone.
             Err(Error::Errno(errno)) if errno == Errno::EDQUOT => Err(Errno::ENOSPC.into()),
             result => result.map(drop),
@@ -292,33 +295,41 @@ impl Image {
         })
     }
 
-    /// Runs an operation for QEMU. See [`Operation::execute`].
+    /// Runs an operation for QEMU, or for the request of another client. See [`Operations::execute`](super::operations::Operations::execute).
     ///
     /// # Errors
     /// Why the operation is refused or has failed.
     pub(crate) async fn execute(
         &self,
         rq: &Request,
-        operation: Operation<'_>,
+        operation: &Operation,
+        requester: Option<RequestId>,
     ) -> Result<Option<ParentSpec>, Error> {
         let Self { state, chain, objects, refresh, lock, .. } = self;
-        let attempt =
-            async || match operation.execute(Layers { rq, state, chain, objects, refresh, lock }).await {
-                Err(Error::LockLost) if !operation.is_repeatable() => Ok(Err(Error::LockLost)),
+        // A snapshot may exist already when the lock is lost, so only a resize starts again then.
+        let is_repeatable = matches!(operation, Operation::Resize { .. } | Operation::Grow(_));
+        let attempt = async || {
+            let task = Task { rq, state, chain, objects, refresh, lock, progress: &Progress::new(requester) };
+            match self.operations.execute(task, operation).await {
+                Err(Error::LockLost) if requester.is_some() => Err(Errno::from_code(libc::ERESTART).into()),
+                Err(Error::LockLost) if !is_repeatable => Ok(Err(Error::LockLost)),
                 result => result.map(Ok),
-            };
+            }
+        };
         let result = self.restart(rq, attempt).await.and_then(|result| result);
         match operation {
-            Operation::Resize(_) if result.is_ok() => {
-                self.reported_size.store(state.size(), Ordering::Release)
+            // QEMU knows nothing of it.
+            _ if requester.is_some() => {}
+            Operation::Resize { .. } if result.is_ok() => {
+                self.node.reported_size.store(state.size(), Ordering::Release)
             }
             // QEMU does not ask for the length after these.
             Operation::Grow(_) | Operation::Rollback(_) => {
-                self.reported_size.fetch_max(state.size(), Ordering::AcqRel);
+                self.node.reported_size.fetch_max(state.size(), Ordering::AcqRel);
             }
             _ => {}
         }
-        result.map_err(|error| operation.explain(error))
+        result
     }
 
     /// How the image is encrypted, also if this driver doesn't decrypt it.

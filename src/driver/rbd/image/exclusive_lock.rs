@@ -107,14 +107,22 @@ impl ExclusiveLock {
 
     /// Takes the exclusive guard to change the header. Then this client owns the lock, the header is current, and all acknowledged writes are
     /// durable. Outside of coroutines the node has to be drained, as the waiting thread would have to complete the writes in flight.
+    /// `None` if `is_needed` is false once writes are blocked.
     ///
     /// # Errors
     /// `EROFS` if the image is open for reading; why nothing can be changed.
-    pub(super) async fn exclusive(&self, rq: &Request) -> Result<ExclusiveGuard<'_>, Error> {
+    pub(super) async fn exclusive_if(
+        &self,
+        rq: &Request,
+        is_needed: impl Fn() -> bool,
+    ) -> Result<Option<ExclusiveGuard<'_>>, Error> {
         if self.state.access() == Access::Read {
             return Err(Errno::EROFS.into());
         }
         let mut guard = self.state.context().block_writes(rq).await?;
+        if !is_needed() {
+            return Ok(None);
+        }
         if self.owner().lock.state() == State::Disabled {
             // Another client may have changed the header, and its notification may not have arrived yet.
             self.state.require_refresh();
@@ -124,7 +132,7 @@ impl ExclusiveLock {
         self.refresh.write_back(rq, &mut guard).await?;
         self.cache.check_not_lost()?;
         self.objects.sender().wait_for_timed_out(rq).await?;
-        Ok(guard)
+        Ok(Some(guard))
     }
 
     /// Writes all dirty bytes back, for a caller with the exclusive guard. Acquires the lock again if it was lost.
@@ -248,7 +256,12 @@ impl ExclusiveLock {
         loaded.map(|()| Next::Again)
     }
 
-    async fn load(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
+    /// Refreshes, and loads the object map. The caller has the exclusive guard, and the cluster has granted the lock.
+    ///
+    /// # Errors
+    /// The cluster's.
+    pub(super) async fn load(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
+        self.state.advance_epoch();
         self.refresh.refresh(rq, context).await?;
         if context.features.contains(Features::OBJECT_MAP) {
             context.map = LockedMap::load(self.owner(), rq, context.flags, self.state.object_count()).await?;

@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | [`worker`] | the image's threads and notifications; open, reopen, migration and close |
 //! | [`dispatch`] | the way of each request through the layers; the one loop that starts a request again |
-//! | [`operations`] | resize, snapshots, rollback, disk usage |
+//! | [`operations`] | resize, snapshots, flatten and other maintenance |
 //! | [`exclusive_lock`] | guards under which the image may be changed; acquire and release |
 //! | [`refresh`] | reading the header again; validating reads |
 //! | [`cache`] | write-back and write-around |
@@ -29,19 +29,20 @@ mod worker;
 
 pub use chain::BlockStatus;
 pub(crate) use chain::{parent_error, read_raw, read_start, Ancestry, ParentLink, Parents, Walk};
-pub(crate) use operations::Operation;
 pub(crate) use state::{ImageState, WriteContext};
 
+use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::data::ChainCrypto;
+use super::format::records::ParentSpec;
 use super::refusal::Access;
 use cache::Cache;
 use chain::Chain;
 use exclusive_lock::ExclusiveLock;
 use objects::{Objects, Writer};
-use operations::DiskUsage;
+use operations::{DiskUsage, Operations};
 use refresh::Refresh;
 
 /// An open image, or a snapshot of one.
@@ -55,10 +56,27 @@ pub(crate) struct Image {
     refresh: Arc<Refresh>,
     lock: ExclusiveLock,
     usage: DiskUsage,
+    operations: Operations,
+    node: NodeState,
+}
+
+/// Removes a parent's snapshot from the trash that has lost its last clone. Blocks on the network.
+pub(crate) type RemoveOrphan = Box<dyn Fn(ParentSpec) + Send + Sync>;
+
+/// What the image knows of its node.
+struct NodeState {
     /// The largest raw size that QEMU may know, in bytes.
     reported_size: AtomicI64,
     /// QEMU has inactivated the node, and no other client has changed the image since.
     was_active: AtomicBool,
+    /// Only the node knows how to open another image.
+    remove_orphan: OnceLock<RemoveOrphan>,
+}
+
+impl fmt::Debug for NodeState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeState").field("reported_size", &self.reported_size).finish_non_exhaustive()
+    }
 }
 
 impl Image {
@@ -78,8 +96,12 @@ impl Image {
                 Arc::clone(&refresh),
             ),
             usage: DiskUsage::new(Arc::clone(&state), Arc::clone(&chain)),
-            reported_size: AtomicI64::new(state.size()),
-            was_active: AtomicBool::new(false),
+            operations: Operations::default(),
+            node: NodeState {
+                reported_size: AtomicI64::new(state.size()),
+                was_active: AtomicBool::new(false),
+                remove_orphan: OnceLock::new(),
+            },
             state,
             chain,
             objects,
@@ -101,7 +123,7 @@ impl Image {
     /// The raw size in bytes, for QEMU.
     pub(crate) fn report_size(&self) -> i64 {
         let size = self.state.size();
-        self.reported_size.store(size, Ordering::Release);
+        self.node.reported_size.store(size, Ordering::Release);
         size
     }
 
@@ -116,10 +138,15 @@ impl Image {
         self.state.settings().set_cached((self.state.access() == Access::Write).then_some(is_cached));
     }
 
+    /// Says how orphans are removed that an operation of another client leaves.
+    pub(crate) fn set_remove_orphan(&self, remove: RemoveOrphan) {
+        self.node.remove_orphan.get_or_init(|| remove);
+    }
+
     /// Takes over what QEMU knows of the image `old`, which this one replaces.
     pub(crate) fn take_over(&self, old: &Self) {
-        self.reported_size.fetch_max(old.reported_size.load(Ordering::Acquire), Ordering::AcqRel);
-        self.was_active.fetch_or(old.was_active.load(Ordering::Acquire), Ordering::AcqRel);
+        self.node.reported_size.fetch_max(old.node.reported_size.load(Ordering::Acquire), Ordering::AcqRel);
+        self.node.was_active.fetch_or(old.node.was_active.load(Ordering::Acquire), Ordering::AcqRel);
     }
 
     /// Whether the connection can serve further nodes: this client is not blocklisted, and the next owner of the lock need not blocklist it.

@@ -150,6 +150,12 @@ impl ManagedLock {
         let inner = self.inner();
         inner.is_wanted && inner.state == State::Unlocked
     }
+
+    /// Whether this client owns the lock and means to keep it, so that it runs operations for other clients.
+    pub(crate) fn is_serving(&self) -> bool {
+        let inner = self.inner();
+        inner.is_wanted && inner.state == State::Locked
+    }
 }
 
 #[cfg(test)]

@@ -8,12 +8,14 @@ pub(super) mod acquire;
 pub(super) mod lock;
 pub(super) mod object_map;
 mod quiesce;
+pub(super) mod requests;
 pub(super) mod snapshot_maps;
 pub(super) mod watch;
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use lock::{Cookie, ManagedLock};
+use requests::Requests;
 use watch::ImageWatcher;
 
 use super::cluster::header::Header;
@@ -33,6 +35,7 @@ pub(super) struct Owner {
     pub(super) jobs: JobQueue,
     /// The client that owned the lock at the last attempt to acquire it, for messages.
     other_owner: Mutex<Option<String>>,
+    pub(super) requests: Arc<Requests>,
 }
 
 impl Owner {
@@ -46,6 +49,7 @@ impl Owner {
             watcher: ImageWatcher::default(),
             jobs: JobQueue::default(),
             other_owner: Mutex::default(),
+            requests: Arc::default(),
         }
     }
 }

@@ -41,6 +41,8 @@ pub(crate) struct LockedMap {
     states: RwLock<ObjectMap>,
     /// Whether an object that is absent in the map does not exist.
     is_valid: AtomicBool,
+    /// How often this client has flagged the map as invalid since it was loaded.
+    invalidations: AtomicU32,
     /// Ranges of objects whose states are being updated.
     changing: RangeLock,
     /// How many writes are in flight, by the numbers of their objects modulo [`COUNTERS`].
@@ -116,6 +118,7 @@ impl LockedMap {
                 object,
                 states: RwLock::new(states),
                 is_valid: AtomicBool::new(is_valid),
+                invalidations: AtomicU32::new(0),
                 changing: RangeLock::default(),
                 in_flight: Arc::new([const { AtomicU32::new(0) }; COUNTERS]),
             })),
@@ -167,6 +170,53 @@ impl LockedMap {
     ) -> Result<(), Error> {
         let _range_guard = self.changing.lock(rq, range.clone()).await?;
         self.update(owner, rq, &range, State::Exists, None).await
+    }
+
+    /// Marks an absent object as existing and unchanged since the newest snapshot, before a copyup creates it for the snapshots, too.
+    pub(crate) async fn pre_update_clean(
+        &self,
+        owner: &Owner,
+        rq: &Request,
+        object: u64,
+    ) -> Result<(), Error> {
+        let range = object..object.saturating_add(1);
+        let _range_guard = self.changing.lock(rq, range.clone()).await?;
+        self.update(owner, rq, &range, State::Clean, Some(State::Absent)).await
+    }
+
+    /// Sets the state of an existing object in memory, for a rebuild. No write of the object is submitted while `is_clean` runs.
+    pub(crate) async fn rebuild(
+        &self,
+        rq: &Request,
+        object: u64,
+        is_clean: impl AsyncFnOnce() -> Result<bool, Errno>,
+    ) -> Result<(), Errno> {
+        let _range_guard = self.changing.lock(rq, object..object.saturating_add(1)).await?;
+        self.states_mut().set(object, State::Pending);
+        let is_clean = is_clean().await;
+        self.states_mut().set(object, if is_clean == Ok(true) { State::Clean } else { State::Exists });
+        is_clean.map(drop)
+    }
+
+    /// How often this client has flagged the map as invalid since it was loaded. A rebuild that began before the last time is void.
+    pub(crate) fn invalidations(&self) -> u32 {
+        self.invalidations.load(Ordering::Acquire)
+    }
+
+    /// Stores a map that was rebuilt in memory, with `count` objects, and flags it as valid. No write is in flight.
+    pub(crate) async fn commit_rebuild(&self, owner: &Owner, rq: &Request, count: u64) -> Result<(), Error> {
+        let mut states = self.states().clone();
+        if !states.resize(count, State::Exists) {
+            return Err(Errno::EFBIG.into());
+        }
+        if let Err(errno) = self.locked(owner, rq, &object_map::save(&states)).await? {
+            // The save may still be executed, after later updates.
+            return self.invalidate(owner, rq).await.and(Err(errno.into()));
+        }
+        *self.states_mut() = states;
+        owner.header.call(rq, &calls::set_flags(Flags::default(), INVALID)).await?;
+        self.is_valid.store(true, Ordering::Release);
+        Ok(())
     }
 
     /// Counts writes of objects as in flight; call this before the writes look up their objects' states. The guard calls `objects` again
@@ -291,6 +341,7 @@ impl LockedMap {
     /// Flags the map as invalid. If that fails, the state of the stored map is unknown, and this client has to acquire the lock again.
     pub(crate) async fn invalidate(&self, owner: &Owner, rq: &Request) -> Result<(), Error> {
         self.set_invalid();
+        self.invalidations.fetch_add(1, Ordering::AcqRel);
         invalidate(&owner.header, rq).await.inspect_err(|_| {
             owner.transition(Event::Doubt);
         })

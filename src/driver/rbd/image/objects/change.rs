@@ -10,6 +10,8 @@ use super::extents::Extents;
 use super::new_object::NewObject;
 use crate::backend::rados::{AllocHint, WriteOp};
 use crate::driver::rbd::data::DataObjects;
+use crate::driver::rbd::format::calls;
+use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::errno::Errno;
 use crate::iov::Span;
@@ -30,6 +32,10 @@ pub(crate) enum Change<'a> {
     CreateAndTruncate,
     /// Removes the object.
     Remove,
+    /// Frees zeroes without changing what the object reads as. `block` is the unit in bytes.
+    Sparsify { block: u64, remove_empty: bool },
+    /// Cuts off the range, which is zeroes up to the object's end.
+    Trim,
 }
 
 impl Change<'_> {
@@ -65,6 +71,19 @@ pub(super) struct Mutation<'a> {
 }
 
 impl Mutation<'_> {
+    /// Which states in the object map allow the operation.
+    pub(super) fn allowed_states(&self) -> &'static [State] {
+        match self.change {
+            // The map may say that an object exists which doesn't, and a diff is only about content.
+            Some(Change::Remove | Change::Sparsify { .. } | Change::Trim) => {
+                &[State::Absent, State::Exists, State::Pending, State::Clean]
+            }
+            // A copyup alone does not change the content.
+            None => &[State::Exists, State::Clean],
+            Some(_) => &[State::Exists],
+        }
+    }
+
     /// The operation of the library, which has a copy of all bytes.
     ///
     /// # Errors
@@ -95,6 +114,11 @@ impl Mutation<'_> {
             Change::Discard | Change::Zero => op.zero(offset, length),
             Change::CreateAndTruncate => op.create().truncate(0),
             Change::Remove => op.remove(),
+            Change::Sparsify { block, remove_empty } => {
+                let call = calls::sparsify(block, remove_empty);
+                op.exec(call.class, call.method, &call.input)
+            }
+            Change::Trim => op.truncate(offset),
         })
     }
 }

@@ -21,6 +21,7 @@ use crate::driver::rbd::cluster::window::{join_each, WINDOW};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::header::Snapshot;
+use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::chain::{read_raw, Ancestry, Chain};
 use crate::driver::rbd::image::state::{ImageState, Purpose, WhenFull, WriteContext};
@@ -74,8 +75,8 @@ impl Copyup {
         as_len(MAX_BYTES.checked_div(self.state.layout().object_size()).unwrap_or(0)).clamp(1, WINDOW)
     }
 
-    /// Changes an object with parent data that was missing a moment ago. Without a change the object only gets the data that snapshots have to
-    /// keep.
+    /// Changes an object with parent data that was missing a moment ago. Without a change the object only gets that data, unless it is all
+    /// zeroes.
     ///
     /// # Errors
     /// The cluster's; a restart.
@@ -118,40 +119,63 @@ impl Copyup {
         }
         // The map is updated as late as possible. If this client dies before the object exists, `rbd flatten` of Ceph 16 trusts the map, and
         // loses the parent's data.
-        self.pre_update(rq, context, object).await?;
+        let is_clean =
+            change.is_none() && context.has_snapshots() && context.features.contains(Features::FAST_DIFF);
+        match &context.map {
+            Some(map) if is_clean && map.states().state(object) != Some(State::Pending) => {
+                map.pre_update_clean(self.state.owner(), rq, object).await?;
+            }
+            _ => self.pre_update(rq, context, object).await?,
+        }
         let is_changed = if context.has_snapshots() && !content.is_zero() {
             self.create_for_snapshots(rq, context, miss.when_full, object, content).await?;
             false
         } else {
             self.create(rq, context, pool, *range, content, change).await?
         };
-        if !is_changed && !change_existing().await? {
+        if !is_changed && change.is_some() && !change_existing().await? {
             return Err(Errno::EIO.into());
         }
         self.set_copied(object);
         Ok(())
     }
 
-    /// Gives those of `objects` that are missing the parent data that the snapshots have to keep.
+    /// Gives an object its parent data if it is missing, so that neither the image nor its snapshots need the parent there.
     ///
     /// # Errors
     /// The cluster's; a restart.
-    pub(crate) async fn for_snapshots(
+    pub(crate) async fn materialize(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        object: u64,
+    ) -> Result<(), Error> {
+        // The copyup counts as in flight before the sender looks at the map.
+        let _in_flight = context.map.as_ref().map(|map| map.begin_one(object));
+        let generation = self.generation();
+        if !self.chain.has_parent_data(object)
+            || !context.is_absent(object) && self.state.data().exists(rq, object).await?
+        {
+            return Ok(());
+        }
+        let miss = Miss { generation, is_guess: false, purpose: Purpose::Write, when_full: WhenFull::Wait };
+        self.change(rq, context, &self.whole(object), None, miss).await
+    }
+
+    /// As [`Copyup::materialize`], for several objects side by side.
+    ///
+    /// # Errors
+    /// The cluster's; a restart.
+    pub(crate) async fn materialize_all(
         &self,
         rq: &Request,
         context: &WriteContext,
         objects: impl Iterator<Item = u64>,
     ) -> Result<(), Error> {
-        let copy = async |rq: &Request, object| {
-            let generation = self.generation();
-            if !context.is_absent(object) && self.state.data().exists(rq, object).await? {
-                return Ok(());
-            }
-            let miss =
-                Miss { generation, is_guess: false, purpose: Purpose::Write, when_full: WhenFull::Wait };
-            self.change(rq, context, &self.whole(object), None, miss).await
-        };
-        join_each(rq, self.concurrency(), objects, copy).await
+        join_each(rq, self.concurrency(), objects, async |rq, object| {
+            self.materialize(rq, context, object).await
+        })
+        .await
     }
 
     /// Creates a missing object with its parent data, even if that is all zeroes. For an image without an object map.
@@ -185,11 +209,7 @@ impl Copyup {
         let shows_less =
             |object: &u64| layout.object_length(*object, overlap) > layout.object_length(*object, now);
         let restore = async |rq: &Request, object: u64| {
-            let content = if self.state.data().is_header(object) {
-                self.read_shared_header(rq, ancestry, object, overlap).await?
-            } else {
-                self.read_parent(rq, ancestry, object, 0..0).await?
-            };
+            let content = self.read_parent(rq, ancestry, object, 0..0).await?;
             if !content.is_zero() {
                 self.pre_update(rq, context, object).await?;
                 self.create(rq, context, context.pool(WhenFull::Wait), self.whole(object), content, None)
@@ -291,6 +311,9 @@ impl Copyup {
             return Err(Error::ParentMoved);
         }
         let data = self.state.data();
+        if data.is_header(object) {
+            return Ok(self.read_shared_header(rq, ancestry, object).await?);
+        }
         let length =
             as_len(data.layout().object_length(object, u64::try_from(ancestry.overlap).unwrap_or(0)));
         let ranges =
@@ -326,14 +349,14 @@ impl Copyup {
         rq: &Request,
         ancestry: &Ancestry,
         object: u64,
-        overlap: u64,
     ) -> Result<NewObject, Errno> {
         let (data, mut header) = (self.state.data(), Vec::new());
         let parent = ancestry.parents.as_ref().and_then(|parents| parents.get(1)?.data().crypto.as_ref());
         if data.crypto.as_ref().zip(parent).is_some_and(|(own, parent)| Arc::ptr_eq(own, parent)) {
             let layout = data.layout();
-            let ranges: Vec<ByteRange> =
-                layout.image_ranges(object, 0, layout.object_length(object, overlap)).collect();
+            let ranges: Vec<ByteRange> = layout
+                .image_ranges(object, 0, layout.object_length(object, ancestry.overlap.unsigned_abs()))
+                .collect();
             for range in ranges {
                 header.extend(read_raw(rq, ancestry.walk(data), 1, range).await?);
             }

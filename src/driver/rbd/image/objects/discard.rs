@@ -6,7 +6,7 @@
 use super::change::{Change, Condition, Mutation};
 use super::copyup::one;
 use super::request::{runs, Objects, Options, WhenMissing};
-use crate::driver::rbd::cluster::window::for_each;
+use crate::driver::rbd::cluster::window::{for_each, WINDOW};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::format::striping::ObjectRange;
@@ -59,7 +59,7 @@ impl Discard<'_> {
         let is_removed =
             |range: &ObjectRange| self.is_whole(range) && !self.objects.chain().has_parent_data(range.object);
         self.punch(purpose, || ranges().filter(|range| !is_removed(range))).await?;
-        self.remove(ranges().filter(is_removed).map(|range| range.object)).await
+        self.remove(ranges().filter(is_removed).map(|range| range.object), WINDOW).await
     }
 
     fn is_whole(self, range: &ObjectRange) -> bool {
@@ -97,11 +97,15 @@ impl Discard<'_> {
         result
     }
 
-    /// Removes objects, which are in ascending order.
+    /// Removes objects, which are in ascending order, with at most `concurrency` operations in flight.
     ///
     /// # Errors
     /// The cluster's; a restart.
-    pub(crate) async fn remove(self, objects: impl Iterator<Item = u64>) -> Result<(), Error> {
+    pub(crate) async fn remove(
+        self,
+        objects: impl Iterator<Item = u64>,
+        concurrency: usize,
+    ) -> Result<(), Error> {
         let Self { rq, context, .. } = self;
         let (state, sender) = (self.objects.state(), self.objects.sender());
         let start = |object: &u64| {
@@ -113,10 +117,17 @@ impl Discard<'_> {
             Err(errno) if errno != Errno::ENOENT => Err(errno.into()),
             _ => Ok(()),
         };
-        let Some(map) = &context.map else { return for_each(rq, objects, start, completed).await };
-        let may_exist = |object: &u64| !map.is_absent(*object);
+        let remove_all = async |objects: &mut dyn Iterator<Item = u64>| {
+            let mut objects = objects.peekable();
+            while objects.peek().is_some() {
+                for_each(rq, objects.by_ref().take(concurrency), start, completed).await?;
+            }
+            Ok(())
+        };
+        let may_exist = |object: &u64| !context.is_absent(*object);
+        let Some(map) = &context.map else { return remove_all(&mut objects.filter(may_exist)).await };
         for run in runs(objects.filter(may_exist)) {
-            let remove = async |_| for_each(rq, run.clone().filter(may_exist), start, completed).await;
+            let remove = async |_| remove_all(&mut run.clone().filter(may_exist)).await;
             map.remove(state.owner(), rq, run.clone(), remove).await?;
         }
         Ok(())
@@ -125,21 +136,28 @@ impl Discard<'_> {
     /// Takes objects out of the object map again that a full pool has refused to create. `rbd flatten` of Ceph 16 trusts the map, and would
     /// lose their parent data.
     pub(super) async fn correct_map(self, objects: impl Iterator<Item = u64>) -> Result<(), Error> {
+        for object in objects.filter(|object| self.objects.chain().has_parent_data(*object)) {
+            self.post_update_if_missing(object).await?;
+        }
+        Ok(())
+    }
+
+    /// Marks an object as absent in the object map if it is missing, and no write can still create it.
+    pub(super) async fn post_update_if_missing(self, object: u64) -> Result<(), Error> {
         let (rq, state) = (self.rq, self.objects.state());
-        let Some(map) = &self.context.map else { return Ok(()) };
-        for object in
-            objects.filter(|object| self.objects.chain().has_parent_data(*object) && !map.is_absent(*object))
-        {
-            let check = async |is_being_written: bool| {
-                let is_missing = !is_being_written && state.data().exists(rq, object).await == Ok(false);
-                if !is_missing || self.objects.sender().has_timed_out_on(object) {
-                    return Err(Errno::EEXIST.into());
-                }
-                self.correct_snapshot_maps(object).await
-            };
-            if map.remove(state.owner(), rq, one(object), check).await.is_err() {
-                map.pre_update(state.owner(), rq, one(object)).await?;
+        let Some(map) = self.context.map.as_ref().filter(|map| !map.is_absent(object)) else { return Ok(()) };
+        let check = async |is_being_written: bool| {
+            let is_missing = !is_being_written && state.data().exists(rq, object).await == Ok(false);
+            if !is_missing || self.objects.sender().has_timed_out_on(object) {
+                return Err(Errno::EEXIST.into());
             }
+            if self.objects.chain().has_parent_data(object) {
+                self.correct_snapshot_maps(object).await?;
+            }
+            Ok(())
+        };
+        if map.remove(state.owner(), rq, one(object), check).await.is_err() {
+            map.pre_update(state.owner(), rq, one(object)).await?;
         }
         Ok(())
     }

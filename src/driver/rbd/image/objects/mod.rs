@@ -27,6 +27,7 @@ mod request;
 mod rmw;
 mod scheduler;
 mod sender;
+mod sparsify;
 mod write;
 
 pub(super) use buffer_pool::BufferPool;
@@ -34,4 +35,5 @@ pub(super) use change::Change;
 pub(super) use discard::Discard;
 pub(super) use extents::Extents;
 pub(super) use request::Objects;
+pub(super) use sparsify::sparsify;
 pub(super) use write::Writer;

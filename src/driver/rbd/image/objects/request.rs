@@ -18,8 +18,8 @@ use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::chain::Chain;
 use crate::driver::rbd::image::state::{ImageState, Purpose, WhenFull, WriteContext};
 use crate::errno::Errno;
-use crate::host::Request;
-use crate::range::{as_len, as_u64};
+use crate::host::{Buffer, Request};
+use crate::range::{as_len, as_u64, ByteRange};
 
 /// What a change does with an object that doesn't exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -290,6 +290,32 @@ impl Objects {
         };
         let options = Options { outcome: Some(outcome), ..Options::WRITE };
         self.change(rq, context, options, || objects.iter().map(range), change).await
+    }
+
+    /// Writes bytes as they are to a range of the image, as for a LUKS header.
+    ///
+    /// # Errors
+    /// As [`Objects::change`].
+    pub(crate) async fn write_raw(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        offset: i64,
+        bytes: &[u8],
+    ) -> Result<(), Error> {
+        let mut buffer = Buffer::with_length(bytes.len())?;
+        let range = ByteRange::new(offset, i64::try_from(bytes.len()).map_err(|_| Errno::EINVAL)?)?;
+        let ranges = || self.state.layout().objects(range);
+        let pieces = ranges().flat_map(|range| range.pieces());
+        let sorted = pieces.flat_map(|piece| bytes.iter().skip(as_len(piece.at)).take(as_len(piece.length)));
+        buffer.bytes_mut(0, bytes.len()).iter_mut().zip(sorted).for_each(|(to, from)| *to = *from);
+        let lent = buffer.lend();
+        let change = |range: &ObjectRange, at| {
+            lent.span(at, as_len(range.length)).map(Change::Write).ok_or(Errno::EINVAL)
+        };
+        let result = self.change(rq, context, Options::WRITE, ranges, change).await;
+        lent.returned(rq).await;
+        result
     }
 
     /// Starts a change that no request waits for; see [`Sender::start_detached`]. It neither updates the object map nor copies up: a guarded

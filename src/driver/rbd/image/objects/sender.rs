@@ -41,7 +41,7 @@ impl Sender {
         self.hints.next(&self.state.config(), self.state.layout().object_size(), mutation)
     }
 
-    /// Calls `call` with the name of an object, if the object map allows the change.
+    /// Calls `call` with the name of an object, if its state in the object map is one of `allowed`.
     ///
     /// # Errors
     /// [`Error::Again`] if a removal has begun since the caller's update of the map.
@@ -49,12 +49,15 @@ impl Sender {
         &self,
         context: &WriteContext,
         object: u64,
-        is_removal: bool,
+        allowed: &[State],
         call: impl FnOnce(&CStr) -> T,
     ) -> Result<T, Error> {
         // The read lock is held during the call, so a write that finds its object in the map is sent before any removal.
-        let states = context.map.as_ref().filter(|_| !is_removal).map(|map| map.states());
-        if states.as_ref().is_some_and(|states| states.state(object) != Some(State::Exists)) {
+        let states = context.map.as_ref().map(|map| map.states());
+        if states
+            .as_ref()
+            .is_some_and(|states| !allowed.contains(&states.state(object).unwrap_or(State::Absent)))
+        {
             return Err(Error::Again);
         }
         Ok(call(self.state.data().identity.names.name(object).as_c_str()))
@@ -71,13 +74,13 @@ impl Sender {
         pool: &PoolHandle,
         mutation: Mutation<'_>,
     ) -> Result<Operation, Error> {
-        let (range, is_removal) = (mutation.range, matches!(mutation.change, Some(Change::Remove)));
+        let (range, allowed) = (mutation.range, mutation.allowed_states());
         let is_whole = range.length == self.state.layout().object_size();
         let hint = self.hint(&mutation);
         // The library's plain calls are cheaper than a compound operation.
         match (&mutation.condition, mutation.change) {
             (Condition::None, Some(Change::Write(span))) if hint.is_none() => {
-                self.submit(context, range.object, false, |name| {
+                self.submit(context, range.object, allowed, |name| {
                     if is_whole {
                         pool.write_full(rq, name, span)
                     } else {
@@ -86,11 +89,11 @@ impl Sender {
                 })
             }
             (Condition::None, Some(Change::Remove)) => {
-                self.submit(context, range.object, true, |name| pool.remove(rq, name))
+                self.submit(context, range.object, allowed, |name| pool.remove(rq, name))
             }
             _ => {
                 let op = mutation.into_op(self.state.data(), hint)?;
-                self.submit(context, range.object, is_removal, |name| pool.change(rq, name, op))
+                self.submit(context, range.object, allowed, |name| pool.change(rq, name, op))
             }
         }
     }
@@ -128,7 +131,7 @@ impl Sender {
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Result<(), Error> {
         let (object, timed_out) = (mutation.range.object, Arc::clone(&self.timed_out));
-        let hint = self.hint(&mutation);
+        let (allowed, hint) = (mutation.allowed_states(), self.hint(&mutation));
         let op = mutation.into_op(self.state.data(), hint)?;
         let in_flight = context.map.as_ref().map(|map| map.begin_one(object));
         let ended = move |result| {
@@ -138,7 +141,7 @@ impl Sender {
             ended(result);
         };
         let pool = context.pool(WhenFull::Wait);
-        Ok(self.submit(context, object, false, |name| pool.change_detached(name, op, ended))??)
+        Ok(self.submit(context, object, allowed, |name| pool.change_detached(name, op, ended))??)
     }
 
     /// Rolls an object back to a snapshot. Blocks the thread, as the library has no asynchronous call for this. The caller has the exclusive

@@ -5,12 +5,11 @@
 
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
-use crate::driver::rbd::error::Error;
+use crate::driver::rbd::error::{unless_gone, Error};
 use crate::driver::rbd::format::features::OpFeatures;
 use crate::driver::rbd::format::records::{ChildSpec, ParentSpec};
 use crate::driver::rbd::format::{calls, clones, names, replies};
 use crate::driver::rbd::image::state::WriteContext;
-use crate::errno::Errno;
 use crate::host::Request;
 
 /// Takes the image off the list of its parent's children. Returns the parent's snapshot if that is an orphan now: in the trash, and without a
@@ -34,12 +33,4 @@ pub(super) async fn detach_child(
         return Ok(None);
     };
     Ok(replies::snapshot(replies.bytes(0))?.is_orphan().then(|| spec.clone()))
-}
-
-/// `None` in place of `ENOENT`: an earlier attempt has done the step, or the parent is gone.
-fn unless_gone<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
-    match result {
-        Err(errno) if errno == Errno::ENOENT => Ok(None),
-        result => result.map(Some),
-    }
 }

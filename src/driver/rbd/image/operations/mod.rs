@@ -1,124 +1,174 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Operations on the image as a whole. Those that change it own no state, and run under the exclusive guard. Source: RBD format document, sections
-//! 17 to 19.
+//! Operations on the image as a whole, for QEMU and for other clients. Source: RBD format document, sections 17 to 20.
+//!
+//! A short operation runs under the exclusive guard. A long one takes a shared guard for each object, so the guest goes on beside it, and
+//! takes the exclusive guard only for its first and last steps.
 
 mod detach;
 mod disk_usage;
-mod layers;
+mod features;
+mod flatten;
+mod mirror;
+mod rebuild;
+mod rename;
 mod resize;
 mod rollback;
 mod snapshot;
+mod task;
 
 pub(super) use disk_usage::DiskUsage;
-pub(super) use layers::Layers;
+pub(super) use task::{Progress, Task};
 
-use std::ffi::CString;
-
-use crate::driver::rbd::cluster::connect::text;
+use super::objects::sparsify;
 use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::calls;
+use crate::driver::rbd::format::operation::{Operation, Quiesce};
 use crate::driver::rbd::format::records::ParentSpec;
-use crate::driver::rbd::format::FormatError;
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::refusal::Access;
-use crate::errno::ToErrno;
+use crate::errno::Errno;
+use crate::host::RangeLock;
 
-/// A change of the image as a whole.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Operation<'a> {
-    /// Sets the raw size, in bytes.
-    Resize(u64),
-    /// Sets the raw size, in bytes, unless the image is that large already.
-    Grow(i64),
-    /// Creates a snapshot with this name.
-    SnapshotCreate(&'a [u8]),
-    /// Removes the snapshot with this name, or moves it to the trash if it has clones.
-    SnapshotRemove(&'a [u8]),
-    /// Removes the snapshot with this id from the trash, unless it has a clone or is gone.
-    TrashRemove(u64),
-    /// Gives the image the content and the size of the snapshot with this name.
-    Rollback(&'a [u8]),
+/// The smallest block that a sparsify frees, in bytes; as in librbd.
+const MIN_SPARSE_SIZE: u64 = 4096;
+
+/// Operations of one queue run one after the other. Those of different queues run side by side.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Queue {
+    /// A shrink, and the operations that must not see it half done.
+    Size,
+    Flatten,
+    Rebuild,
+    Sparsify,
 }
 
-impl Operation<'_> {
-    /// Whether the operation may start again after the lock was lost in its middle.
-    pub(super) fn is_repeatable(self) -> bool {
-        matches!(self, Self::Resize(_) | Self::Grow(_))
-    }
+/// Runs the operations of an image.
+#[derive(Debug, Default)]
+pub(super) struct Operations {
+    /// One number for each [`Queue`].
+    queues: RangeLock,
+}
 
-    /// Runs the operation, and notifies the other clients. Returns the parent's snapshot if that has lost its last clone and is in the trash.
+impl Operations {
+    /// Runs an operation, and notifies the other clients. Returns the parent's snapshot if that has lost its last clone and is in the trash.
     ///
     /// # Errors
     /// Why the operation is refused or has failed; a restart.
-    pub(super) async fn execute(self, layers: Layers<'_>) -> Result<Option<ParentSpec>, Error> {
-        let Layers { rq, state, .. } = layers;
-        // With an exclusive lock no other client has writes that are cached or in flight.
-        let is_shared = state.access() == Access::Write && state.owner().lock.state() == Lock::Disabled;
-        match self {
-            Self::Resize(size) => resize::check(state, size)?,
-            Self::SnapshotCreate(name) => snapshot::check_name(name)?,
-            _ => {}
+    pub(super) async fn execute(
+        &self,
+        task: Task<'_>,
+        operation: &Operation,
+    ) -> Result<Option<ParentSpec>, Error> {
+        let Task { rq, state, progress, .. } = task;
+        let queue = queue_of(operation);
+        // QEMU's main loop must not wait for a long shrink.
+        if queue == Some(Queue::Size)
+            && !progress.is_remote()
+            && !rq.is_coroutine()
+            && state.size() < state.header_size()
+        {
+            return Err(Errno::EBUSY.into());
         }
-        if !is_shared || !matches!(self, Self::SnapshotCreate(_)) {
-            return self.execute_exclusively(layers).await;
+        let _range_guard = match queue.map(|queue| queue as u64) {
+            Some(number) => Some(self.queues.lock(rq, number..number.saturating_add(1)).await?),
+            None => None,
+        };
+        // If the image has an exclusive lock, no other client has writes that are cached or in flight. A requester may want more.
+        let is_shared = state.access() == Access::Write && state.owner().lock.state() == Lock::Disabled;
+        let quiesce = match operation {
+            Operation::SnapCreate(_, quiesce) if is_shared || progress.is_remote() => *quiesce,
+            _ => Quiesce::Skip,
+        };
+        if quiesce == Quiesce::Skip {
+            return run_and_notify(task, operation).await;
         }
         let request = state.owner().new_request();
         let result = match state.owner().notify_quiesce(rq, request).await {
-            Ok(()) => self.execute_exclusively(layers).await,
-            Err(error) => Err(error),
+            Err(error) if quiesce == Quiesce::Required => Err(error),
+            _ => run_and_notify(task, operation).await,
         };
         state.owner().notify_unquiesce(rq, request).await;
         result
     }
+}
 
-    async fn execute_exclusively(self, layers: Layers<'_>) -> Result<Option<ParentSpec>, Error> {
-        let mut guard = layers.lock.exclusive(layers.rq).await?;
-        let context = &mut *guard;
-        let result = match self {
-            // Another request may have been faster.
-            Self::Grow(size) if size <= layers.state.size() => return Ok(None),
-            Self::Grow(size) => resize::run(layers, context, size.unsigned_abs()).await.map(|()| None),
-            Self::Resize(size) => resize::run(layers, context, size).await.map(|()| None).map_err(|error| {
-                if error.is_restart() {
-                    error
-                } else {
-                    Error::Resize { size, errno: error.errno() }
-                }
-            }),
-            Self::SnapshotCreate(name) => snapshot::create(layers, context, name).await.map(|()| None),
-            Self::SnapshotRemove(name) => snapshot::remove_named(layers, context, name).await,
-            Self::TrashRemove(id) => snapshot::remove_from_trash(layers, context, id).await,
-            Self::Rollback(name) => rollback::run(layers, context, name).await.map(|()| None),
-        };
-        drop(guard);
-        // Also after an error: an earlier step, or one whose answer was lost, may have changed the header.
-        layers.refresh.notify_header_update(layers.rq).await;
-        result
+fn queue_of(operation: &Operation) -> Option<Queue> {
+    match operation {
+        Operation::Resize { .. }
+        | Operation::Grow(_)
+        | Operation::SnapCreate(..)
+        | Operation::Rollback(_)
+        | Operation::UpdateFeatures { .. } => Some(Queue::Size),
+        Operation::Flatten => Some(Queue::Flatten),
+        Operation::RebuildObjectMap => Some(Queue::Rebuild),
+        Operation::Sparsify(_) => Some(Queue::Sparsify),
+        Operation::SnapRemove(_)
+        | Operation::TrashRemove(_)
+        | Operation::Rename(_)
+        | Operation::Metadata { .. } => None,
     }
+}
 
-    /// The error for the user: it names the snapshot, unless its own message says more.
-    pub(crate) fn explain(self, error: Error) -> Error {
-        let (what, name) = match self {
-            Self::SnapshotCreate(name) => ("create", name),
-            Self::SnapshotRemove(name) => ("delete", name),
-            Self::Rollback(name) => ("go to", name),
-            Self::Resize(_) | Self::Grow(_) | Self::TrashRemove(_) => return error,
-        };
-        match error {
-            Error::Feature(_)
-            | Error::Format(FormatError::Name(_))
-            | Error::SnapshotEncryption(_)
-            | Error::LockHeld { .. }
-            | Error::LockRefused { .. }
-            | Error::LockLost
-            | Error::Blocklist { .. }
-            | Error::Blocklisted(_) => error,
-            error => Error::Snapshot {
-                what,
-                snapshot: text(&CString::new(name).unwrap_or_default()),
-                errno: error.errno(),
-            },
+async fn run_and_notify(task: Task<'_>, operation: &Operation) -> Result<Option<ParentSpec>, Error> {
+    // The write of another request may have grown the image while this one has waited in its queue.
+    if matches!(operation, Operation::Grow(size) if resize::is_at_least(task.state, *size)) {
+        return Ok(None);
+    }
+    let result = run(task, operation).await;
+    // Also after an error: an earlier step, or one whose answer was lost, may have changed the header.
+    if task.progress.has_begun() {
+        task.refresh.notify_header_update(task.rq).await;
+    }
+    result
+}
+
+async fn run(task: Task<'_>, operation: &Operation) -> Result<Option<ParentSpec>, Error> {
+    match operation {
+        Operation::SnapRemove(name) => {
+            return snapshot::remove_named(task, &mut *task.exclusive().await?, name).await
+        }
+        Operation::TrashRemove(id) => {
+            return snapshot::remove_from_trash(task, &mut *task.exclusive().await?, *id).await
+        }
+        Operation::Flatten => return flatten::run(task).await,
+        Operation::Resize { size, allow_shrink } => resize::run(task, *size, *allow_shrink).await?,
+        Operation::Grow(size) => resize::grow(task, *size).await?,
+        Operation::SnapCreate(name, _) => {
+            let id = snapshot::create(task, &mut *task.exclusive().await?, name).await?;
+            if name.kind.is_primary_mirror() {
+                mirror::write_image_state(task, id).await?;
+            }
+        }
+        Operation::Rollback(name) => rollback::run(task, &mut *task.exclusive().await?, name).await?,
+        Operation::RebuildObjectMap => rebuild::run(task).await?,
+        Operation::Sparsify(block) => {
+            if !block.is_power_of_two()
+                || !(MIN_SPARSE_SIZE..=task.state.layout().object_size()).contains(block)
+            {
+                return Err(Errno::EINVAL.into());
+            }
+            // The exclusive guard writes the cache back, whose zeroes count, too.
+            drop(task.exclusive().await?);
+            let objects = 0..task.state.object_count();
+            task.for_each_object(objects, async |task, context, object| {
+                sparsify(task.discard(context), object, *block).await
+            })
+            .await?;
+        }
+        Operation::Rename(name) => {
+            drop(task.exclusive().await?);
+            rename::run(task.rq, task.state.header(), name).await?;
+        }
+        Operation::UpdateFeatures { features, enable } => features::update(task, *features, *enable).await?,
+        Operation::Metadata { key, value } => {
+            let mut guard = task.exclusive().await?;
+            // The key may be a setting, and an answer that is lost may have been a success.
+            task.state.require_refresh();
+            task.state.header().call(task.rq, &calls::metadata_update(key, value.as_deref())).await?;
+            task.refresh.refresh(task.rq, &mut guard).await?;
         }
     }
+    Ok(None)
 }

@@ -2,10 +2,15 @@
 // Copyright (c) 2026 The qemu-block-rs authors
 
 //! Changing the size. Source: RBD format document, sections 3.3 and 17.
+//!
+//! A shrink removes the data before it changes the header. A crash in between leaves holes, and never old data in an image that grows again.
 
-use super::layers::Layers;
+use std::ops::Range;
+
+use super::task::Task;
 use crate::backend::rados::WriteOp;
 use crate::driver::rbd::cluster::lookup::Kind;
+use crate::driver::rbd::cluster::window::WINDOW;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::object_map::MAX_OBJECTS;
@@ -13,39 +18,120 @@ use crate::driver::rbd::format::striping::{check_size, ObjectRange};
 use crate::driver::rbd::format::{calls, format1};
 use crate::driver::rbd::image::state::{ImageState, WriteContext};
 use crate::driver::rbd::owner::object_map::is_full;
-use crate::errno::Errno;
+use crate::errno::{Errno, ToErrno};
 use crate::range::ByteRange;
 
-/// Refuses a raw size that no image can have, and a shrink into an encrypted sector, which would destroy the rest of that sector.
-pub(super) fn check(state: &ImageState, size: u64) -> Result<(), Error> {
-    let new = check_size(size)?;
-    if new < state.size() && !state.data().is_aligned(ByteRange::new(0, new)?) {
-        return Err(Error::Resize { size, errno: Errno::EINVAL });
+/// How many windows of removals a shrink beside the guest sends under one guard. They share the updates of the object map.
+const WINDOWS_PER_GUARD: usize = 16;
+/// How many objects it looks at under one guard.
+const OBJECTS_PER_GUARD: u64 = 1 << 16;
+
+/// The raw size of an image that shows `size` bytes.
+fn raw_size(state: &ImageState, size: u64) -> u64 {
+    size.saturating_add(state.data().data_offset().unsigned_abs())
+}
+
+/// Whether the image shows at least `size` bytes.
+pub(super) fn is_at_least(state: &ImageState, size: u64) -> bool {
+    raw_size(state, size) <= state.size().unsigned_abs()
+}
+
+/// See [`Operation::Grow`](crate::driver::rbd::format::operation::Operation::Grow).
+pub(super) async fn grow(task: Task<'_>, size: u64) -> Result<(), Error> {
+    let guard = task.exclusive().await?;
+    if is_at_least(task.state, size) {
+        return Ok(());
     }
-    Ok(())
+    set_raw_size(task, &guard, raw_size(task.state, size)).await
 }
 
-/// Sets the raw size, in bytes.
-pub(super) async fn run(layers: Layers<'_>, context: &mut WriteContext, size: u64) -> Result<(), Error> {
+/// See [`Operation::Resize`](crate::driver::rbd::format::operation::Operation::Resize).
+pub(super) async fn run(task: Task<'_>, size: u64, allow_shrink: bool) -> Result<(), Error> {
+    let (state, size) = (task.state, raw_size(task.state, size));
+    let new = check_size(size)?;
+    // A cut within an encrypted sector would destroy the rest of that sector.
+    let may_shrink = allow_shrink && state.data().is_aligned(ByteRange::new(0, new)?);
+    let guard = task.exclusive().await?;
+    let result = if new < state.size() && !may_shrink {
+        Err(Errno::EINVAL.into())
+    } else if new < state.size() && task.progress.is_remote() {
+        // From here on no write creates an object behind the new end.
+        state.set_size_limit(Some(new));
+        drop(guard);
+        let result = shrink_beside_guest(task, Shrink::new(state, size)).await;
+        state.set_size_limit(None);
+        result.inspect_err(|_| state.require_refresh())
+    } else {
+        set_raw_size(task, &guard, size).await
+    };
+    result.map_err(
+        |error| if error.is_restart() { error } else { Error::Resize { size, errno: error.errno() } },
+    )
+}
+
+/// Sets the raw size, for a caller with the exclusive guard.
+pub(super) async fn set_raw_size(task: Task<'_>, context: &WriteContext, size: u64) -> Result<(), Error> {
+    let steps = async {
+        if size < task.state.size().unsigned_abs() {
+            let shrink = Shrink::new(task.state, size);
+            shrink.cut_last_objects(task, context).await?;
+            if context.has_snapshots() {
+                let objects = shrink.shown(task).filter(|object| shrink.is_gone(task, *object));
+                task.objects.copyup().materialize_all(task.rq, context, objects).await?;
+            }
+            shrink.lower_overlap(task).await?;
+            task.discard(context)
+                .remove(shrink.objects.clone().filter(|object| shrink.is_gone(task, *object)), WINDOW)
+                .await?;
+        }
+        commit(task, context, size).await
+    };
     // After an error only the header knows the size: a step whose answer was lost may have succeeded.
-    resize(layers, context, size).await.inspect_err(|_| layers.state.require_refresh())
+    steps.await.inspect_err(|_| task.state.require_refresh())
 }
 
-async fn resize(layers: Layers<'_>, context: &WriteContext, size: u64) -> Result<(), Error> {
-    let Layers { rq, state, .. } = layers;
-    let (new, old) = (check_size(size)?, state.size().unsigned_abs());
-    let count = state.layout().object_count(size);
-    if size > old && count > MAX_OBJECTS && context.features.contains(Features::OBJECT_MAP) {
+/// The steps of [`set_raw_size`] for a shrink, each under a guard of its own.
+async fn shrink_beside_guest(task: Task<'_>, shrink: Shrink) -> Result<(), Error> {
+    let guard = task.exclusive().await?;
+    shrink.cut_last_objects(task, &guard).await?;
+    let has_snapshots = guard.has_snapshots();
+    drop(guard);
+    if has_snapshots {
+        let keep = async |task: Task<'_>, context: &WriteContext, object| match shrink.is_gone(task, object) {
+            true => task.objects.copyup().materialize(task.rq, context, object).await,
+            false => Ok(()),
+        };
+        task.for_each_object(shrink.shown(task), keep).await?;
+    }
+    let guard = task.exclusive().await?;
+    shrink.lower_overlap(task).await?;
+    drop(guard);
+    let mut rest = shrink.objects.clone();
+    while !rest.is_empty() {
+        let guard = task.shared().await?;
+        let end = rest.end.min(rest.start.saturating_add(OBJECTS_PER_GUARD));
+        let mut some = rest.start..end;
+        let gone = some.by_ref().filter(|object| shrink.is_gone(task, *object) && !guard.is_absent(*object));
+        let gone: Vec<u64> = gone.take(task.concurrency().saturating_mul(WINDOWS_PER_GUARD)).collect();
+        task.discard(&guard).remove(gone.into_iter(), task.concurrency()).await?;
+        drop(guard);
+        rest.start = some.start;
+        task.notify_progress(&shrink.objects, rest.start).await;
+    }
+    commit(task, &*task.exclusive().await?, shrink.size).await
+}
+
+/// Changes the size in the header and in the object map.
+async fn commit(task: Task<'_>, context: &WriteContext, size: u64) -> Result<(), Error> {
+    let Task { rq, state, .. } = task;
+    let (new, old, count) = (check_size(size)?, state.header_size(), state.layout().object_count(size));
+    if new > old && count > MAX_OBJECTS && context.features.contains(Features::OBJECT_MAP) {
         return Err(Errno::EFBIG.into());
     }
-    if size < old {
-        // The data goes before the header changes. A crash in between leaves holes, and never old data in an image that grows again.
-        trim(layers, context, size, old).await?;
-    }
-    if let Some(map) = context.map.as_ref().filter(|_| size > old) {
+    if let Some(map) = context.map.as_ref().filter(|_| new > old) {
         map.resize(state.owner(), rq, count).await?;
     }
-    if size != old {
+    if new != old {
         let op = match &state.header().kind {
             Kind::Format1 { .. } => {
                 WriteOp::new()?.assert_exists().write(&size.to_le_bytes(), format1::SIZE_OFFSET)
@@ -54,7 +140,7 @@ async fn resize(layers: Layers<'_>, context: &WriteContext, size: u64) -> Result
         };
         state.header().change(rq, op).await?;
         state.set_size(new);
-        layers.chain.limit_overlap(new);
+        task.chain.limit_overlap(new);
     }
     // Also if an earlier attempt has set the size: the kernel's client refuses a map that is too long.
     let Some(map) = &context.map else { return Ok(()) };
@@ -65,33 +151,58 @@ async fn resize(layers: Layers<'_>, context: &WriteContext, size: u64) -> Result
     }
 }
 
-/// Removes the data between the new `size` and the `old` one.
-async fn trim(layers: Layers<'_>, context: &WriteContext, size: u64, old: u64) -> Result<(), Error> {
-    let Layers { rq, state, chain, .. } = layers;
-    let (layout, discard) = (state.layout(), layers.discard(context));
-    // The objects from the beginning of the object set that has the new end.
-    let last = layout.locate(size).0;
-    let objects =
-        last.saturating_sub(last.checked_rem(layout.stripe_count()).unwrap_or(0))..layout.object_count(old);
-    let tail = |object: u64| {
-        let keep = layout.object_length(object, size);
-        // The last sector of an encrypted image is whole in its object, also behind the end.
-        let had = layout.object_length(object, old).next_multiple_of(state.data().sector_size());
-        (0 < keep && keep < had).then(|| ObjectRange::of(object, keep, had.saturating_sub(keep)))
-    };
-    let set_end = objects.end.min(objects.start.saturating_add(layout.stripe_count()));
-    discard.zero(|| (objects.start..set_end).filter_map(tail)).await?;
-    let gone = objects.filter(|object| layout.object_length(*object, size) == 0);
-    if context.has_snapshots() {
-        let shown = gone.clone().filter(|object| chain.has_parent_data(*object));
-        layers.objects.copyup().for_snapshots(rq, context, shown).await?;
+/// A shrink from the raw size `old` to `size`.
+struct Shrink {
+    size: u64,
+    old: u64,
+    /// The objects from the beginning of the object set that has the new end.
+    objects: Range<u64>,
+}
+
+impl Shrink {
+    fn new(state: &ImageState, size: u64) -> Self {
+        let (layout, old) = (state.layout(), state.header_size().unsigned_abs());
+        let last = layout.locate(size).0;
+        let first = last.saturating_sub(last.checked_rem(layout.stripe_count()).unwrap_or(0));
+        Self { size, old, objects: first..layout.object_count(old) }
     }
-    if chain.overlap() > size {
-        // Without its objects the range would show the parent again. Setting a smaller size for a moment lowers the overlap for good.
-        state.header().change(rq, set_size(set_size(WriteOp::new()?, size), old)).await?;
-        chain.limit_overlap(check_size(size)?);
+
+    /// Whether an object lies wholly behind the new end.
+    fn is_gone(&self, task: Task<'_>, object: u64) -> bool {
+        task.state.layout().object_length(object, self.size) == 0
     }
-    discard.remove(gone).await
+
+    /// Those of the objects that may have parent data, which the snapshots have to keep.
+    fn shown(&self, task: Task<'_>) -> Range<u64> {
+        self.objects.start..task.state.layout().object_count(task.chain.overlap())
+    }
+
+    /// Truncates the objects that have bytes on both sides of the new end.
+    async fn cut_last_objects(&self, task: Task<'_>, context: &WriteContext) -> Result<(), Error> {
+        let layout = task.state.layout();
+        let tail = |object: u64| {
+            let keep = layout.object_length(object, self.size);
+            // The last sector of an encrypted image is whole in its object, also behind the end.
+            let had =
+                layout.object_length(object, self.old).next_multiple_of(task.state.data().sector_size());
+            (0 < keep && keep < had).then(|| ObjectRange::of(object, keep, had.saturating_sub(keep)))
+        };
+        let end = self.objects.end.min(self.objects.start.saturating_add(layout.stripe_count()));
+        task.discard(context).zero(|| (self.objects.start..end).filter_map(tail)).await
+    }
+
+    /// Keeps the parent from showing again where objects are removed. The caller has the exclusive guard.
+    async fn lower_overlap(&self, task: Task<'_>) -> Result<(), Error> {
+        if task.chain.overlap() > self.size {
+            // Setting a smaller size for a moment lowers the overlap for good.
+            task.state
+                .header()
+                .change(task.rq, set_size(set_size(WriteOp::new()?, self.size), self.old))
+                .await?;
+            task.chain.limit_overlap(check_size(self.size)?);
+        }
+        Ok(())
+    }
 }
 
 fn set_size(op: WriteOp, size: u64) -> WriteOp {

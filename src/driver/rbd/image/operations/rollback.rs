@@ -5,13 +5,14 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::layers::Layers;
+use super::task::Task;
 use super::{resize, snapshot};
 use crate::driver::rbd::cluster::window::WINDOW;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::encryption::{header_id, ID_SIZE};
 use crate::driver::rbd::format::header::Snapshot;
 use crate::driver::rbd::format::object_map::{ObjectMap, State};
+use crate::driver::rbd::format::operation::SnapshotName;
 use crate::driver::rbd::image::chain::{read_start, Ancestry, ParentLink, Parents};
 use crate::driver::rbd::image::state::{WhenFull, WriteContext};
 use crate::driver::rbd::owner::snapshot_maps;
@@ -20,37 +21,43 @@ use crate::host::run_parallel;
 
 /// Gives the image the size and the objects of the snapshot with that name.
 // DIVERGES: going to a snapshot asks for the lock; the C driver fails while another client has it.
-pub(super) async fn run(layers: Layers<'_>, context: &mut WriteContext, name: &[u8]) -> Result<(), Error> {
-    let Layers { rq, state, .. } = layers;
+pub(super) async fn run(
+    task: Task<'_>,
+    context: &mut WriteContext,
+    name: &SnapshotName,
+) -> Result<(), Error> {
+    let Task { rq, state, .. } = task;
     let snapshot = snapshot::find(state, name).ok_or(Errno::ENOENT)?;
     let (id, overlap) = (snapshot.info.id, snapshot.parent_overlap.unwrap_or(0));
-    let ancestry = open_parents(layers, context, &snapshot).await?;
-    check_encryption(layers, &snapshot, &ancestry).await?;
-    resize::run(layers, context, snapshot.info.size).await?;
-    complete_copyups(layers, context, id).await?;
+    let ancestry = open_parents(task, context, &snapshot).await?;
+    check_encryption(task, &snapshot, &ancestry).await?;
+    // A flatten or a rebuild that runs has to start again: objects may go.
+    state.advance_epoch();
+    resize::set_raw_size(task, context, snapshot.info.size).await?;
+    complete_copyups(task, context, id).await?;
     // The map is loaded only now: both steps may have given the snapshot an object.
-    let target = load_map(layers, id).await?;
+    let target = load_map(task, id).await?;
     if let Some(map) = &context.map {
         // Without the snapshot's map every object may exist afterwards.
         map.before_rollback(state.owner(), rq, target.as_ref().unwrap_or(&ObjectMap::default())).await?;
     }
-    roll_objects_back(layers, context, id)?;
+    roll_objects_back(task, context, id)?;
     if let (Some(map), Some(target)) = (&context.map, &target) {
         map.after_rollback(state.owner(), rq, target).await?;
     }
-    if ancestry.parents.is_some() && overlap > layers.chain.overlap() {
-        layers.objects.copyup().restore_overlap(rq, context, &ancestry, overlap).await?;
+    if ancestry.parents.is_some() && overlap > task.chain.overlap() {
+        task.objects.copyup().restore_overlap(rq, context, &ancestry, overlap).await?;
     }
     Ok(())
 }
 
 /// The ancestry of a snapshot, if the rollback will read its parents. A snapshot whose parent is gone has all its data; see [`Parents::open`].
 async fn open_parents(
-    layers: Layers<'_>,
+    task: Task<'_>,
     context: &WriteContext,
     snapshot: &Snapshot,
 ) -> Result<Ancestry, Error> {
-    let Layers { rq, state, chain, .. } = layers;
+    let Task { rq, state, chain, .. } = task;
     let is_read =
         |link: &ParentLink| state.data().crypto.is_some() || link.overlap.unsigned_abs() > chain.overlap();
     let link = ParentLink::new(context.parent.as_ref(), snapshot.parent_overlap);
@@ -59,7 +66,7 @@ async fn open_parents(
     if !parents.is_empty() {
         return Ok(Ancestry::new(state.data(), &link, Arc::new(parents)));
     }
-    match layers.refresh.read_header(rq).await?.0.parent {
+    match task.refresh.read_header(rq).await?.0.parent {
         // The parent was migrated just now.
         Some(other) if other != link.spec => Err(Errno::ENOENT.into()),
         _ => Ok(Ancestry::default()),
@@ -67,12 +74,12 @@ async fn open_parents(
 }
 
 /// Refuses a snapshot that this node could not decrypt: one from before the image was formatted with its present key.
-async fn check_encryption(layers: Layers<'_>, snapshot: &Snapshot, ancestry: &Ancestry) -> Result<(), Error> {
-    let (rq, data) = (layers.rq, layers.state.data());
+async fn check_encryption(task: Task<'_>, snapshot: &Snapshot, ancestry: &Ancestry) -> Result<(), Error> {
+    let (rq, data) = (task.rq, task.state.data());
     if data.crypto.is_none() {
         return Ok(());
     }
-    let now = read_start(rq, layers.chain.ancestry().walk(data), 0, ID_SIZE).await?;
+    let now = read_start(rq, task.chain.ancestry().walk(data), 0, ID_SIZE).await?;
     let then = read_start(rq, ancestry.walk(&data.at_snapshot(snapshot.info.id)?), 0, ID_SIZE).await?;
     if header_id(&then).is_none() || header_id(&then) != header_id(&now) {
         return Err(Error::SnapshotEncryption(String::from_utf8_lossy(&snapshot.info.name).into_owned()));
@@ -82,30 +89,30 @@ async fn check_encryption(layers: Layers<'_>, snapshot: &Snapshot, ancestry: &An
 
 /// Completes the copyups that have reached newer object maps, but not that of the snapshot `id`. The rollback would take such an object out of
 /// the image's map, and a fast diff from a newer snapshot would report zeroes for the parent's data.
-async fn complete_copyups(layers: Layers<'_>, context: &WriteContext, id: u64) -> Result<(), Error> {
-    let chain = layers.chain;
+async fn complete_copyups(task: Task<'_>, context: &WriteContext, id: u64) -> Result<(), Error> {
+    let chain = task.chain;
     let Some(map) = context.map.as_ref().filter(|_| chain.overlap() > 0) else { return Ok(()) };
-    let Some(target) = load_map(layers, id).await? else { return Ok(()) };
+    let Some(target) = load_map(task, id).await? else { return Ok(()) };
     let may_have_begun = |object: &u64| {
         target.state(*object) == Some(State::Absent)
             && !map.is_absent(*object)
             && chain.has_parent_data(*object)
     };
-    let objects = (0..layers.state.layout().object_count(chain.overlap())).filter(may_have_begun);
-    layers.objects.copyup().for_snapshots(layers.rq, context, objects).await
+    let objects = (0..task.state.layout().object_count(chain.overlap())).filter(may_have_begun);
+    task.objects.copyup().materialize_all(task.rq, context, objects).await
 }
 
 /// The object map of a snapshot as it is now; `None` without a valid one.
-async fn load_map(layers: Layers<'_>, id: u64) -> Result<Option<ObjectMap>, Error> {
-    let (_, snapshots) = layers.refresh.read_header(layers.rq).await?;
+async fn load_map(task: Task<'_>, id: u64) -> Result<Option<ObjectMap>, Error> {
+    let (_, snapshots) = task.refresh.read_header(task.rq).await?;
     let snapshot = snapshots.iter().find(|snapshot| snapshot.info.id == id).ok_or(Errno::ENOENT)?;
-    snapshot_maps::of_snapshot(layers.state.header(), layers.rq, snapshot).await
+    snapshot_maps::of_snapshot(task.state.header(), task.rq, snapshot).await
 }
 
 /// Rolls back the objects that exist, or existed at the snapshot, on several threads.
-fn roll_objects_back(layers: Layers<'_>, context: &WriteContext, snapshot: u64) -> Result<(), Errno> {
-    let (sender, pool) = (layers.objects.sender(), context.pool(WhenFull::Wait));
-    let objects = || (0..layers.state.object_count()).filter(|object| !context.is_absent(*object));
+fn roll_objects_back(task: Task<'_>, context: &WriteContext, snapshot: u64) -> Result<(), Errno> {
+    let (sender, pool) = (task.objects.sender(), context.pool(WhenFull::Wait));
+    let objects = || (0..task.state.object_count()).filter(|object| !context.is_absent(*object));
     let progress = Mutex::new((objects(), Ok(())));
     let progress = || progress.lock().unwrap_or_else(PoisonError::into_inner);
     let next = || {

@@ -4,41 +4,41 @@
 //! Creating and removing snapshots. Source: RBD format document, section 18.
 
 use super::detach::detach_child;
-use super::layers::Layers;
+use super::mirror;
+use super::task::Task;
 use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::error::{ignore, is_refusal, Error};
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::header::Snapshot;
+use crate::driver::rbd::format::operation::SnapshotName;
 use crate::driver::rbd::format::records::{ParentSpec, SnapshotKind};
 use crate::driver::rbd::format::replies::{self, Protection};
-use crate::driver::rbd::format::{calls, format1, names};
+use crate::driver::rbd::format::{calls, format1};
 use crate::driver::rbd::image::state::{ImageState, WriteContext};
 use crate::driver::rbd::owner::object_map::{is_full, load_unlocked};
 use crate::driver::rbd::owner::snapshot_maps;
 use crate::errno::Errno;
 
-/// A name with this many bytes doesn't fit in QEMU's table of snapshots.
-const NAME_SIZE: usize = 128;
 /// How often another id is tried because another client has added a snapshot with a higher one.
 const MAX_TRIES: u32 = 10;
 
-/// Refuses a name that no snapshot can have.
-pub(super) fn check_name(name: &[u8]) -> Result<(), Error> {
-    match name.len() {
-        0 => Err(Errno::EINVAL.into()),
-        NAME_SIZE.. => Err(Errno::ERANGE.into()),
-        _ => Ok(names::check_image(name).map(drop)?),
+/// The snapshot of that name and namespace.
+pub(super) fn find(state: &ImageState, wanted: &SnapshotName) -> Option<Snapshot> {
+    let is_it =
+        |snapshot: &&Snapshot| snapshot.info.kind.is_same(&wanted.kind) && snapshot.info.name == wanted.name;
+    state.snapshots().iter().find(is_it).cloned()
+}
+
+/// Adds a snapshot under a new id, and refreshes, so that writes have it in their snapshot context. Returns the id.
+pub(super) async fn create(
+    task: Task<'_>,
+    context: &mut WriteContext,
+    name: &SnapshotName,
+) -> Result<u64, Error> {
+    let Task { rq, state, .. } = task;
+    if name.name.is_empty() || matches!(name.kind, SnapshotKind::Trash { .. } | SnapshotKind::Other(..)) {
+        return Err(Errno::EINVAL.into());
     }
-}
-
-/// The snapshot of that name that a user has made.
-pub(super) fn find(state: &ImageState, name: &[u8]) -> Option<Snapshot> {
-    state.snapshots().iter().find(|snapshot| snapshot.is_users() && snapshot.info.name == name).cloned()
-}
-
-/// Adds a snapshot under a new id, and refreshes, so that writes have it in their snapshot context.
-pub(super) async fn create(layers: Layers<'_>, context: &mut WriteContext, name: &[u8]) -> Result<(), Error> {
-    let Layers { rq, state, .. } = layers;
     if find(state, name).is_some() {
         return Err(Errno::EEXIST.into());
     }
@@ -54,12 +54,12 @@ pub(super) async fn create(layers: Layers<'_>, context: &mut WriteContext, name:
             _ => Ok(()),
         };
         if let Some(errno) = copied.err().filter(|errno| is_full(*errno)) {
-            release_id(layers, context, id).await;
+            release_id(task, context, id).await;
             return Err(errno.into());
         }
         let call = match &state.header().kind {
-            Kind::Format1 { .. } => format1::snap_add(name, id),
-            Kind::Format2(_) => calls::snapshot_add(name, id),
+            Kind::Format1 { .. } => format1::snap_add(&name.name, id),
+            Kind::Format2(_) => calls::snapshot_add(&name.name, id, &name.kind),
         };
         let Err(errno) = state.header().call(rq, &call).await else { break (id, copied.is_ok()) };
         if !is_refusal(errno) {
@@ -67,7 +67,7 @@ pub(super) async fn create(layers: Layers<'_>, context: &mut WriteContext, name:
             state.require_refresh();
             return Err(errno.into());
         }
-        release_id(layers, context, id).await;
+        release_id(task, context, id).await;
         if errno.code() != libc::ESTALE || tries >= MAX_TRIES {
             return Err(errno.into());
         }
@@ -79,65 +79,64 @@ pub(super) async fn create(layers: Layers<'_>, context: &mut WriteContext, name:
         None => Ok(()),
     };
     // The snapshot exists whatever has become of the map, and no write may go out before the refresh.
-    layers.refresh.refresh(rq, context).await.and(mapped)
+    task.refresh.refresh(rq, context).await.and(mapped).map(|()| id)
 }
 
 /// Frees the id and the object map of a snapshot that was not created. An error only leaks them.
-async fn release_id(layers: Layers<'_>, context: &WriteContext, id: u64) {
-    let Layers { rq, state, .. } = layers;
+async fn release_id(task: Task<'_>, context: &WriteContext, id: u64) {
+    let Task { rq, state, .. } = task;
     if let (Some(_), Kind::Format2(image)) = (&context.map, &state.header().kind) {
         ignore(state.header().remove_object(rq, &image.object_map(Some(id))).await);
     }
     ignore(state.data().pool.remove_snapshot_id(rq, id).await);
 }
 
-/// See [`Operation::SnapshotRemove`](super::Operation::SnapshotRemove).
+/// See [`Operation::SnapRemove`](crate::driver::rbd::format::operation::Operation::SnapRemove).
 pub(super) async fn remove_named(
-    layers: Layers<'_>,
+    task: Task<'_>,
     context: &mut WriteContext,
-    name: &[u8],
+    name: &SnapshotName,
 ) -> Result<Option<ParentSpec>, Error> {
     // An earlier attempt may have ended after it has moved the snapshot to the trash.
     let is_left_over = |snapshot: &&Snapshot| {
-        matches!(&snapshot.info.kind, SnapshotKind::Trash { original_name, .. } if original_name == name)
+        matches!(&snapshot.info.kind, SnapshotKind::Trash { original_name, original_type: 0 } if *original_name == name.name)
+            && name.kind == SnapshotKind::User
             && snapshot.info.child_count == 0
     };
-    let found =
-        find(layers.state, name).or_else(|| layers.state.snapshots().iter().find(is_left_over).cloned());
-    remove(layers, context, &found.ok_or(Errno::ENOENT)?).await
+    let found = find(task.state, name).or_else(|| task.state.snapshots().iter().find(is_left_over).cloned());
+    remove(task, context, &found.ok_or(Errno::ENOENT)?).await
 }
 
-/// See [`Operation::TrashRemove`](super::Operation::TrashRemove).
+/// See [`Operation::TrashRemove`](crate::driver::rbd::format::operation::Operation::TrashRemove).
 pub(super) async fn remove_from_trash(
-    layers: Layers<'_>,
+    task: Task<'_>,
     context: &mut WriteContext,
     id: u64,
 ) -> Result<Option<ParentSpec>, Error> {
-    match layers.state.snapshots().iter().find(|snapshot| snapshot.info.id == id && snapshot.info.is_orphan())
-    {
-        Some(snapshot) => remove(layers, context, snapshot).await,
+    match task.state.snapshots().iter().find(|snapshot| snapshot.info.id == id && snapshot.info.is_orphan()) {
+        Some(snapshot) => remove(task, context, snapshot).await,
         None => Ok(None),
     }
 }
 
 /// Removes a snapshot, and refreshes. Returns the parent's snapshot if that is an orphan now.
 async fn remove(
-    layers: Layers<'_>,
+    task: Task<'_>,
     context: &mut WriteContext,
     snapshot: &Snapshot,
 ) -> Result<Option<ParentSpec>, Error> {
     // After an error only the header knows how far the removal has come.
     let orphan =
-        remove_records(layers, context, snapshot).await.inspect_err(|_| layers.state.require_refresh())?;
-    layers.refresh.refresh(layers.rq, context).await.map(|()| orphan)
+        remove_records(task, context, snapshot).await.inspect_err(|_| task.state.require_refresh())?;
+    task.refresh.refresh(task.rq, context).await.map(|()| orphan)
 }
 
 async fn remove_records(
-    layers: Layers<'_>,
+    task: Task<'_>,
     context: &WriteContext,
     snapshot: &Snapshot,
 ) -> Result<Option<ParentSpec>, Error> {
-    let (Layers { rq, state, .. }, id) = (layers, snapshot.info.id);
+    let (Task { rq, state, .. }, id) = (task, snapshot.info.id);
     let (header, pool) = (state.header(), &state.data().pool);
     if snapshot.protection != Protection::Unprotected {
         return Err(Errno::EBUSY.into());
@@ -146,6 +145,10 @@ async fn remove_records(
         // Format 1 has no trash, and no client may open a snapshot whose data the OSDs are removing.
         header.call(rq, &format1::snap_remove(&snapshot.info.name)).await?;
         return Ok(pool.remove_snapshot_id(rq, id).await.map(|()| None)?);
+    }
+    if let SnapshotKind::Mirror(_) = snapshot.info.kind {
+        // In the trash the snapshot would not be known as a mirror snapshot any more.
+        mirror::remove_image_state(task, id).await?;
     }
     match header.call(rq, &calls::snapshot_trash_add(id)).await {
         // The snapshot is in the trash already, or the cluster is older than Mimic and has no trash for snapshots.
@@ -161,7 +164,7 @@ async fn remove_records(
         && !context.is_attached
         && !state.snapshots().iter().any(|other| other.info.id != id && has_parent(other));
     let orphan = if is_last_with_parent { detach_child(rq, header, context).await? } else { None };
-    remove_map(layers, context, snapshot).await?;
+    remove_map(task, context, snapshot).await?;
     pool.remove_snapshot_id(rq, id).await?;
     match header.call(rq, &calls::snapshot_remove(id)).await {
         Err(errno) if errno != Errno::ENOENT => Err(errno.into()),
@@ -170,8 +173,8 @@ async fn remove_records(
 }
 
 /// Removes the object map of a snapshot, after merging its record of changes into the next newer map.
-async fn remove_map(layers: Layers<'_>, context: &WriteContext, snapshot: &Snapshot) -> Result<(), Error> {
-    let (Layers { rq, state, .. }, id) = (layers, snapshot.info.id);
+async fn remove_map(task: Task<'_>, context: &WriteContext, snapshot: &Snapshot) -> Result<(), Error> {
+    let (Task { rq, state, .. }, id) = (task, snapshot.info.id);
     // Snapshots may have maps although the image's own could not be loaded.
     let (Kind::Format2(image), true) =
         (&state.header().kind, context.features.contains(Features::OBJECT_MAP))

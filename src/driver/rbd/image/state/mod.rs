@@ -7,7 +7,7 @@ mod context;
 
 pub(crate) use context::{ContextLock, ExclusiveGuard, Purpose, SharedGuard, WhenFull, WriteContext};
 
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::driver::rbd::cluster::header::Header;
@@ -31,6 +31,10 @@ pub(crate) struct ImageState {
     requests: Requests,
     /// The raw size in bytes.
     size: AtomicI64,
+    /// The raw size that a running shrink will leave; else `i64::MAX`.
+    size_limit: AtomicI64,
+    /// See [`ImageState::epoch`].
+    epoch: AtomicU64,
     /// All snapshots of all kinds, the oldest first.
     snapshots: Mutex<Arc<Vec<Snapshot>>>,
     is_writable: AtomicBool,
@@ -54,6 +58,8 @@ impl ImageState {
             context: ContextLock::new(context),
             requests: Requests::default(),
             size: AtomicI64::new(size),
+            size_limit: AtomicI64::new(i64::MAX),
+            epoch: AtomicU64::new(0),
             snapshots: Mutex::new(Arc::new(snapshots)),
             is_writable: AtomicBool::new(access == Access::Write),
             is_removed: AtomicBool::new(false),
@@ -86,14 +92,34 @@ impl ImageState {
         self.context.try_shared().filter(|_| self.header().readiness.is_ready())
     }
 
-    /// The raw size in bytes. It is constant while the caller has a guard.
+    /// The raw size in bytes, up to which the image may be written. It doesn't shrink while the caller has a guard.
     pub(crate) fn size(&self) -> i64 {
+        self.header_size().min(self.size_limit.load(Ordering::Acquire))
+    }
+
+    /// The raw size in bytes that the header has. It is larger than [`ImageState::size`] during a shrink.
+    pub(crate) fn header_size(&self) -> i64 {
         self.size.load(Ordering::Acquire)
+    }
+
+    /// Keeps writes below `limit` bytes during a shrink; `None` ends that. The caller has the exclusive guard to set a limit.
+    pub(crate) fn set_size_limit(&self, limit: Option<i64>) {
+        self.size_limit.store(limit.unwrap_or(i64::MAX), Ordering::Release);
+    }
+
+    /// Counts the events that void what a long operation has done so far: a new ownership of the lock, a rollback, a new object map.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.epoch.load(Ordering::Acquire)
+    }
+
+    /// Records such an event. The caller has the exclusive guard.
+    pub(crate) fn advance_epoch(&self) {
+        self.epoch.fetch_add(1, Ordering::AcqRel);
     }
 
     /// How many objects the image can have at its size.
     pub(crate) fn object_count(&self) -> u64 {
-        self.layout().object_count(u64::try_from(self.size()).unwrap_or(0))
+        self.layout().object_count(self.header_size().unsigned_abs())
     }
 
     /// Sets the size, and returns the old one. The caller has the exclusive guard.

@@ -40,6 +40,7 @@ impl Worker {
             if let Some(closing) = closing.take_if(|closing| self.may_end(closing)) {
                 self.image.state.owner().watcher.close();
                 watch_thread.recv().unwrap_or_default();
+                self.image.state.owner().requests.wait_for_threads();
                 drop(self);
                 drop(closing);
                 return;
@@ -144,6 +145,8 @@ impl Worker {
     /// before it notifies other clients, and before it waits for a request in flight, which may need the main loop.
     async fn inactivate(&self, rq: &Request, done: Sender<()>) {
         let Image { state, lock, cache, .. } = &*self.image;
+        // An operation for another client ends at its next step, and must not keep the guard from this job.
+        state.owner().requests.wait_for_operations();
         let is_settled = cache.wait_for_write_arounds(rq, None).await.is_ok()
             && cache.check_not_lost().is_ok()
             && WriteBack::wait_for_detached(cache, rq).await.is_ok();

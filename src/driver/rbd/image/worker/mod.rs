@@ -5,9 +5,10 @@
 //!
 //! An image has two threads as long as it is open. `qbr-rbd-watch` registers a lost watch again. `qbr-rbd-image` is the worker: it runs the
 //! jobs that wait for requests in flight, or for the cluster. They are two because the watch has to be registered again also while the worker
-//! waits for a write that no OSD answers.
+//! waits for a write that no OSD answers. A request of another client has a third one, `qbr-rbd-request`, while it is served.
 
 mod jobs;
+mod maintenance;
 mod watchdog;
 mod watcher;
 
@@ -115,7 +116,7 @@ impl Image {
     // DIVERGES: a write that has timed out must not be done after the next owner's. The C driver knows of none.
     pub(crate) fn inactivate(&self) -> Result<(), Error> {
         let owner = self.state.owner();
-        self.was_active.store(true, Ordering::Release);
+        self.node.was_active.store(true, Ordering::Release);
         owner.lock.set_wanted(false);
         let (done, released) = channel();
         owner.jobs.inactivate(done);
@@ -148,7 +149,7 @@ impl Image {
         if self.state.owner().jobs.refresh(TIMEOUT) {
             return Ok(());
         }
-        if !self.was_active.load(Ordering::Acquire) {
+        if !self.node.was_active.load(Ordering::Acquire) {
             return Err(Error::Open {
                 image,
                 what: "reading its header again",

@@ -7,15 +7,15 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
+use super::maintenance;
 use crate::backend::rados::{Ack, Watcher};
-use crate::driver::rbd::format::notify::{encode_response, Message};
-use crate::driver::rbd::image::state::ImageState;
+use crate::driver::rbd::format::notify::{encode_response, Message, Notification};
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::owner::lock::{Event, State as Lock};
 use crate::driver::rbd::refusal::Access;
 use crate::errno::Errno;
-use crate::host::{block_on, qemu};
+use crate::host::block_on;
 
 /// Receives the notifications of an image, as long as that is open.
 pub(super) struct Notifications(Weak<Image>);
@@ -48,10 +48,22 @@ impl Notifications {
 impl Watcher for Notifications {
     fn notified(&self, client: u64, message: &[u8], ack: Ack) {
         let Some(image) = self.0.upgrade() else { return };
-        let Image { state, refresh, was_active, .. } = &*image;
+        let (Image { state, refresh, .. }, was_active) = (&*image, &image.node.was_active);
         let owner = state.owner();
         // A message that can't be decoded may have been about a change.
-        match Message::decode(message).unwrap_or(Message::HeaderUpdate) {
+        let message =
+            match Notification::decode(message).unwrap_or(Notification::Message(Message::HeaderUpdate)) {
+                Notification::Message(message) => message,
+                // Only the owner of the lock answers a request.
+                _ if owner.lock.state() != Lock::Locked => return,
+                Notification::Request(id, operation) if owner.lock.is_serving() => {
+                    return answer(ack, maintenance::accept(Arc::clone(&image), id, operation));
+                }
+                Notification::Malformed => return answer(ack, Err(Errno::EINVAL)),
+                // The requester acquires the lock then, and does the work itself.
+                _ => return answer(ack, Err(Errno::ENOTSUP)),
+            };
+        match message {
             Message::HeaderUpdate if refresh.is_own_update(client) => {}
             Message::HeaderUpdate => {
                 was_active.store(false, Ordering::Release);
@@ -60,7 +72,7 @@ impl Watcher for Notifications {
             Message::RequestLock(from) => {
                 if owner.client() != Some(from) && owner.lock.state().answers_requests() {
                     owner.jobs.add(Job::Release);
-                    ack.send(encode_response(0));
+                    answer(ack, Ok(()));
                 }
             }
             // This includes a message of an earlier watch: no other node has this image open on this connection.
@@ -78,9 +90,6 @@ impl Watcher for Notifications {
                     owner.jobs.add(Job::Reacquire);
                 }
             }
-            Message::Flatten(_) => ack.send(decline(state, Some("flatten"))),
-            Message::Resize { .. } => ack.send(decline(state, Some("resize"))),
-            Message::Maintenance(_) | Message::Other(_) => ack.send(decline(state, None)),
             Message::Quiesce(request) => {
                 // With an exclusive lock only its owner makes a snapshot, and the release of the lock writes the cache back.
                 let may_write = state.access() == Access::Write && owner.lock.state() == Lock::Disabled;
@@ -102,19 +111,6 @@ impl Watcher for Notifications {
     }
 }
 
-/// The answer to a request for maintenance, which only the owner of the lock gives. After `ENOTSUP` the requester takes the lock and does the
-/// work itself. `needs_key` names an operation that destroys data if a requester without the key does it to an encrypted image.
-// DIVERGES: an encrypted image is neither flattened nor resized for another client.
-fn decline(state: &ImageState, needs_key: Option<&str>) -> Vec<u8> {
-    if state.owner().lock.state() != Lock::Locked {
-        return Vec::new();
-    }
-    let Some(operation) = needs_key.filter(|_| state.data().crypto.is_some()) else {
-        return encode_response(Errno::ENOTSUP.to_ret());
-    };
-    qemu::report_warning(&format!(
-        "rbd image '{}' is encrypted and in use, so 'rbd {operation}' was refused; run it with the passphrase when the image is closed",
-        state.header().text()
-    ));
-    encode_response(Errno::from_code(libc::EPERM).to_ret())
+fn answer(ack: Ack, result: Result<(), Errno>) {
+    ack.send(encode_response(result.map_or_else(Errno::to_ret, |()| 0)));
 }

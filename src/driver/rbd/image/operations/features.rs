@@ -1,0 +1,112 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Switching features on and off. Source: RBD format document, sections 20.1 and 20.2.
+//!
+//! The object maps are flagged as invalid while they come or go, so a crash between two steps misleads no client.
+
+use std::iter;
+
+use super::task::Task;
+use crate::backend::rados::WriteOp;
+use crate::driver::rbd::cluster::lookup::Kind;
+use crate::driver::rbd::error::{unless_gone, Error};
+use crate::driver::rbd::format::calls;
+use crate::driver::rbd::format::features::{Features, Flags};
+use crate::driver::rbd::format::names::ImageId;
+use crate::driver::rbd::format::notify::Message;
+use crate::driver::rbd::format::object_map::{ObjectMap, State};
+use crate::driver::rbd::image::state::WriteContext;
+use crate::driver::rbd::owner::lock::Event;
+use crate::driver::rbd::owner::object_map::INVALID;
+use crate::errno::Errno;
+
+/// These two are always switched together, as in librbd.
+const MAPS: Features = Features::OBJECT_MAP.union(Features::FAST_DIFF);
+/// The features that a user may switch on.
+const MUTABLE: Features = MAPS.union(Features::EXCLUSIVE_LOCK).union(Features::JOURNALING);
+
+/// Switches features on or off.
+///
+/// # Errors
+/// `EINVAL` for a feature that can't be switched, or that another one needs; `ENOTSUP` for journaling, which the requester then switches itself.
+pub(super) async fn update(task: Task<'_>, features: Features, enable: bool) -> Result<(), Error> {
+    let Task { rq, state, .. } = task;
+    let allowed = if enable { MUTABLE } else { MUTABLE.union(Features::DEEP_FLATTEN) };
+    let (Kind::Format2(image), true) = (&state.header().kind, allowed.contains(features)) else {
+        return Err(Errno::EINVAL.into());
+    };
+    if features.contains(Features::JOURNALING) {
+        return Err(Errno::ENOTSUP.into());
+    }
+    let mut guard = task.exclusive().await?;
+    let (old, features) =
+        (guard.features, if features.intersects(MAPS) { features.union(MAPS) } else { features });
+    let new = if enable { old.union(features) } else { old.without(features) };
+    if new.intersects(MUTABLE) && !new.contains(Features::EXCLUSIVE_LOCK) {
+        return Err(Errno::EINVAL.into());
+    }
+    let steps = async {
+        let (added, removed) = (new.without(old), old.without(new));
+        if added.union(removed).intersects(MAPS) {
+            replace_maps(task, &mut guard, image, enable).await?;
+        }
+        state.header().call(rq, &calls::set_features(new, added.union(removed))).await?;
+        if removed.intersects(MAPS) {
+            set_flags(task, Flags::default()).await?;
+        }
+        if removed.contains(Features::EXCLUSIVE_LOCK) && task.lock.unlock(rq, &mut guard).await {
+            state.owner().notify_lock(rq, Message::ReleasedLock).await;
+        }
+        if added.intersects(MAPS) {
+            return task.lock.load(rq, &mut guard).await;
+        }
+        task.refresh.refresh(rq, &mut guard).await
+    };
+    // After an error only the header knows whether there is a map to maintain. The next acquisition of the lock finds out.
+    steps.await.inspect_err(|_| {
+        state.require_refresh();
+        state.owner().transition(Event::Doubt);
+    })
+}
+
+/// Flags the maps of the image and of its snapshots as invalid, and then creates empty ones, or removes them.
+async fn replace_maps(
+    task: Task<'_>,
+    context: &mut WriteContext,
+    image: &ImageId,
+    create: bool,
+) -> Result<(), Error> {
+    let Task { rq, state, .. } = task;
+    set_flags(task, INVALID).await?;
+    state.advance_epoch();
+    if let Some(map) = context.map.take() {
+        map.unlock(state.owner(), rq).await;
+    }
+    let snapshots = state.snapshots();
+    let versions = snapshots.iter().map(|snapshot| (Some(snapshot.info.id), snapshot.info.size));
+    for (snapshot, size) in iter::once((None, state.header_size().unsigned_abs())).chain(versions) {
+        let object = image.object_map(snapshot);
+        if create {
+            let mut map = ObjectMap::default();
+            if !map.resize(state.layout().object_count(size), State::Absent) {
+                return Err(Errno::EINVAL.into());
+            }
+            state.header().change_object(rq, &object, WriteOp::new()?.write_full(&map.encode())).await?;
+        } else {
+            unless_gone(state.header().remove_object(rq, &object).await)?;
+        }
+    }
+    Ok(())
+}
+
+/// Sets the flags of the image and of all its snapshots.
+async fn set_flags(task: Task<'_>, flags: Flags) -> Result<(), Errno> {
+    let (rq, header) = (task.rq, task.state.header());
+    header.call(rq, &calls::set_flags(flags, INVALID)).await?;
+    for snapshot in task.state.snapshots().iter() {
+        // Without fast-diff other clients remove snapshots without the lock.
+        unless_gone(header.call(rq, &calls::set_snapshot_flags(snapshot.info.id, flags, INVALID)).await)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,64 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Flattening a clone beside the guest. Source: RBD format document, sections 19.4 and 22.6.
+//!
+//! While the parent is attached, no request removes an object with parent data. So an object that was copied up stays until the detach.
+
+use super::detach::detach_child;
+use super::task::Task;
+use crate::driver::rbd::error::{unless_gone, Error};
+use crate::driver::rbd::format::clones;
+use crate::driver::rbd::format::encryption::{header_size, restore_magic, Probe, START_SIZE};
+use crate::driver::rbd::format::features::Features;
+use crate::driver::rbd::format::records::ParentSpec;
+use crate::driver::rbd::image::chain::read_start;
+use crate::driver::rbd::image::state::WriteContext;
+use crate::errno::Errno;
+
+/// Copies the parents' data, and detaches the image. Returns the parent's snapshot if that is an orphan now.
+pub(super) async fn run(task: Task<'_>) -> Result<Option<ParentSpec>, Error> {
+    let Task { rq, state, chain, .. } = task;
+    if !task.exclusive().await?.is_attached {
+        return Err(Errno::EINVAL.into());
+    }
+    // DIVERGES: a clone with a key of its own is not flattened without that key; librbd destroys it.
+    if state.data().crypto.is_none() && own_luks_header(task).await?.is_some() {
+        return Err(Error::FlattenWithoutKey);
+    }
+    let objects = 0..state.layout().object_count(chain.overlap());
+    let copy = async |task: Task<'_>, context: &WriteContext, object| {
+        task.objects.copyup().materialize(task.rq, context, object).await
+    };
+    task.for_each_object(objects, copy).await?;
+    let mut guard = task.exclusive().await?;
+    // After an error only the header knows how far the detach has come.
+    let orphan = detach(task, &guard).await.inspect_err(|_| state.require_refresh())?;
+    task.refresh.refresh(rq, &mut guard).await.map(|()| orphan)
+}
+
+async fn detach(task: Task<'_>, context: &WriteContext) -> Result<Option<ParentSpec>, Error> {
+    let (rq, header) = (task.rq, task.state.header());
+    if let Some(mut luks) = own_luks_header(task).await? {
+        // Without a parent librbd only accepts the magic of LUKS. With a parent it accepts both, so this step comes first.
+        restore_magic(&mut luks);
+        task.objects.write_raw(rq, context, 0, &luks).await?;
+    }
+    let is_last_link = context.features.contains(Features::DEEP_FLATTEN)
+        || task.state.snapshots().iter().all(|snapshot| snapshot.parent_overlap.is_none());
+    let orphan = if is_last_link { detach_child(rq, header, context).await? } else { None };
+    unless_gone(header.call(rq, &clones::parent_detach()).await)?;
+    Ok(orphan)
+}
+
+/// The LUKS header of a clone that has a key of its own, without the key slots.
+async fn own_luks_header(task: Task<'_>) -> Result<Option<Vec<u8>>, Errno> {
+    let read =
+        async |length| read_start(task.rq, task.chain.ancestry().walk(task.state.data()), 0, length).await;
+    let start = read(START_SIZE).await?;
+    let probe = start.first_chunk().and_then(Probe::new).filter(|probe| probe.is_layer);
+    match probe.and_then(|probe| header_size(probe, &start)) {
+        Some(size) => read(size).await.map(Some),
+        None => Ok(None),
+    }
+}

@@ -1,0 +1,51 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Rebuilding the object map beside the guest. Source: RBD format document, section 20.3.
+//!
+//! The guest's writes update the map all the time, also an invalid one. So the rebuild only has to add the objects that exist already. It
+//! never marks an object as absent: a write may be about to create it.
+
+use super::task::Task;
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::features::Features;
+use crate::driver::rbd::image::state::WriteContext;
+use crate::errno::Errno;
+
+/// Looks at each object, stores the map, and flags it as valid.
+pub(super) async fn run(task: Task<'_>) -> Result<(), Error> {
+    let Task { rq, state, .. } = task;
+    let mut guard = task.exclusive().await?;
+    if !guard.features.contains(Features::OBJECT_MAP) {
+        return Err(Errno::EINVAL.into());
+    }
+    let Some(invalidations) = guard.map.as_ref().map(|map| map.invalidations()) else {
+        // The map could not be loaded with the lock. To load it begins a new epoch.
+        task.lock.load(rq, &mut guard).await?;
+        return Err(if guard.map.is_some() { Error::Again } else { Errno::EIO.into() });
+    };
+    drop(guard);
+    task.for_each_object(0..state.object_count(), verify).await?;
+    let mut guard = task.exclusive().await?;
+    let map = guard.map.as_ref().filter(|map| map.invalidations() == invalidations).ok_or(Error::Again)?;
+    map.commit_rebuild(state.owner(), rq, state.object_count())
+        .await
+        .inspect_err(|_| state.require_refresh())?;
+    task.refresh.refresh(rq, &mut guard).await
+}
+
+async fn verify(task: Task<'_>, context: &WriteContext, object: u64) -> Result<(), Error> {
+    let (rq, data) = (task.rq, task.state.data());
+    let map = context.map.as_ref().ok_or(Error::Again)?;
+    if !data.exists(rq, object).await? {
+        return Ok(());
+    }
+    let newest =
+        context.snap_context.ids().first().filter(|_| context.features.contains(Features::FAST_DIFF));
+    let is_clean = async || {
+        let Some(id) = newest else { return Ok(false) };
+        let then = data.at_snapshot(*id)?.version(rq, object).await?;
+        Ok(then.is_some() && then == data.version(rq, object).await?)
+    };
+    Ok(map.rebuild(rq, object, is_clean).await?)
+}

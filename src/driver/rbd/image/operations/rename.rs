@@ -1,0 +1,37 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Renaming an image. Source: RBD format document, section 9.4.
+
+use crate::backend::rados::WriteOp;
+use crate::driver::rbd::cluster::header::Header;
+use crate::driver::rbd::cluster::lookup::Kind;
+use crate::driver::rbd::error::{ignore, is_refusal, unless_gone, Error};
+use crate::driver::rbd::format::{directory, names};
+use crate::errno::Errno;
+use crate::host::Request;
+
+/// Gives an image another name. At every step one of the two names finds the image.
+pub(super) async fn run(rq: &Request, header: &Header, new: &[u8]) -> Result<(), Error> {
+    let Kind::Format2(id) = &header.kind else { return Err(Errno::EINVAL.into()) };
+    let (id, object) = (id.as_str().as_bytes(), names::id_object(new)?);
+    let old = header.lookup(rq).name_of(id).await?;
+    let call = directory::set_id(id);
+    header
+        .change_object(
+            rq,
+            &object,
+            WriteOp::new()?.create_exclusive().exec(call.class, call.method, &call.input),
+        )
+        .await?;
+    if let Err(errno) =
+        header.call_object(rq, names::DIRECTORY, &directory::dir_rename_image(&old, new, id)).await
+    {
+        if is_refusal(errno) {
+            ignore(header.remove_object(rq, &object).await);
+        }
+        return Err(errno.into());
+    }
+    unless_gone(header.remove_object(rq, &names::id_object(&old)?).await)?;
+    Ok(())
+}

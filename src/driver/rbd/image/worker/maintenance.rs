@@ -1,0 +1,93 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Serving the requests of other clients as the owner of the lock. Source: RBD format document, section 11.5.
+//!
+//! Each request gets a thread, as the worker has to write the cache back and to release the lock meanwhile. The operation ends with `ERESTART`
+//! at its next step when the lock goes, the node closes or the machine migrates. The requester then finds the new owner, or does the work itself.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::driver::rbd::cluster::run;
+use crate::driver::rbd::format::notify::{Message, Reply, RequestId};
+use crate::driver::rbd::format::operation::Operation;
+use crate::driver::rbd::image::Image;
+use crate::driver::rbd::owner::requests::{Admission, Ticket};
+use crate::errno::{Errno, ToErrno};
+use crate::host::{qemu, spawn_thread};
+
+/// How long the other clients have to acknowledge `AsyncComplete`, in milliseconds.
+const COMPLETE_TIMEOUT: u64 = 5000;
+/// How often that is sent while the requester's acknowledgement is missing. Later the requester asks again.
+const COMPLETE_ATTEMPTS: u32 = 3;
+/// The most lines about maintenance that a process logs in [`LOG_PERIOD`].
+const MAX_LINES: u32 = 60;
+const LOG_PERIOD: Duration = Duration::from_secs(60);
+
+/// Begins to serve a request, and returns the result for its acknowledgement. Does not block.
+pub(super) fn accept(image: Arc<Image>, id: RequestId, operation: Operation) -> Result<(), Errno> {
+    let mut ticket = match image.state.owner().requests.admit(id) {
+        Admission::Serve(ticket) => ticket,
+        Admission::Answer(result) => return result,
+    };
+    let started = spawn_thread("qbr-rbd-request", move || {
+        serve(&image, &mut ticket, &operation);
+        // The worker waits for the ticket, and has to drop the last reference.
+        drop(image);
+        drop(ticket);
+    });
+    // After `ENOTSUP` the requester acquires the lock, and does the work itself.
+    started.map_err(|_| Errno::ENOTSUP)
+}
+
+fn serve(image: &Image, ticket: &mut Ticket, operation: &Operation) {
+    let (header, request) = (image.state.header(), ticket.id());
+    let mut result = Ok(());
+    if ticket.is_running() {
+        let subject =
+            format!("rbd image '{}': {operation} for client.{}", header.text(), request.client.instance);
+        let begun = Instant::now();
+        log(&format!("{subject} begins"));
+        let outcome = run(async |rq| image.execute(rq, operation, Some(request)).await);
+        result = outcome.as_ref().map(drop).map_err(ToErrno::errno);
+        ticket.finish(result);
+        match outcome {
+            Ok(orphan) => {
+                if let Some((remove, orphan)) = image.node.remove_orphan.get().zip(orphan) {
+                    remove(orphan);
+                }
+                log(&format!("{subject} is done after {:.1} s", begun.elapsed().as_secs_f64()));
+            }
+            Err(error) if error.errno().code() == libc::ERESTART => {
+                log(&format!("{subject} is left to the next owner of the lock"));
+            }
+            Err(error) => log(&format!("{subject} has failed: {error}")),
+        }
+    }
+    let message = Message::AsyncComplete { request, result: result.map_or_else(Errno::to_ret, |()| 0) };
+    drop(run(async |rq| {
+        for _ in 0..COMPLETE_ATTEMPTS {
+            let answers = header.notify(rq, &message, COMPLETE_TIMEOUT).await;
+            if !Reply::decode(answers.bytes())?.timeouts.contains(&request.client) {
+                break;
+            }
+        }
+        Ok(())
+    }));
+}
+
+/// Logs a line, unless a script makes other clients send too many requests.
+fn log(line: &str) {
+    /// When the current period began, and how many lines it has had.
+    static PERIOD: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
+    let mut period = PERIOD.lock().unwrap_or_else(PoisonError::into_inner);
+    period.take_if(|(begun, _)| begun.elapsed() >= LOG_PERIOD);
+    let (_, lines) = period.get_or_insert_with(|| (Instant::now(), 0));
+    *lines = lines.saturating_add(1);
+    if *lines < MAX_LINES {
+        qemu::report_info(line);
+    } else if *lines == MAX_LINES {
+        qemu::report_info("rbd: further maintenance is not logged for up to a minute");
+    }
+}

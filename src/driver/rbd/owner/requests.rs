@@ -1,0 +1,166 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The requests of other clients that the lock's owner runs, or has run. No I/O. Source: RBD format document, section 11.5.
+//!
+//! A requester sends its request again when it hears nothing for a while, with the same id. The operation must not run twice then.
+
+use std::collections::{HashSet, VecDeque};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::driver::rbd::format::notify::RequestId;
+use crate::errno::Errno;
+
+/// How long a result is kept; as in librbd.
+const KEEP: Duration = Duration::from_secs(600);
+/// The most results that are kept.
+const MAX_RESULTS: usize = 1024;
+/// The most requests at a time. Each has a thread.
+const MAX_THREADS: usize = 64;
+
+/// The table of requests of one image.
+#[derive(Debug, Default)]
+pub(crate) struct Requests {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    running: HashSet<RequestId>,
+    /// The oldest first.
+    results: VecDeque<(RequestId, Instant, Result<(), Errno>)>,
+    /// How many [`Ticket`]s exist.
+    tickets: usize,
+}
+
+/// What to do with a request that has arrived.
+#[derive(Debug)]
+pub(crate) enum Admission {
+    /// Serve the request, on a thread.
+    Serve(Ticket),
+    /// Only acknowledge it with this result.
+    Answer(Result<(), Errno>),
+}
+
+/// Stands for the thread that serves a request, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Ticket {
+    requests: Arc<Requests>,
+    id: RequestId,
+    /// The operation has not run yet. Otherwise it has succeeded, and only the notification of that is repeated.
+    is_running: bool,
+}
+
+impl Requests {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Decides on a request that has arrived. Any thread; does not block.
+    pub(crate) fn admit(self: &Arc<Self>, id: RequestId) -> Admission {
+        let mut state = self.lock();
+        state.results.retain(|(_, ended, _)| ended.elapsed() < KEEP);
+        let result = state.results.iter().find(|(known, ..)| *known == id).map(|(.., result)| *result);
+        match result {
+            _ if state.running.contains(&id) => return Admission::Answer(Ok(())),
+            Some(Err(errno)) => return Admission::Answer(Err(errno)),
+            _ if state.tickets >= MAX_THREADS => return Admission::Answer(Err(Errno::EBUSY)),
+            // An answer of 0 only says that the operation has begun, so a success is notified again.
+            Some(Ok(())) => {}
+            None => {
+                state.running.insert(id);
+            }
+        }
+        state.tickets = state.tickets.saturating_add(1);
+        Admission::Serve(Ticket { requests: Arc::clone(self), id, is_running: result.is_none() })
+    }
+
+    /// Blocks until no operation runs.
+    pub(crate) fn wait_for_operations(&self) {
+        drop(self.changed.wait_while(self.lock(), |state| !state.running.is_empty()));
+    }
+
+    /// Blocks until all tickets are dropped.
+    pub(crate) fn wait_for_threads(&self) {
+        drop(self.changed.wait_while(self.lock(), |state| state.tickets > 0));
+    }
+}
+
+impl Ticket {
+    pub(crate) fn id(&self) -> RequestId {
+        self.id
+    }
+
+    /// Whether the operation still has to run.
+    pub(crate) fn is_running(&self) -> bool {
+        self.is_running
+    }
+
+    /// Records the result of the operation.
+    pub(crate) fn finish(&mut self, result: Result<(), Errno>) {
+        let mut state = self.requests.lock();
+        state.running.remove(&self.id);
+        self.is_running = false;
+        // After these two a requester tries again with the same id, and then the operation has to run again.
+        if !result.is_err_and(|errno| [libc::ERESTART, libc::ETIMEDOUT].contains(&errno.code())) {
+            if state.results.len() >= MAX_RESULTS {
+                state.results.pop_front();
+            }
+            state.results.push_back((self.id, Instant::now(), result));
+        }
+        self.requests.changed.notify_all();
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        let mut state = self.requests.lock();
+        if self.is_running {
+            state.running.remove(&self.id);
+        }
+        state.tickets = state.tickets.saturating_sub(1);
+        self.requests.changed.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::driver::rbd::format::notify::ClientId;
+
+    fn admit(requests: &Arc<Requests>, number: u64) -> Result<Ticket, Result<(), Errno>> {
+        match requests.admit(RequestId { client: ClientId { instance: 1, handle: 2 }, number }) {
+            Admission::Serve(ticket) => Ok(ticket),
+            Admission::Answer(result) => Err(result),
+        }
+    }
+
+    #[test]
+    fn request_that_comes_again_does_not_run_again() {
+        let requests = Arc::default();
+        let (mut good, mut bad) = (admit(&requests, 1).unwrap(), admit(&requests, 2).unwrap());
+        assert_eq!(admit(&requests, 1).unwrap_err(), Ok(()));
+        good.finish(Ok(()));
+        bad.finish(Err(Errno::EEXIST));
+        assert!(!admit(&requests, 1).unwrap().is_running());
+        assert_eq!(admit(&requests, 2).unwrap_err(), Err(Errno::EEXIST));
+    }
+
+    #[test]
+    fn request_that_was_interrupted_runs_again() {
+        let requests = Arc::default();
+        admit(&requests, 1).unwrap().finish(Err(Errno::from_code(libc::ERESTART)));
+        assert!(admit(&requests, 1).unwrap().is_running());
+        assert!(admit(&requests, 1).unwrap().is_running(), "a ticket that is dropped leaves nothing");
+    }
+
+    #[test]
+    fn too_many_requests_at_a_time_are_refused() {
+        let requests = Arc::default();
+        let tickets: Vec<_> = (0..100).map(|number| admit(&requests, number)).collect();
+        assert_eq!(tickets.iter().flatten().count(), MAX_THREADS);
+        assert_eq!(admit(&requests, 100).unwrap_err(), Err(Errno::EBUSY));
+    }
+}
