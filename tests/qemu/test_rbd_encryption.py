@@ -289,28 +289,30 @@ def node_says_how_it_is_encrypted_and_keeps_its_secret(t):
     check(PASSPHRASE not in json.dumps(found), found)
 
 
-def refused_beside_a_guest(t, *words):
-    """The tool has no passphrase here, so it must not do the work."""
-    key, content = [("luks", PASSPHRASE)], some_bytes(8 * MIB)
-    plain(t).load(spec(t, "parent"), content + bytes(8 * MIB))
-    plain(t).rbd("snap", "create", "--no-progress", spec(t, "parent") + "@s")
-    plain(t).rbd("clone", "--rbd-default-clone-format", "2", spec(t, "parent") + "@s", spec(t))
+def done_beside_a_guest(t, words, size, with_passphrase):
+    """The guest's node does the work with its key, and keeps the lock. `size` is what the disk has afterwards."""
     if t.cell.servers == "bookworm":
         raise Skip("librbd 16 gives a clone no key of its own")
+    key, content = [("luks", PASSPHRASE)], some_bytes(8 * MIB) + bytes(4 * MIB)
+    plain(t).load(spec(t, "parent"), content + bytes(4 * MIB))
+    clone(t, "parent", "a")
     encrypt(t, "a", "luks")
     secret = ("--object", f"secret,id=k,data={PASSPHRASE}")
     with Served(t, daemon_args=secret, encrypt={"format": "luks", "key-secret": "k"}) as guest:
-        guest.write(0, content[:4096])
+        guest.write(0, b"g" * 4096)
         guest.flush()
-        try:
-            plain(t).rbd(*words, "--no-progress", spec(t))
-            check(False, f"rbd {words[0]} was not refused")
-        except RuntimeError as error:
-            check("not permitted" in str(error), error)
-        check(f"'rbd {words[0]}' was refused" in guest.daemon.output(), guest.daemon.output())
-        compare(content, guest.read(0, len(content)), "the running guest")
-    compare(content + bytes(4 * MIB), read(t, c_cell(t), "a", key), "librbd at the next start")
+        content, lockers = (b"g" * 4096 + content[4096:])[:size], plain(t).rbd_json("lock", "ls", spec(t))
+        plain(t).rbd(*words, "--no-progress", *(["--encryption-passphrase-file", passphrase_file(t)] if with_passphrase else []), spec(t))
+        check(re.search(f"{words[0]}.* begins", guest.daemon.output()), guest.daemon.output())
+        check_equal(plain(t).rbd_json("lock", "ls", spec(t)), lockers)
+        compare(content, guest.read(0, size), "the running guest")
+    found = info(t)
+    check_equal((found["size"], "parent" in found), (size + FORMATS["luks"][1], words[0] != "flatten"))
+    compare(content, read(t, c_cell(t), "a", key), "librbd at the next start")
+    compare(content, read(t, t.cell, "a", key), "ours at the next start")
 
 
-cases("rbd_encryption", [(f"rbd {words[0]} without the passphrase is refused while the clone is in use", refused_beside_a_guest, *words)
-                         for words in (["flatten"], ["resize", "--allow-shrink", "-s", "8M"])], core=True)
+for is_given in (False, True):
+    cases("rbd_encryption", [(f"rbd {words[0]} {'with' if is_given else 'without'} the passphrase is done with the key of the clone's guest",
+                              done_beside_a_guest, words, size, is_given)
+                             for words, size in ((["flatten"], 12 * MIB), (["resize", "--allow-shrink", "-s", "7M"], 7 * MIB))], core=not is_given)

@@ -151,7 +151,7 @@ def removal_and_rollback_of_a_running_disk_are_refused(t):
 
 @test(core=True)
 def rollback_of_an_idle_disk_is_refused_after_a_snapshot_was_made(t):
-    """Who makes it gets the lock, and with it the node would look as if it were gone."""
+    """The node makes the snapshot and keeps the lock. A check of the object map takes the lock, and the node acquires it again."""
     ceph = plain(t)
     make(t, "a", 4 * MIB, ceph=ceph, wanted=DEFAULT)
 
@@ -162,6 +162,9 @@ def rollback_of_an_idle_disk_is_refused_after_a_snapshot_was_made(t):
         client.write(0, b"1" * 4096)
         ours = lockers()
         ceph.rbd("snap", "create", "--no-progress", f"{spec(t)}@s")
+        check(lockers() == ours, "the lock was given away")
+        refused(ceph, "snap", "rollback", "--no-progress", f"{spec(t)}@s")
+        ceph.rbd("object-map", "check", "--no-progress", spec(t))
         wait_for(lambda: lockers() == ours, 20, "the lock to be taken again")
         t.note(refused(ceph, "snap", "rollback", "--no-progress", f"{spec(t)}@s").strip()[-200:])
         check(client.read(0, 4096) == b"1" * 4096, "the disk has changed")
