@@ -45,6 +45,8 @@ impl Errno {
     pub const EDQUOT: Self = Self(libc::EDQUOT);
     /// No lock.
     pub const ENOLCK: Self = Self(libc::ENOLCK);
+    /// Operation canceled.
+    pub const ECANCELED: Self = Self(libc::ECANCELED);
 
     /// The error of a library call; a library that fails without a code gives `EIO`.
     #[must_use]

@@ -2,7 +2,10 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /* Encrypted images: whatever is done with them, no byte of the guest's or of a parent reaches the cluster as it is. */
 
+#include <unistd.h>
+
 #include "luks.h"
+#include "map.h"
 #include "operator.h"
 
 #define PARENT "parent"
@@ -551,6 +554,41 @@ TEST(rbd_luks1_clone_is_flattened_with_its_key)
 TEST(rbd_luks2_clone_is_flattened_with_its_key)
 {
     check_flatten(2);
+}
+
+/* Begins a flatten whose lanes all wait for their reads of the parent. */
+static struct order start_slow_flatten(BlockDriverState *bs)
+{
+    struct order order = order_flatten();
+
+    encrypted_clone(bs, 1, CEPH_EXCLUSIVE_LOCK);
+    write_at(bs, 0, BLOCK, 1);
+    ceph_mode(CEPH_READ, CEPH_WHEN_RELEASED);
+    CHECK_INT(order_send(&order), 0);
+    ceph_wait_for_held(1);
+    return order;
+}
+
+TEST(rbd_flatten_with_a_key_gets_a_final_result_before_the_lock_is_released)
+{
+    static const unsigned char request_lock[] = { 7, 1, 21, 0, 0, 0, 2, 0, 0, 0, 0x0f, 0x27, 0, 0, 0, 0, 0, 0, 77, 0, 0, 0, 0, 0, 0, 0, 0 };
+    BlockDriverState bs = { 0 };
+    struct order order = start_slow_flatten(&bs);
+
+    ceph_log_clear();
+    CHECK_INT(ceph_tell(ceph_header(IMAGE), request_lock, sizeof(request_lock)), 1);
+    /* The release waits for the objects in flight. Until it does, further ones begin. */
+    while (ceph_lock_holder(IMAGE) && ceph_held()) {
+        usleep(20000);
+        ceph_release_all();
+    }
+    ceph_mode(CEPH_READ, CEPH_ON_THREAD);
+    ceph_release_all();
+    CHECK_INT(order_result(&order, 1), -ECANCELED);
+    close_encrypted(&bs);
+    /* AsyncComplete has 38 bytes. */
+    check_order("notify rbd_header.a 38", "unlock");
+    CHECK(ceph_image_overlap(IMAGE));
 }
 
 TEST(rbd_clone_with_a_key_of_its_own_is_not_flattened_without_the_key)

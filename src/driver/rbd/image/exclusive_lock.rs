@@ -365,6 +365,7 @@ impl ExclusiveLock {
     pub(super) async fn unlock(&self, rq: &Request, context: &mut WriteContext) -> bool {
         let owner = self.owner();
         owner.transition(Event::Release);
+        owner.complete_requests_with_key(rq).await;
         let timed_out = self.objects.sender().wait_for_timed_out(rq).await;
         if let Some(map) = context.map.take_if(|_| timed_out.is_ok()) {
             // As in `post_acquire`, slow steps run while the cookie is unlocked.

@@ -245,6 +245,14 @@ impl Owner {
         }
     }
 
+    /// Gives a final result to each requester that must not do its operation itself. Call this before the lock is released.
+    pub(crate) async fn complete_requests_with_key(&self, rq: &Request) {
+        for (request, result) in self.requests.results_before_release() {
+            let result = result.map_or_else(Errno::to_ret, |()| 0);
+            drop(self.header.notify(rq, &Message::AsyncComplete { request, result }, NOTIFY_TIMEOUT).await);
+        }
+    }
+
     /// The id by which the image's other clients know this client; `None` without a watch.
     pub(crate) fn client(&self) -> Option<ClientId> {
         self.watcher.handle().map(|watch| self.header.client(watch))

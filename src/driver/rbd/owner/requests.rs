@@ -4,6 +4,9 @@
 //! The requests of other clients that the lock's owner runs, or has run. No I/O. Source: RBD format document, section 11.5.
 //!
 //! A requester sends its request again when it hears nothing for a while, with the same id. The operation must not run twice then.
+//!
+//! A requester that sees the lock go does the work itself, unless it has a result by then. It may have no key. So a request that needs the
+//! image's key always gets a final result, before the lock is released.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -18,6 +21,9 @@ const KEEP: Duration = Duration::from_secs(600);
 const MAX_RESULTS: usize = 1024;
 /// The most requests at a time. Each has a thread.
 const MAX_THREADS: usize = 64;
+/// The result of an interrupted operation that needs the image's key. Unlike `ERESTART` it is final.
+// DIVERGES: librbd leaves such an operation to the requester, which destroys data if it has no key.
+const CANCELED: Errno = Errno::ECANCELED;
 
 /// The table of requests of one image.
 #[derive(Debug, Default)]
@@ -31,8 +37,14 @@ struct State {
     running: HashSet<RequestId>,
     /// The oldest first.
     results: VecDeque<(RequestId, Instant, Result<(), Errno>)>,
-    /// How many [`Ticket`]s exist.
-    tickets: usize,
+    /// The request of each [`Ticket`], and whether its operation needs the image's key.
+    tickets: Vec<(RequestId, bool)>,
+}
+
+impl State {
+    fn result(&self, id: RequestId) -> Option<Result<(), Errno>> {
+        self.results.iter().find(|(known, ..)| *known == id).map(|(.., result)| *result)
+    }
 }
 
 /// What to do with a request that has arrived.
@@ -49,6 +61,7 @@ pub(crate) enum Admission {
 pub(crate) struct Ticket {
     requests: Arc<Requests>,
     id: RequestId,
+    needs_key: bool,
     /// The operation has not run yet. Otherwise it has succeeded, and only the notification of that is repeated.
     is_running: bool,
 }
@@ -59,22 +72,30 @@ impl Requests {
     }
 
     /// Decides on a request that has arrived. Any thread; does not block.
-    pub(crate) fn admit(self: &Arc<Self>, id: RequestId) -> Admission {
+    pub(crate) fn admit(self: &Arc<Self>, id: RequestId, needs_key: bool) -> Admission {
         let mut state = self.lock();
         state.results.retain(|(_, ended, _)| ended.elapsed() < KEEP);
-        let result = state.results.iter().find(|(known, ..)| *known == id).map(|(.., result)| *result);
+        let result = state.result(id);
         match result {
             _ if state.running.contains(&id) => return Admission::Answer(Ok(())),
             Some(Err(errno)) => return Admission::Answer(Err(errno)),
-            _ if state.tickets >= MAX_THREADS => return Admission::Answer(Err(Errno::EBUSY)),
+            _ if state.tickets.len() >= MAX_THREADS => return Admission::Answer(Err(Errno::EBUSY)),
             // An answer of 0 only says that the operation has begun, so a success is notified again.
             Some(Ok(())) => {}
             None => {
                 state.running.insert(id);
             }
         }
-        state.tickets = state.tickets.saturating_add(1);
-        Admission::Serve(Ticket { requests: Arc::clone(self), id, is_running: result.is_none() })
+        state.tickets.push((id, needs_key));
+        Admission::Serve(Ticket { requests: Arc::clone(self), id, needs_key, is_running: result.is_none() })
+    }
+
+    /// The results that have to be notified before the lock is released: those of the requests that need the image's key, and whose requesters
+    /// may still wait. An operation that has not ended has `ECANCELED`.
+    pub(crate) fn results_before_release(&self) -> Vec<(RequestId, Result<(), Errno>)> {
+        let state = self.lock();
+        let with_key = state.tickets.iter().filter(|(_, needs_key)| *needs_key);
+        with_key.map(|(id, _)| (*id, state.result(*id).unwrap_or(Err(CANCELED)))).collect()
     }
 
     /// Blocks until no operation runs.
@@ -84,7 +105,7 @@ impl Requests {
 
     /// Blocks until all tickets are dropped.
     pub(crate) fn wait_for_threads(&self) {
-        drop(self.changed.wait_while(self.lock(), |state| state.tickets > 0));
+        drop(self.changed.wait_while(self.lock(), |state| !state.tickets.is_empty()));
     }
 }
 
@@ -98,8 +119,12 @@ impl Ticket {
         self.is_running
     }
 
-    /// Records the result of the operation.
-    pub(crate) fn finish(&mut self, result: Result<(), Errno>) {
+    /// Records the result of the operation, and returns the one for the requester.
+    pub(crate) fn finish(&mut self, result: Result<(), Errno>) -> Result<(), Errno> {
+        let result =
+            result.map_err(
+                |errno| if self.needs_key && errno.code() == libc::ERESTART { CANCELED } else { errno },
+            );
         let mut state = self.requests.lock();
         state.running.remove(&self.id);
         self.is_running = false;
@@ -111,6 +136,7 @@ impl Ticket {
             state.results.push_back((self.id, Instant::now(), result));
         }
         self.requests.changed.notify_all();
+        result
     }
 }
 
@@ -120,7 +146,9 @@ impl Drop for Ticket {
         if self.is_running {
             state.running.remove(&self.id);
         }
-        state.tickets = state.tickets.saturating_sub(1);
+        if let Some(index) = state.tickets.iter().position(|ticket| *ticket == (self.id, self.needs_key)) {
+            state.tickets.swap_remove(index);
+        }
         self.requests.changed.notify_all();
     }
 }
@@ -131,7 +159,7 @@ mod tests {
     use crate::driver::rbd::format::notify::ClientId;
 
     fn admit(requests: &Arc<Requests>, number: u64) -> Result<Ticket, Result<(), Errno>> {
-        match requests.admit(RequestId { client: ClientId { instance: 1, handle: 2 }, number }) {
+        match requests.admit(RequestId { client: ClientId { instance: 1, handle: 2 }, number }, false) {
             Admission::Serve(ticket) => Ok(ticket),
             Admission::Answer(result) => Err(result),
         }
@@ -142,8 +170,8 @@ mod tests {
         let requests = Arc::default();
         let (mut good, mut bad) = (admit(&requests, 1).unwrap(), admit(&requests, 2).unwrap());
         assert_eq!(admit(&requests, 1).unwrap_err(), Ok(()));
-        good.finish(Ok(()));
-        bad.finish(Err(Errno::EEXIST));
+        good.finish(Ok(())).unwrap();
+        bad.finish(Err(Errno::EEXIST)).unwrap_err();
         assert!(!admit(&requests, 1).unwrap().is_running());
         assert_eq!(admit(&requests, 2).unwrap_err(), Err(Errno::EEXIST));
     }
@@ -151,7 +179,7 @@ mod tests {
     #[test]
     fn request_that_was_interrupted_runs_again() {
         let requests = Arc::default();
-        admit(&requests, 1).unwrap().finish(Err(Errno::from_code(libc::ERESTART)));
+        admit(&requests, 1).unwrap().finish(Err(Errno::from_code(libc::ERESTART))).unwrap_err();
         assert!(admit(&requests, 1).unwrap().is_running());
         assert!(admit(&requests, 1).unwrap().is_running(), "a ticket that is dropped leaves nothing");
     }

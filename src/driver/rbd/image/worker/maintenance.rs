@@ -5,6 +5,7 @@
 //!
 //! Each request gets a thread, as the worker has to write the cache back and to release the lock meanwhile. The operation ends with `ERESTART`
 //! at its next step when the lock goes, the node closes or the machine migrates. The requester then finds the new owner, or does the work itself.
+//! A flatten or a resize of an encrypted image ends with `ECANCELED` instead, as the requester may have no key.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -27,7 +28,9 @@ const LOG_PERIOD: Duration = Duration::from_secs(60);
 
 /// Begins to serve a request, and returns the result for its acknowledgement. Does not block.
 pub(super) fn accept(image: Arc<Image>, id: RequestId, operation: Operation) -> Result<(), Errno> {
-    let mut ticket = match image.state.owner().requests.admit(id) {
+    let needs_key = image.state.data().crypto.is_some()
+        && matches!(operation, Operation::Flatten | Operation::Resize { .. });
+    let mut ticket = match image.state.owner().requests.admit(id, needs_key) {
         Admission::Serve(ticket) => ticket,
         Admission::Answer(result) => return result,
     };
@@ -50,14 +53,16 @@ fn serve(image: &Image, ticket: &mut Ticket, operation: &Operation) {
         let begun = Instant::now();
         log(&format!("{subject} begins"));
         let outcome = run(async |rq| image.execute(rq, operation, Some(request)).await);
-        result = outcome.as_ref().map(drop).map_err(ToErrno::errno);
-        ticket.finish(result);
+        result = ticket.finish(outcome.as_ref().map(drop).map_err(ToErrno::errno));
         match outcome {
             Ok(orphan) => {
                 if let Some((remove, orphan)) = image.node.remove_orphan.get().zip(orphan) {
                     remove(orphan);
                 }
                 log(&format!("{subject} is done after {:.1} s", begun.elapsed().as_secs_f64()));
+            }
+            Err(_) if result.is_err_and(|errno| errno.code() == libc::ECANCELED) => {
+                log(&format!("{subject} is canceled, as the lock goes and the requester may have no key"));
             }
             Err(error) if error.errno().code() == libc::ERESTART => {
                 log(&format!("{subject} is left to the next owner of the lock"));
