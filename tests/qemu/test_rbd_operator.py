@@ -5,48 +5,18 @@ QBR_CRASHES is how many programs are killed in the middle of a copyup.
 """
 
 import concurrent.futures
-import contextlib
 import json
 import os
 import random
-import subprocess
 import time
 
 from lib import nbd
-from lib.cell import TOP, Tree, spawn
 from lib.harness import check, check_equal, test
-from lib.model import Mismatch
 from lib.rbd import BITS, MIB, POOL, Served, info, make, plain, some_bytes, spec
 from lib.rbd_lock import DEFAULT
+from lib.rbd_operator import BLOCK, OBJECT, check_data, far_away, librbd
 
-OBJECT, BLOCK = 64 << 10, 4096
 CRASHES = int(os.environ.get("QBR_CRASHES", "6"))
-
-
-def check_data(condition, text):
-    """A check that a second run does not excuse."""
-    if not condition:
-        raise Mismatch(text)
-
-
-@contextlib.contextmanager
-def librbd(t):
-    """A function that has lib/librbd_client.py do something."""
-    ceph, script = plain(t), os.path.join(TOP, "tests", "qemu", "lib", "librbd_client.py")
-    argv = Tree.get(ceph.suite).argv(t.work, ceph.env, ["python3", "-I", script, POOL])
-    with spawn(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
-        def call(*words):
-            print(json.dumps(words), file=client.stdin, flush=True)
-            return json.loads(client.stdout.readline())
-
-        yield call
-
-
-def far_away(t, seconds):
-    """The cell, with that round trip to the cluster."""
-    done = t.stock.run("gcc", "-O2", "-shared", "-fPIC", "-pthread", "-o", t.path("latency.so"), os.path.join(TOP, "tests", "backends", "latency", "latency.c"))
-    check(done.status == 0, done)
-    return t.cell.behind("env", f"LD_PRELOAD={t.path('latency.so')}", f"LATENCY_US={int(seconds * 1e6)}")
 
 
 def make_parent(t, objects):

@@ -10,10 +10,18 @@ import hashlib
 import itertools
 import json
 import os
+import random
 import sys
+import zlib
 
 import rados
 import rbd
+
+BLOCK = 4096
+# The images that stay open; the watch of spy(), and the clients that have told it of their acquisitions of the lock.
+kept, spied = {}, {"watch": None, "owners": []}
+# The LUKS header that all encrypted images get, so that they have the same key.
+header = []
 
 
 def clone(parent, name, snapshots, features):
@@ -55,7 +63,147 @@ def snapshot_and_digest(name, snapshot):
     return digest(name, snapshot)
 
 
+def snapshot_and_stay(name, snapshot):
+    """As a backup agent does, which keeps the image open."""
+    kept[name] = rbd.Image(pool, name)
+    kept[name].create_snap(snapshot)
+
+
+def roll_back(name, snapshot):
+    """Through the image that has stayed open. 0, or the errno."""
+    with kept.pop(name) as image:
+        try:
+            image.rollback_to_snap(snapshot)
+        except rbd.OSError as error:
+            return error.errno
+    return 0
+
+
+def enter_new_pool(name):
+    """All further calls work in a new pool."""
+    global pool
+    cluster.create_pool(name)
+    pool = cluster.open_ioctx(name)
+    rbd.RBD().pool_init(pool, False)
+
+
+def create(name, size, features, pieces, data_pool=None, order=16):
+    """Make an image. A piece is an offset, a length, and the seed of its random bytes; None writes zeroes."""
+    rbd.RBD().create(pool, name, size, order=order, old_format=False, features=features, data_pool=data_pool)
+    write(name, pieces)
+
+
+def write(name, pieces, passphrase=None):
+    with opened(name, passphrase) as image:
+        for offset, length, seed in pieces:
+            image.write(bytes(length) if seed is None else random.Random(seed).randbytes(length), offset)
+
+
+def snapshot(name, snapshot_name):
+    with rbd.Image(pool, name) as image:
+        image.create_snap(snapshot_name)
+
+
+def encrypt(name, passphrase):
+    """Format an image with LUKS1. Returns the length of the header."""
+    if header:
+        with rbd.Image(pool, name) as image:
+            return image.write(header[0], 0)
+    with rbd.Image(pool, name) as image:
+        size = image.size()
+        image.encryption_format(rbd.RBD_ENCRYPTION_FORMAT_LUKS1, passphrase)
+    with opened(name, passphrase) as image:
+        length = size - image.size()
+    with rbd.Image(pool, name) as image:
+        header.append(image.read(0, length))
+    return length
+
+
+def opened(name, passphrase, **how):
+    image = rbd.Image(pool, name, **how)
+    if passphrase:
+        image.encryption_load(rbd.RBD_ENCRYPTION_FORMAT_LUKS1, passphrase)
+    return image
+
+
+def checksums(name, passphrase, snapshot_id=None, image_id=None):
+    """The CRC-32 of each block of an image; None if the image can't be read."""
+    try:
+        with opened(None if image_id else name, passphrase, image_id=image_id, read_only=True) as image:
+            image.set_snap_by_id(snapshot_id)
+            data = memoryview(image.read(0, image.size()))
+    except rbd.Error:
+        return None
+    return [zlib.crc32(data[at:at + BLOCK]) for at in range(0, len(data), BLOCK)]
+
+
+def object_sizes(name, data_pool=None):
+    """The size of each data object, by its number."""
+    with rbd.Image(pool, name, read_only=True) as image:
+        prefix = image.block_name_prefix() + "."
+    data = cluster.open_ioctx(data_pool) if data_pool else pool
+    return sorted((int(one.key[len(prefix):], 16), data.stat(one.key)[0]) for one in data.list_objects() if one.key.startswith(prefix))
+
+
+def spy(name):
+    """Watch an image's header for AcquiredLock, or with None stop that. Returns the image's id."""
+    def notified(_notify, client, _watch, message):
+        if message and message[6:10] == bytes(4):
+            spied["owners"].append(f"client.{client}")
+
+    if name is None:
+        watch, spied["watch"] = spied["watch"], None
+        return watch and watch.close()
+    with rbd.Image(pool, name, read_only=True) as image:
+        spied["watch"] = pool.watch(f"rbd_header.{image.id()}", notified)
+        return image.id()
+
+
+def new_owners():
+    """The clients that have acquired the lock since the last call."""
+    owners, spied["owners"] = spied["owners"], []
+    return owners
+
+
+def lockers(image_id):
+    with rbd.Image(pool, image_id=image_id, read_only=True) as image:
+        return [client for client, _, _ in (image.list_lockers() or {"lockers": []})["lockers"]]
+
+
+def describe(image_id):
+    """What the cluster knows of an image but for its data and its lock, without the names and times that differ from run to run."""
+    def of_snapshot(image, one):
+        image.set_snap_by_id(one["id"])
+        mirror = {key: one["mirror"][key] for key in ("state", "complete")} if "mirror" in one else None
+        is_users = one["namespace"] == rbd.RBD_SNAP_NAMESPACE_TYPE_USER
+        return {"id": one["id"], "kind": one["namespace"], "size": one["size"], "flags": image.flags(), "mirror": mirror,
+                "name": is_users and one["name"], "protected": is_users and image.is_protected_snap(one["name"]),
+                "overlap": image.overlap(), "children": sorted(child["image"] for child in image.list_children2())}
+
+    def snapshots(image):
+        return [of_snapshot(image, one) for one in list(image.list_snaps())]
+
+    found = {"images": sorted(rbd.RBD().list(pool)), "trash": sorted(one["name"] for one in rbd.RBD().trash_list(pool))}
+    with rbd.Image(pool, image_id=image_id, read_only=True) as image:
+        found |= {"size": image.size(), "features": image.features(), "op features": image.op_features(), "flags": image.flags(),
+                  "overlap": image.overlap(), "metadata": dict(image.metadata_list()), "limit": image.get_snap_limit(),
+                  "group": image.group()["name"], "mirroring": [image.mirror_image_get_info()[key] for key in ("state", "primary")]}
+        found["snapshots"] = snapshots(image)
+    if "parent" in found["images"]:
+        with rbd.Image(pool, "parent", read_only=True) as image:
+            found["snapshots of the parent"] = snapshots(image)
+    names = sorted(one.key for one in pool.list_objects() if image_id in one.key and not one.key.startswith("rbd_data."))
+    found["objects"] = [name.split(".")[0] for name in names]
+    found["mirror states"] = [pool.read(name, 1 << 20).hex() for name in names if name.startswith("rbd_mirror_snapshot.")]
+    return found
+
+
+def remove_pool():
+    cluster.delete_pool(pool.name)
+
+
 with rados.Rados(conffile=os.environ["CEPH_CONF"], conf={"rbd_default_clone_format": "2"}) as cluster, cluster.open_ioctx(sys.argv[1]) as pool:
     for line in sys.stdin:
         function, *arguments = json.loads(line)
         print(json.dumps(globals()[function](*arguments)), flush=True)
+    spy(None)

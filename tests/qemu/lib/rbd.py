@@ -96,7 +96,7 @@ def url(t, name="a", pool=POOL, ceph=None, **options):
 def node(t, name="a", node="r", pool=POOL, ceph=None, **more):
     """Arguments of blockdev-add."""
     pool, _, space = pool.partition("/")
-    return (ceph or plain(t)).node(t.image(name), pool, node, **({"namespace": space} if space else {}), **more)
+    return (ceph or plain(t)).node(t.image(name), pool, node, **({"namespace": space} if space else {})) | more
 
 
 def exported(t, name="a", pool=POOL, ceph=None):
