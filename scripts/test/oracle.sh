@@ -7,7 +7,8 @@
 # --short: about a minute, all combinations, for make check-all. Default: 577,000 operations, 3,850 in each of 150 trials. --self-check:
 # the C driver against itself, with some of its requests spoiled too, which has to be found. --erasure: images with their data in an
 # erasure-coded pool, on three OSDs with BlueStore. --features default: images as rbd create makes them, with the exclusive lock
-# and the object map; clients are killed, too, and the rbd tool changes the images meanwhile. --clones: images with up to 17 parents, of
+# and the object map; clients are killed, too, and the rbd tool changes the images meanwhile, also through our driver
+# as the owner of the lock (--maintenance says how often). --clones: images with up to 17 parents, of
 # both clone formats. --encrypted: images with LUKS1 or LUKS2, of format 2, neither striped nor clones: Debian 12's librbd, which the C
 # driver uses, can't read all that it writes to those. Without --features or --combo there are three runs: with the feature layering alone,
 # with all of those, and with clones (not if they are encrypted). The latter two are of format 2 only, in parts that each have a cluster

@@ -18,8 +18,6 @@ KNOWN = (
     ("a write of nothing beyond the end", "makes the image longer with the C driver; none is sent"),
     ("object maps after a rollback, until the next snapshot", "ours says of every object that it has changed, as it may differ from a newer "
      "snapshot; librbd copies the snapshot's map, and its differences to newer snapshots may lack an object"),
-    ("object maps after rbd flatten of Ceph 18.2.5 or newer, until the next snapshot", "with the C driver its own librbd 16 flattens the image, "
-     "and leaves objects alone that exist; with ours the tool does it, and marks those as changed, too"),
     ("rbd object-map check: marked as 1, but should be 3", "librbd itself says that an object has changed also for zeroes behind the end of that "
      "object, which change nothing; too much is harmless, and that it is never too little is compared with the model"),
     ("rbd object-map check: marked as 3, but should be 1", "librbd of its own map, in an image that it has rolled back (see above)"),
@@ -34,7 +32,8 @@ KNOWN = (
      "they may be shorter, or missing"),
     ("encrypted images: zeroes that the block layer must not write itself", "ours refuses them, as librbd would read garbage"),
     ("encrypted images: their size", "librbd 16 counts the header when it changes the size, but not when it tells it; the C driver is asked for "
-     "as much more, also before it writes behind the end"),
+     "as much more, also before it writes behind the end. Ours takes the size in a request as librbd 18 means it, so it does not have the "
+     "lock then"),
     ("encrypted images: block status", "with fast-diff librbd 16 does not count the header, and so tells it for another place; it is compared "
      "with what is there"),
     ("encrypted images: striping", "librbd encrypts what it writes to an object as if it were one piece of the image, and can't read it in "

@@ -113,15 +113,17 @@ class Cloned:
         return not info.get("parent", {}).get("overlap")
 
     def _flatten(self):
-        """The rbd tool copies all that the images still take from their parents, while they are in use."""
+        """`rbd flatten` copies all that the images still take from their parents, while they are in use."""
         if self._flatten_spoils_snapshots():
             return
         self.log.append((self.steps, "rbd", self.deeds.step("flatten")))
+        for side in self._active():
+            # The owner of the lock does the work. The tool itself marks objects as changed that exist already, since Ceph 18.2.5.
+            self._take_lock(side)
         self._settle()
         for image in self.images:
             self.setup.tool("flatten", self.setup.spec(self.combo, image.name), "--no-progress")
         self.flattened = True
-        self._maps_after("flatten", None)
         self.dirty |= set(range(self.layout.object_count(self.model.size)))
 
     def _differ_in_size(self, ours, c, model):

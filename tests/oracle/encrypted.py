@@ -127,9 +127,18 @@ class Encrypted:
     def _extra_of(self, side):
         return self.extra if side.worker.has_librbd else 0
 
+    def _prepare_resize(self, side):
+        """What a driver has to be asked for beyond the disk's size. librbd 16 must not send such a size to ours, which would add the header
+        again; so ours releases the lock."""
+        extra, ours = self._extra_of(side), self.sides[0]
+        if extra and self.locked and self.kind == "turns" and ours.is_open and not ours.worker.has_librbd:
+            for flags in (0, hands.WRITABLE):
+                self._expect(ours, "a reopen that releases the lock", ours.worker.call(hands.REOPEN, flags=flags)[0], 0)
+        return extra
+
     def _set_size(self, side, size, flags=0):
         """Has a driver give the disk `size` bytes; its answer."""
-        extra = self._extra_of(side)
+        extra = self._prepare_resize(side)
         return side.worker.call(hands.TRUNCATE, size + extra, flags=hands.DIRECT if extra else flags)
 
     def _make_room(self, side, parts):

@@ -6,6 +6,7 @@ import os
 import select
 import struct
 import subprocess
+import time
 
 (HELLO, OPEN, CLOSE, LENGTH, READ, WRITE, ZEROES, DISCARD, FLUSH, TRUNCATE, SNAP_CREATE, SNAP_DELETE, SNAP_GOTO, SNAP_LIST,
  STATUS, INVALIDATE, REOPEN, INFO, CREATE, BATCH) = range(20)
@@ -61,6 +62,16 @@ class Worker:
     def last_words(self):
         with open(self.log, "rb") as stream:
             return b"\n".join(stream.read().splitlines()[-8:]).decode(errors="replace")
+
+    def wait_for_log(self, start, text, seconds):
+        """Whether the worker prints `text` behind the byte `start` of its log, within that time."""
+        until = time.monotonic() + seconds
+        with open(self.log, "rb") as stream:
+            while text not in os.pread(stream.fileno(), 1 << 16, start):
+                if time.monotonic() >= until:
+                    return False
+                time.sleep(0.0005)
+        return True
 
     def _send(self, data):
         try:

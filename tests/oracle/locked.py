@@ -30,6 +30,10 @@ class Locked:
         # Maps that librbd has copied for a rollback, or that come from such a one: those may call unchanged what has changed.
         self.copied = set()
         self.kills = self.tools = 0
+        # Operations of the tool beside writes, and how many of them a kill has ended in the middle.
+        self.maintained = self.interrupted = 0
+        # How many lines about errors of the maps were looked at.
+        self.known_errors = {}
 
     def _extra(self):
         """Instead of a usual step, now and then; whether it was done."""
@@ -40,6 +44,8 @@ class Locked:
             self._kill()
         elif chance < KILL + TOOL:
             self._tool()
+        elif chance < KILL + TOOL + self.setup.maintenance and self.turn == 0 and self.model.size:
+            self._maintain()
         else:
             return False
         self.steps += 1
@@ -104,8 +110,6 @@ class Locked:
 
     def _maps_after(self, kind, name, by=None):
         """What becomes of the known differences: `kind` of step on the snapshot `name`; `by` which side, None for the tool."""
-        if kind == "flatten" and self._flatten_marks_all():
-            self.overstated.add(None)
         if kind == "goto":
             self.overstated.add(None)
             if self.kind == "twins" or by is not self.sides[0] or self.sides[0].worker.has_librbd:
@@ -122,16 +126,12 @@ class Locked:
                 known.discard(name)
                 known.add(after[0] if after else None)
 
-    def _flatten_marks_all(self):
-        """Whether the rbd tool marks every object as changed that it finds when it flattens an image: since 18.2.5 it does."""
-        version = self.setup.tool("--version").split()[2]
-        return tuple(int(part) for part in version.split(".")) >= (18, 2, 5)
-
-    def _check_by_tool(self, image):
-        """librbd's own look at the maps marks those that are wrong."""
-        if not self.locked or self.broken:
-            return
-        spec = self.setup.spec(self.combo, image.name)
+    def _check_by_tool(self, image, after_kill=False):
+        """librbd's own look at the maps marks those that are wrong. `after_kill`: a map may be flagged as invalid already. Returns whether
+        a map is flagged now, for a harmless reason."""
+        if not self.locked or self.broken and not after_kill:
+            return False
+        spec, is_flagged = self.setup.spec(self.combo, image.name), False
         for name in [None, *self.snapshots]:
             self.setup.tool("object-map", "check", spec if name is None else f"{spec}@{name}", "--no-progress")
             info = json.loads(self.setup.tool("info", spec if name is None else f"{spec}@{name}", "--format", "json"))
@@ -139,13 +139,17 @@ class Locked:
             harmless = ("marked as 1, but should be 3",)
             if self.copied and (self.kind == "turns" or image is not self.images[0]):
                 harmless += ("marked as 3, but should be 1",)
-            if info["flags"] and (not wrong or any(not line.endswith(harmless) for line in wrong)):
+            if info["flags"] and (not wrong and not after_kill or any(not line.endswith(harmless) for line in wrong)):
                 raise Difference(f"rbd object-map check of {spec} at {name}: {info['flags']} {wrong[:5]}")
+            is_flagged |= bool(info["flags"])
+        return is_flagged
 
     def _map_errors(self, image):
-        """What librbd has written down of an image's map."""
+        """What librbd has written down of an image's maps since the last call."""
         with open(os.path.join(os.path.dirname(self.setup.conf), "log", "clients.log"), encoding="utf-8", errors="replace") as file:
-            return [line.strip() for line in file if f"{image.prefix}." in line and "object map error" in line]
+            lines = [line.strip() for line in file if f"{image.prefix}." in line and "object map error" in line]
+        known, self.known_errors[image.name] = self.known_errors.get(image.name, 0), len(lines)
+        return lines[known:]
 
     def _rebuild(self):
         """The tool makes all maps anew."""
@@ -196,7 +200,7 @@ class Locked:
             side.worker.start_batch([part.order() for part in step.parts])
         else:
             op = {"truncate": hands.TRUNCATE, "create": hands.SNAP_CREATE, "goto": hands.SNAP_GOTO}[step.kind]
-            extra = self._extra_of(side) if step.kind == "truncate" else 0
+            extra = self._prepare_resize(side) if step.kind == "truncate" else 0
             side.worker.start(op, a=step.length + extra, data=step.name.encode(), flags=hands.DIRECT if extra else 0)
         # Anywhere between nothing and all of it.
         time.sleep(self.random.choice((0, self.random.random() * 0.004, self.random.random() * 0.03)))
@@ -348,13 +352,20 @@ class Locked:
                 if one.reader == name:
                     self._close_reader(one)
         batch = self._some(("read", "write", "zeroes", "discard"), (4, 8, 2, 2))
-        closed = []
+        closed, start = [], self.layout.start
         if kind == "resize" and self.encryption:
             # librbd 16 aborts when the tool has it resize an encrypted image.
             closed = [one for one in self.sides if one.is_open and one.worker.has_librbd]
             for one in closed:
                 self._close(one)
             batch.parts = [] if side in closed else batch.parts
+            if self.sides[0].is_open:
+                # As the owner of the lock our driver adds the length of the header; the tool has no key, and would not.
+                self._take_lock(self.sides[0])
+                self._take_lock_of_nothing(self.sides[0])
+                start = 0
+                # The tool refuses what it takes for the present size.
+                step.length += self.sector * (step.length == self.model.size + self.layout.start)
         if kind == "resize":
             # What is to be cut off is nothing to write to.
             batch.parts = [part for part in batch.parts if part.offset + part.length <= step.length]
@@ -366,7 +377,7 @@ class Locked:
             elif kind == "delete":
                 self.setup.tool("snap", "rm", f"{spec}@{name}", "--no-progress")
             else:
-                self.setup.tool("resize", spec, "-s", f"{step.length + self.layout.start}B", "--allow-shrink", "--no-progress")
+                self.setup.tool("resize", spec, "-s", f"{step.length + start}B", "--allow-shrink", "--no-progress")
         finally:
             answers = side.worker.take_batch(len(batch.parts))
         for part, (ret, _, data) in zip(batch.parts, answers):

@@ -48,6 +48,7 @@ class Setup:
         self.features, self.run, self.rbd = args.features, args.run, args.rbd.split()
         self.every, self.full, self.history, self.quick = args.every, args.full, args.history, args.quick
         self.maps, self.clones, self.encrypted, self.out = args.maps, args.clones, args.encrypted, args.out
+        self.maintenance = args.maintenance
         self.cluster = Cluster(args.conf)
 
     def tool(self, *words):
@@ -127,6 +128,7 @@ def run_trial(args, combo, kind):
                 raise WorkerError(f"{worker.name} ended with status {status}:\n{worker.last_words()}")
         setup.cluster.close()
         more = f", {trial.kills} kills, {trial.tools} times the rbd tool" if trial.locked else ""
+        more += f", {trial.maintained} operations beside writes, {trial.interrupted} of them interrupted" if trial.maintained else ""
         more += f", {trial.encryption}" if trial.encryption else ""
         return True, [f"ok - {title} ({trial.steps} operations, {trial.cached} of them with a cache, {trial.bytes >> 20} MiB compared{more}, "
                       f"{time.monotonic() - begin:.1f} s; slowest: {slowest[0]:.1f} s, {slowest[1]} {slowest[2][:60]})"], trial.steps
@@ -163,6 +165,7 @@ def main():
     parser.add_argument("--features", default="layering", help="names, or default: what rbd create gives")
     parser.add_argument("--clones", action="store_true", help="images of format 2 are clones")
     parser.add_argument("--encrypted", action="store_true", help="images of format 2 are encrypted, with LUKS1 or LUKS2")
+    parser.add_argument("--maintenance", type=float, default=0.006, help="the share of our turns in which we work for the rbd tool")
     parser.add_argument("--go-on", action="store_true", help="do the other trials too when one has found a difference")
     parser.add_argument("--list", action="store_true")
     parser.add_argument("--known", action="store_true", help="print the differences that are meant to be")

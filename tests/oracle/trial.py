@@ -12,6 +12,7 @@ from cloned import FLATTEN, Cloned
 from deeds import UNITS, Deeds
 from encrypted import SECRET, Encrypted
 from locked import Locked
+from maintained import Maintained
 from model import PAGE, Layout
 from state import Image
 
@@ -23,7 +24,7 @@ class Side:
         self.worker, self.name, self.reader, self.is_open = worker, name, None, False
 
 
-class Trial(Checks, Locked, Cloned, Encrypted):
+class Trial(Checks, Locked, Cloned, Encrypted, Maintained):
     """`kind` is "turns": both drivers on one image; or "twins": each on its own. `setup` is the Setup of oracle.py."""
 
     def __init__(self, setup, combo, kind, seed, workers):
