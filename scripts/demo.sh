@@ -293,6 +293,39 @@ on_debian qemu-img compare -f raw -F raw disk.img rbd:rbd/disk@before
 objects=$(ceph rados -p rbd ls | grep -c "^$(ceph rbd info rbd/clone | sed -n 's/.*block_name_prefix: //p')") || true
 result "written to: it has $objects object of its own now, and the snapshot is as it was"
 
+title "The operator flattens that clone while its guest writes"
+# The guest: 4 KiB every 20 ms, at one place after the other, until the file "flat" is there. Then it reads all of that back.
+guest() {
+    local n
+    for ((n = 0; n < 4096; n++)); do
+        [[ ! -e flat ]] || break
+        printf 'write -P 0x67 %dk 4k\n' $((n * 64))
+        sleep 0.02
+    done
+    echo "$n" > writes
+    while ((n--)); do printf 'read -q -P 0x67 %dk 4k\n' $((n * 64)); done
+}
+shown "debian$release" "guest | qemu-io -f raw rbd:rbd/clone &"
+guest | debian "CEPH_CONF=$ceph_conf" "QEMU_MODULE_DIR=$modules" stdbuf -oL qemu-io -f raw rbd:rbd/clone > guest.log 2>&1 &
+guest_pid=$!
+until grep -q wrote guest.log; do
+    kill -0 "$guest_pid" 2> /dev/null || die "the guest has ended: $(< guest.log)"
+    sleep 0.1
+done
+rbd_tool flatten --no-progress rbd/clone
+touch flat
+wait "$guest_pid" && ! grep -qiE 'fail|error' guest.log || die "the guest had trouble: $(grep -iE 'fail|error' guest.log)"
+line=$(grep -o 'flatten for .* is done.*' guest.log) || die "our driver has not done the flatten: $(tail -n 3 guest.log)"
+result "our driver did the work, and says: $line"
+rbd_tool info rbd/clone
+! grep -q 'parent:' "$DEMO/output" || die "the clone still has its parent"
+cp disk.img expected.img
+for ((n = 0; n < $(< writes); n++)); do printf 'write -q -P 0x67 %dk 4k\n' $((n * 64)); done |
+    cat <(echo 'write -q -P 0x5a 100M 4k') - | debian qemu-io -f raw expected.img > /dev/null
+on_debian stock qemu-img compare -f raw -F raw expected.img rbd:rbd/clone
+result "no parent any more; the C driver finds the snapshot's data and the guest's $(< writes) writes: $(< "$DEMO/output")"
+rm expected.img
+
 title "A QEMU with our driver in its source tree"
 grep -qaF qbr_gluster_open "$integrated/block-gluster.so" || die "$integrated/block-gluster.so is not ours"
 here "$integrated/qemu-img" --version
