@@ -500,6 +500,9 @@ static bool served(const char *what, struct order order)
 {
     int ret = order_run(order);
 
+    if (data_start && ret == -ECANCELED) {
+        return false;
+    }
     return ret != NO_OWNER && ret != -ERESTART && ret != -ENOTSUP && ret != -EINVAL && ret != -EEXIST && succeeded(what, ret);
 }
 
