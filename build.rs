@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Generates the raw declarations of the C libraries and of the host services; nothing else.
+//! Generates the raw declarations of the C libraries and of the host services, and compiles the one file in C++.
 #![expect(
     clippy::expect_used,
     clippy::panic,
@@ -11,6 +11,7 @@
 
 use std::env;
 use std::path::PathBuf;
+use std::process::Command;
 
 /// Oldest libgfapi with the five-argument completion callback and the 6.0 symbol versions.
 const MIN_GFAPI: &str = "7.6";
@@ -42,13 +43,15 @@ fn main() {
     }
     if env::var_os("CARGO_FEATURE_RBD").is_some() {
         rbd(&out);
+        sparse_read(&out);
         luks(&out);
     }
 }
 
 /// The part of librados that the rbd driver calls. It has no .pc file; its header and library are in the default places.
 fn rbd(out: &std::path::Path) {
-    let mut builder = builder().header_contents("rados.h", "#include <rados/librados.h>\n");
+    let mut builder =
+        builder().header("src/backend/rados/sparse_read.h").allowlist_function("qbr_sparse_read_.*");
     for function in [
         "create",
         "shutdown",
@@ -105,6 +108,54 @@ fn rbd(out: &std::path::Path) {
     println!("cargo:rustc-link-lib=dylib=rados");
 }
 
+/// Compiles the wrapper of librados' C++ API so that it needs no library to be linked or loaded: all its C++ imports are weak.
+fn sparse_read(out: &std::path::Path) {
+    const SOURCE: &str = "src/backend/rados/sparse_read.cc";
+    println!("cargo:rerun-if-changed={SOURCE}\ncargo:rerun-if-changed=src/backend/rados/sparse_read.h");
+    let object = out.join("sparse_read.o");
+    let tool = |variable, default: &str| {
+        println!("cargo:rerun-if-env-changed={variable}");
+        let words = env::var(variable).unwrap_or_else(|_| default.to_owned());
+        let mut words = words.split_whitespace();
+        let mut command = Command::new(words.next().unwrap_or(default));
+        command.args(words);
+        command
+    };
+    let run = |command: &mut Command| match command.output() {
+        Ok(output) if output.status.success() => String::from_utf8_lossy(&output.stdout).into_owned(),
+        failed => {
+            let error = failed.map_or_else(
+                |error| error.to_string(),
+                |output| String::from_utf8_lossy(&output.stderr).into_owned(),
+            );
+            missing(
+                "rbd",
+                "the C++ API of librados",
+                "g++ binutils libradospp-dev",
+                &format!("{command:?}: {error}"),
+            )
+        }
+    };
+    let compile = |imports: &str| {
+        let flags = env::var("CXXFLAGS").unwrap_or_else(|_| "-O2".to_owned());
+        run(tool("CXX", "c++")
+            .args(flags.split_whitespace())
+            .args(["-std=c++20", "-fPIC", "-fno-lto", "-ffunction-sections", "-c", SOURCE, "-o"])
+            .arg(&object)
+            .arg(format!("-DQBR_IMPORTS={imports}")));
+    };
+    compile("");
+    let symbols = run(tool("NM", "nm").arg("-u").arg(&object));
+    let imports = symbols.lines().filter_map(|line| line.trim().strip_prefix("U "));
+    let imports =
+        imports.filter(|name| ["_Z", "__cxa_", "__gxx_"].iter().any(|prefix| name.starts_with(prefix)));
+    compile(&imports.map(|name| ["X(", name, ")"].concat()).collect::<String>());
+    // The headers define a static string that nobody uses. Its constructor would run in every program, without the check of the imports.
+    run(tool("OBJCOPY", "objcopy").arg("--remove-section=.init_array").arg(&object));
+    run(tool("AR", "ar").arg("crsD").arg(out.join("libsparse_read.a")).arg(&object));
+    println!("cargo:rustc-link-search=native={}\ncargo:rustc-link-lib=static=sparse_read", out.display());
+}
+
 /// The parts of libcryptsetup and of OpenSSL's libcrypto by which the rbd driver reads encrypted images. They are loaded when the first such
 /// image is opened, so that nobody else needs them. Without their headers `cfg(luks)` is not set, and encryption is refused.
 fn luks(out: &std::path::Path) {
@@ -116,8 +167,7 @@ fn luks(out: &std::path::Path) {
             "cargo:warning=no libcryptsetup 2.4 or OpenSSL 3: the rbd driver will refuse encrypted images"
         );
         // Cargo would go on without them when they have been installed.
-        let asked =
-            std::process::Command::new("pkg-config").args(["--variable", "pc_path", "pkg-config"]).output();
+        let asked = Command::new("pkg-config").args(["--variable", "pc_path", "pkg-config"]).output();
         let folders = asked.map(|found| String::from_utf8_lossy(&found.stdout).trim().to_owned());
         for folder in
             folders.unwrap_or_default().split(':').filter(|folder| std::path::Path::new(folder).is_dir())

@@ -161,7 +161,7 @@ need_packages() {
 
 # What scripts/build/archive.sh needs, besides Rust.
 archive_packages() {
-    echo gcc libc6-dev binutils pkg-config libclang-dev libglusterfs-dev librados-dev libcryptsetup-dev libssl-dev
+    echo gcc g++ libc6-dev binutils pkg-config libclang-dev libglusterfs-dev librados-dev libradospp-dev libcryptsetup-dev libssl-dev
 }
 
 # Whether the program $1 exists and is 1.85 or newer.

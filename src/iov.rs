@@ -235,6 +235,15 @@ impl Span<'_> {
         Self { start, length, _request: PhantomData }
     }
 
+    /// The span for another thread, or for a callback.
+    ///
+    /// # Safety
+    /// The memory stays valid as long as the result is used.
+    #[must_use]
+    pub unsafe fn detach(&self) -> DetachedSpan {
+        DetachedSpan(Span { start: self.start, length: self.length, _request: PhantomData })
+    }
+
     /// The first byte, for a library call.
     #[must_use]
     pub fn as_ptr(&self) -> *mut u8 {
@@ -285,6 +294,21 @@ impl Span<'_> {
         let rest = self.length.saturating_sub(from);
         // SAFETY: the range is within the span, which is valid (constructor). Only the guest may access the memory concurrently.
         unsafe { self.start.wrapping_add(from.min(self.length)).write_bytes(0, rest) }
+    }
+}
+
+/// A [`Span`] whose lifetime the compiler does not check.
+#[derive(Debug)]
+pub struct DetachedSpan(Span<'static>);
+
+// SAFETY: a span is only accessed through raw pointers, on any thread.
+unsafe impl Send for DetachedSpan {}
+
+impl DetachedSpan {
+    /// The memory.
+    #[must_use]
+    pub fn span(&self) -> Span<'_> {
+        self.0
     }
 }
 

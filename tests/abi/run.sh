@@ -50,7 +50,8 @@ outcome() {
 }
 
 # Exports: the golden list, and the list that the panic tests have to know completely.
-nm -g --defined-only "$archive" | awk 'NF == 3 { print $3 }' | LC_ALL=C sort > "$out/symbols.txt"
+# The weak ones are no exports: they let the fake librados replace the wrapper of the C++ API.
+nm -g --defined-only "$archive" | awk 'NF == 3 && $2 != "W" { print $3 }' | LC_ALL=C sort > "$out/symbols.txt"
 diff -u "$here/symbols.txt" "$out/symbols.txt" > "$out/symbols.diff" && status=0 || status=$?
 outcome "$status" "symbols: the archive exports what symbols.txt lists"
 sed 's/^/# /' "$out/symbols.diff"

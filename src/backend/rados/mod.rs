@@ -12,6 +12,7 @@ mod op;
 mod pending;
 mod pool;
 mod queue;
+mod read;
 mod watch;
 
 pub use cluster::Cluster;
@@ -19,4 +20,5 @@ pub use io::Operation;
 pub use op::{AllocHint, Answers, Compression, ReadOp, Replica, Replies, WriteOp};
 pub use pending::{Effect, Unanswered};
 pub use pool::PoolHandle;
+pub use read::ReadMode;
 pub use watch::{Ack, Watch, Watcher};

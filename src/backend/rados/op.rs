@@ -6,8 +6,7 @@
 use std::ffi::{c_char, c_int, c_void, CStr};
 use std::mem::ManuallyDrop;
 use std::ptr::{self, NonNull};
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use super::io::{Operation, Submit};
 use super::pending::Effect;
@@ -78,6 +77,18 @@ pub enum Replica {
     Nearest,
 }
 
+impl Replica {
+    /// The flags of an operation that such an OSD may answer.
+    pub(super) fn flags(self) -> c_int {
+        let flags = match self {
+            Self::Primary => 0,
+            Self::Any => LIBRADOS_OPERATION_BALANCE_READS,
+            Self::Nearest => LIBRADOS_OPERATION_LOCALIZE_READS,
+        };
+        c_int::try_from(flags).unwrap_or(0)
+    }
+}
+
 /// A compound operation that reads from one object.
 #[derive(Debug)]
 pub struct ReadOp {
@@ -102,6 +113,32 @@ impl ReadOp {
             .ok_or(Errno::ENOMEM)
     }
 
+    /// An operation that reads into `to` at a replica, and stores the number of bytes in `count`.
+    ///
+    /// # Safety
+    /// `to` and `count` stay valid until the operation has completed.
+    pub(super) unsafe fn of_span(
+        replica: Replica,
+        to: Span<'_>,
+        offset: u64,
+        count: &AtomicUsize,
+    ) -> Result<Self, Errno> {
+        let mut op = Self::new()?;
+        op.replica = replica;
+        // SAFETY: the operation is ours, and the caller promises the rest.
+        unsafe {
+            rados_read_op_read(
+                op.raw.as_ptr(),
+                offset,
+                to.length(),
+                to.as_ptr().cast(),
+                count.as_ptr(),
+                ptr::null_mut(),
+            )
+        }
+        Ok(op)
+    }
+
     /// Orders the read after all changes of the object that this client has sent before, including those that have timed out. Otherwise
     /// an OSD may answer the read while a change waits for a missing replica or for a scrub. Not for reads of snapshots.
     #[must_use]
@@ -113,19 +150,14 @@ impl ReadOp {
     /// The flags of the operation.
     fn flags(&self) -> c_int {
         if !self.in_order {
-            let flags = match self.replica {
-                Replica::Primary => 0,
-                Replica::Any => LIBRADOS_OPERATION_BALANCE_READS,
-                Replica::Nearest => LIBRADOS_OPERATION_LOCALIZE_READS,
-            };
-            return c_int::try_from(flags).unwrap_or(0);
+            return self.replica.flags();
         }
         // In a full pool the library holds back reads that are ordered with writes, unless they have FULL_TRY.
         c_int::try_from(LIBRADOS_OPERATION_ORDER_READS_WRITES | LIBRADOS_OPERATION_FULL_TRY).unwrap_or(0)
     }
 
     /// The call that submits the operation. The caller keeps the outputs until the operation has completed.
-    fn into_call(self) -> impl Submit {
+    pub(super) fn into_call(self) -> impl Submit {
         move |io, object, completion| {
             let flags = self.flags();
             // SAFETY: handle and operation are valid, the library copies the name, and the outputs outlive the operation.
@@ -443,42 +475,6 @@ impl PoolHandle {
     /// `ENOMEM`.
     pub fn exists_in_order(&self, rq: &Request, object: &CStr) -> Result<Operation, Errno> {
         Ok(self.submit(rq, object, Effect::Read, ReadOp::new()?.in_order().assert_exists().into_call()))
-    }
-
-    /// As [`PoolHandle::read`], from a replica. Allocates unless that is the primary.
-    pub fn read_from(
-        &self,
-        rq: &Request,
-        replica: Replica,
-        object: &CStr,
-        to: Span<'_>,
-        offset: u64,
-    ) -> Operation {
-        if replica == Replica::Primary || to.length() == 0 {
-            return self.read(rq, object, to, offset);
-        }
-        // Only a compound operation takes flags, and it stores the count of bytes in place of returning it.
-        Operation::of(rq.submit(|token| {
-            let (mut op, count) = (ReadOp::new()?, Arc::new(AtomicUsize::new(0)));
-            op.replica = replica;
-            // SAFETY: the operation is ours, a span stays valid until the promise below is completed, and so does the count.
-            unsafe {
-                rados_read_op_read(
-                    op.raw.as_ptr(),
-                    offset,
-                    to.length(),
-                    to.as_ptr().cast(),
-                    count.as_ptr(),
-                    ptr::null_mut(),
-                );
-            }
-            let promise = token.promise();
-            let ended = move |result: Result<(), Errno>| {
-                let count = i64::try_from(count.load(Ordering::Acquire)).unwrap_or(i64::MAX);
-                promise.complete(result.map_or_else(|errno| errno.to_ret().into(), |()| count));
-            };
-            self.submit_detached(object, Effect::Read, ended, op.into_call())
-        }))
     }
 
     /// As [`PoolHandle::exists`], from a replica.

@@ -7,6 +7,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "../../../src/backend/rados/sparse_read.h"
 #include "internal.h"
 
 /* What the thread has to do. */
@@ -438,6 +439,61 @@ int rados_aio_stat(rados_ioctx_t io, const char *o, rados_completion_t completio
     return submit(CEPH_STAT, io, completion, of_one((struct member) { .kind = STAT }, NULL, 0), o);
 }
 
+static const char *replica_of(int flags)
+{
+    return flags & LIBRADOS_OPERATION_BALANCE_READS ? "balance" : flags & LIBRADOS_OPERATION_LOCALIZE_READS ? "localize" : NULL;
+}
+
+/* These take the place of the archive's wrapper of the C++ API. A run of zeroes at the end of a read counts as a hole. */
+struct qbr_sparse_read {
+    char *data;
+    size_t length;
+};
+
+static bool lacks_sparse_reads;
+
+void ceph_without_sparse_reads(void)
+{
+    lacks_sparse_reads = true;
+}
+
+struct qbr_sparse_read *qbr_sparse_read_new(void)
+{
+    return lacks_sparse_reads ? NULL : calloc(1, sizeof(struct qbr_sparse_read));
+}
+
+int qbr_sparse_read_submit(struct qbr_sparse_read *read, rados_ioctx_t io, rados_completion_t completion, const char *object,
+                           uint64_t offset, size_t length, int flags)
+{
+    struct member member = { .kind = READ, .offset = offset, .length = length, .reply_length = &read->length };
+    struct op op;
+
+    member.place = read->data = malloc(length);
+    op = of_one(member, NULL, 0);
+    op.replica = replica_of(flags);
+    op.is_sparse = true;
+    return submit(CEPH_READ, io, completion, op, object);
+}
+
+int64_t qbr_sparse_read_copy(struct qbr_sparse_read *read, uint64_t offset, char *to, size_t length)
+{
+    static const char zeroes[4096];
+
+    (void)length;
+    while (read->length >= sizeof(zeroes) && !((offset + read->length) % sizeof(zeroes))
+           && !memcmp(read->data + read->length - sizeof(zeroes), zeroes, sizeof(zeroes))) {
+        read->length -= sizeof(zeroes);
+    }
+    memcpy(to, read->data, read->length);
+    return read->length;
+}
+
+void qbr_sparse_read_free(struct qbr_sparse_read *read)
+{
+    free(read->data);
+    free(read);
+}
+
 int rados_aio_read_op_operate(rados_read_op_t read_op, rados_ioctx_t io, rados_completion_t completion, const char *oid,
                               int flags)
 {
@@ -445,7 +501,7 @@ int rados_aio_read_op_operate(rados_read_op_t read_op, rados_ioctx_t io, rados_c
     struct op op = of_many(read_op);
 
     op.in_order = flags & LIBRADOS_OPERATION_ORDER_READS_WRITES;
-    op.replica = flags & LIBRADOS_OPERATION_BALANCE_READS ? "balance" : flags & LIBRADOS_OPERATION_LOCALIZE_READS ? "localize" : NULL;
+    op.replica = replica_of(flags);
     ceph_acquire();
     if (op.replica && strncmp(oid, "rbd_data.", 9) && strncmp(oid, "rb.", 3)) {
         ceph_violate("a replica was asked for metadata");

@@ -88,6 +88,10 @@ void ceph_pass_objects(void);
 void ceph_next_return(enum ceph_call call, int ret);
 /* No read brings more than that many bytes. */
 void ceph_most(size_t bytes);
+/* The library lacks the C++ symbols of sparse reads. */
+void ceph_without_sparse_reads(void);
+/* How many reads were sparse. */
+unsigned ceph_sparse_reads(void);
 /* The pools have erasure coding, so no method can read and write a data object. */
 void ceph_erasure_coding(void);
 /* What a method of a class answers from now on; NULL bytes take that back. */

@@ -308,6 +308,7 @@ struct op {
     bool in_order;
     /* "balance" or "localize", for a read that a replica may answer. */
     const char *replica;
+    bool is_sparse;
     bool full_try;
     /* Its client has given it up. */
     bool late;

@@ -299,12 +299,25 @@ static const char *const kinds[] = {
     [TRUNCATE] = "truncate", [REMOVE] = "remove", [ALLOC_HINT] = "hint",
 };
 
+static unsigned sparse_reads;
+
+unsigned ceph_sparse_reads(void)
+{
+    unsigned count;
+
+    ceph_acquire();
+    count = sparse_reads;
+    ceph_release_lock();
+    return count;
+}
+
 /* Writes an operation down. */
 static void note(const struct op *op, int ret)
 {
     bool changes = operation_changes(op);
     unsigned i, j;
 
+    sparse_reads += op->is_sparse;
     for (i = 0; i < op->count; i++) {
         const struct member *member = &op->member[i];
 

@@ -16,4 +16,4 @@ pub(super) mod value;
 
 pub(crate) use qos::{Direction, Limit, Qos, Unit, LIMITS};
 pub(crate) use settings::Settings;
-pub(crate) use typed::{CacheConfig, Config, ReadPolicy};
+pub(crate) use typed::{CacheConfig, Config, Origin, ReadPolicy};

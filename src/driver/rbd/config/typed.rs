@@ -9,7 +9,7 @@ use super::qos::Qos;
 use super::resolver::{Level, Resolver};
 use super::unsupported;
 use super::value::{boolean, one_of, positive, seconds, size, uint};
-use crate::backend::rados::{Compression, Replica};
+use crate::backend::rados::{Compression, ReadMode, Replica};
 use crate::range::as_len;
 
 const COMPRESSION_HINTS: [(&str, Option<Compression>); 3] = [
@@ -32,7 +32,7 @@ pub(crate) struct Config {
     pub(crate) enable_alloc_hint: bool,
     /// What OSDs are told about compression.
     pub(crate) compression_hint: Option<Compression>,
-    /// Which OSDs get the reads of data.
+    /// How data is read.
     pub(crate) read_policy: ReadPolicy,
     /// How often the time of the last read is stored at most; zero for never.
     pub(crate) atime_update_interval: Duration,
@@ -61,7 +61,7 @@ pub(crate) struct CacheConfig {
     pub(crate) writethrough_until_flush: bool,
 }
 
-/// Which OSDs get reads of data.
+/// How data is read. The default has plain reads from the primary OSD.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ReadPolicy {
     /// For the image as it is now.
@@ -69,6 +69,18 @@ pub(crate) struct ReadPolicy {
     /// For a snapshot of the image.
     pub(crate) snapshot: Replica,
     pub(crate) parent: Replica,
+    /// The length in bytes from which on a read is sparse; 0 stands for the size of an object.
+    pub(crate) sparse_threshold: Option<u64>,
+}
+
+/// What an object belongs to, as the open image sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The open image as it is now.
+    Head,
+    /// The open snapshot.
+    Snapshot,
+    Parent,
 }
 
 /// What decides whether a setting can be followed.
@@ -107,13 +119,16 @@ impl Config {
 }
 
 impl ReadPolicy {
-    /// For the open image itself, or for its open snapshot.
-    pub(crate) fn of_image(self, is_snapshot: bool) -> Replica {
-        if is_snapshot {
-            self.snapshot
-        } else {
-            self.head
-        }
+    /// For a read of `length` bytes of an object that has `object_size` at most.
+    pub(crate) fn mode(self, origin: Origin, length: u64, object_size: u64) -> ReadMode {
+        let replica = match origin {
+            Origin::Head => self.head,
+            Origin::Snapshot => self.snapshot,
+            Origin::Parent => self.parent,
+        };
+        let is_sparse =
+            self.sparse_threshold.is_some_and(|least| length >= if least == 0 { object_size } else { least });
+        ReadMode { replica, is_sparse }
     }
 
     fn new(resolver: &mut Resolver<'_>, has_replica_reads: bool) -> Self {
@@ -137,7 +152,8 @@ impl ReadPolicy {
         };
         let snapshot = unless_policy(c"rbd_balance_snap_reads", c"rbd_localize_snap_reads", head);
         let parent = unless_policy(c"rbd_balance_parent_reads", c"rbd_localize_parent_reads", snapshot);
-        Self { head, snapshot, parent }
+        let sparse_threshold = Some(resolver.get(c"rbd_sparse_read_threshold_bytes", size, 64 << 10));
+        Self { head, snapshot, parent, sparse_threshold }
     }
 }
 

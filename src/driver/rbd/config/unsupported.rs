@@ -30,7 +30,7 @@ impl Standard {
 }
 
 /// Why settings are not followed, and the settings.
-const UNSUPPORTED: [(&str, &[(&CStr, Standard)]); 9] = [
+const UNSUPPORTED: [(&str, &[(&CStr, Standard)]); 8] = [
     (
         "the driver does not read ahead",
         &[
@@ -64,7 +64,6 @@ const UNSUPPORTED: [(&str, &[(&CStr, Standard)]); 9] = [
             (c"rbd_io_scheduler_simple_max_delay", Standard::Uint(0)),
         ],
     ),
-    ("the driver has no sparse reads", &[(c"rbd_sparse_read_threshold_bytes", Standard::Size(64 << 10))]),
     (
         "the driver always blocklists a dead owner of the lock",
         &[(c"rbd_blocklist_on_break_lock", Standard::Bool(true))],

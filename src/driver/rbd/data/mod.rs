@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use super::format::header::Identity;
 use super::format::striping::{Layout, ObjectRange};
-use crate::backend::rados::{Operation, PoolHandle, Replica};
+use crate::backend::rados::{Operation, PoolHandle, ReadMode, Replica};
 use crate::errno::Errno;
 use crate::host::Request;
 use crate::iov::Span;
@@ -94,20 +94,8 @@ impl DataObjects {
     }
 
     /// Starts to read a range of one object. The result is the number of bytes, or `-ENOENT`.
-    pub(crate) fn read(
-        &self,
-        rq: &Request,
-        replica: Replica,
-        object: &ObjectRange,
-        to: Span<'_>,
-    ) -> Operation {
-        self.pool.read_from(
-            rq,
-            replica,
-            self.identity.names.name(object.object).as_c_str(),
-            to,
-            object.offset,
-        )
+    pub(crate) fn read(&self, rq: &Request, mode: ReadMode, object: &ObjectRange, to: Span<'_>) -> Operation {
+        self.pool.read_with(rq, mode, self.identity.names.name(object.object).as_c_str(), to, object.offset)
     }
 
     /// Starts to ask whether an object exists. The result is 0 or `-ENOENT`.

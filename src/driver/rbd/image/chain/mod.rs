@@ -177,7 +177,8 @@ impl Chain {
         if let Some((object, span)) =
             data.layout().objects(range).next().filter(is_plain).zip(memory.span(0, range.len()))
         {
-            let ret = ret_of(data.read(rq, policy.of_image(data.snapshot.is_some()), &object, span).await);
+            let mode = policy.mode(ancestry.walk(data).origin(0), object.length, data.layout().object_size());
+            let ret = ret_of(data.read(rq, mode, &object, span).await);
             if ret == range.bytes() {
                 own.found(object.object, true);
                 return Ok(Sources::default());

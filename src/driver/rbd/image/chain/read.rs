@@ -200,17 +200,14 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     fn start(&self, rq: &Request, task: &Task, lent: Option<&Lent<'_>>) -> Result<Operation, Errno> {
         let (data, stored) = (self.walk.data(task.part.depth), self.stored_range(task.part, &task.object));
         let length = as_len(stored.length);
-        let replica = if task.part.depth == 0 {
-            self.policy.of_image(data.snapshot.is_some())
-        } else {
-            self.policy.parent
-        };
+        let mode =
+            self.policy.mode(self.walk.origin(task.part.depth), stored.length, data.layout().object_size());
         let span = match task.target {
-            Target::Nothing => return data.stat_at(rq, replica, stored.object),
+            Target::Nothing => return data.stat_at(rq, mode.replica, stored.object),
             Target::Memory => self.memory.span(task.part.at.saturating_add(as_len(stored.first)), length),
             Target::Bounce(offset) => lent.and_then(|lent| lent.span(offset, length)),
         };
-        Ok(data.read(rq, replica, &stored, span.ok_or(Errno::EINVAL)?))
+        Ok(data.read(rq, mode, &stored, span.ok_or(Errno::EINVAL)?))
     }
 
     /// Handles what the library has returned for a task.

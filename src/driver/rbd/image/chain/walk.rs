@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use super::parent::{Parent, ParentLink, Parents};
+use crate::driver::rbd::config::Origin;
 use crate::driver::rbd::data::DataObjects;
 use crate::range::ByteRange;
 
@@ -87,6 +88,14 @@ impl<'a> Walk<'a> {
 
     pub(super) fn data(&self, depth: usize) -> &'a DataObjects {
         self.parent(depth).map_or(self.image, Parent::data)
+    }
+
+    pub(super) fn origin(&self, depth: usize) -> Origin {
+        match (depth, self.image.snapshot) {
+            (0, None) => Origin::Head,
+            (0, Some(_)) => Origin::Snapshot,
+            _ => Origin::Parent,
+        }
     }
 
     /// Whether the bytes of the image at a depth have to be decrypted.

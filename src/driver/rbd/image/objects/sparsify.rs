@@ -10,7 +10,7 @@ use std::iter;
 
 use super::change::{Change, Condition, Mutation};
 use super::discard::Discard;
-use crate::backend::rados::Replica;
+use crate::backend::rados::ReadMode;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::format::striping::ObjectRange;
@@ -65,7 +65,7 @@ async fn trim(discard: Discard<'_>, whole: ObjectRange, block: u64, remove_empty
     let read = async {
         let mut read = objects.state().data().read(
             rq,
-            Replica::Primary,
+            ReadMode::default(),
             &whole,
             lent.span(0, as_len(whole.length)).ok_or(Errno::EINVAL)?,
         );

@@ -1,0 +1,119 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Reads of data that need more than the library's plain call: from a replica, without the holes, or for no request.
+
+use std::ffi::CStr;
+use std::ptr::NonNull;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::Arc;
+
+use super::io::Operation;
+use super::op::{ReadOp, Replica};
+use super::pending::Effect;
+use super::pool::PoolHandle;
+use crate::errno::Errno;
+use crate::host::Request;
+use crate::iov::Span;
+use crate::sys::rados::{
+    qbr_sparse_read, qbr_sparse_read_copy, qbr_sparse_read_free, qbr_sparse_read_new, qbr_sparse_read_submit,
+};
+
+/// How data is read. The default is a plain read from the primary OSD.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ReadMode {
+    /// Which OSD gets the read.
+    pub replica: Replica,
+    /// Whether holes stay on the OSD, if librados and the OSD's store can do that. The memory gets zeroes for them; but a hole at the end
+    /// of the range counts as the end of the object.
+    pub is_sparse: bool,
+}
+
+/// What a sparse read has received.
+///
+/// # Invariants
+/// The pointer is valid until drop.
+struct SparseRead(NonNull<qbr_sparse_read>);
+
+// SAFETY: it is plain memory.
+unsafe impl Send for SparseRead {}
+
+impl SparseRead {
+    /// `None` if librados has no sparse reads.
+    fn new() -> Option<Self> {
+        // SAFETY: no precondition.
+        NonNull::new(unsafe { qbr_sparse_read_new() }).map(Self)
+    }
+
+    /// Copies the result of a read from `offset` on that has succeeded. Returns the number of bytes.
+    fn copy(&self, offset: u64, to: Span<'_>) -> Result<usize, Errno> {
+        // SAFETY: both pointers are valid, and the function keeps to the length.
+        let ret = unsafe { qbr_sparse_read_copy(self.0.as_ptr(), offset, to.as_ptr().cast(), to.length()) };
+        usize::try_from(Errno::check(ret)?).map_err(|_| Errno::EIO)
+    }
+}
+
+impl Drop for SparseRead {
+    fn drop(&mut self) {
+        // SAFETY: the pointer is valid (type invariant). The callback owns `self`, so the library has finished with it.
+        unsafe { qbr_sparse_read_free(self.0.as_ptr()) }
+    }
+}
+
+impl PoolHandle {
+    /// As [`PoolHandle::read`], in any mode. Allocates unless that is the default.
+    pub fn read_with(
+        &self,
+        rq: &Request,
+        mode: ReadMode,
+        object: &CStr,
+        to: Span<'_>,
+        offset: u64,
+    ) -> Operation {
+        if mode == ReadMode::default() || to.length() == 0 {
+            return self.read(rq, object, to, offset);
+        }
+        Operation::of(rq.submit(|token| {
+            let promise = token.promise();
+            let ended = move |result: Result<usize, Errno>| {
+                promise.complete(result.map_or_else(
+                    |errno| errno.to_ret().into(),
+                    |count| i64::try_from(count).unwrap_or(i64::MAX),
+                ));
+            };
+            // SAFETY: a span stays valid until the promise is completed.
+            unsafe { self.submit_read(mode, object, to, offset, ended) }
+        }))
+    }
+
+    /// Submits a read that calls `ended` with the number of bytes. After an error `ended` is dropped without a call.
+    ///
+    /// # Safety
+    /// `to` stays valid until `ended` is called or dropped.
+    unsafe fn submit_read(
+        &self,
+        mode: ReadMode,
+        object: &CStr,
+        to: Span<'_>,
+        offset: u64,
+        ended: impl FnOnce(Result<usize, Errno>) + Send + 'static,
+    ) -> Result<(), Errno> {
+        if let Some(sparse) = mode.is_sparse.then(SparseRead::new).flatten() {
+            // SAFETY: the caller's promise.
+            let (read, to) = (sparse.0.as_ptr(), unsafe { to.detach() });
+            let (length, flags) = (to.span().length(), mode.replica.flags());
+            let ended =
+                move |result: Result<(), Errno>| ended(result.and_then(|()| sparse.copy(offset, to.span())));
+            // SAFETY: the handle is valid, the name is copied, and `ended` keeps the read until the library has called back.
+            return self.submit_detached(object, Effect::Read, ended, move |io, object, completion| unsafe {
+                qbr_sparse_read_submit(read, io, completion, object, offset, length, flags)
+            });
+        }
+        // Only a compound operation takes flags, and it stores the number of bytes in place of returning it.
+        let count = Arc::new(AtomicUsize::new(0));
+        // SAFETY: the caller's promise; `ended` keeps the count.
+        let op = unsafe { ReadOp::of_span(mode.replica, to, offset, &count) }?;
+        let ended = move |result: Result<(), Errno>| ended(result.map(|()| count.load(Ordering::Acquire)));
+        self.submit_detached(object, Effect::Read, ended, op.into_call())
+    }
+}

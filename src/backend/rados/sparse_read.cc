@@ -1,0 +1,77 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+// Sparse reads, which only the C++ API of librados has. That API may change with a release of Ceph. So build.rs compiles this file twice:
+// the second time QBR_IMPORTS lists the C++ symbols that it needs. They are weak, and qbr_sparse_read_new() checks that all are there.
+
+#include <rados/librados.hpp>
+
+#include "sparse_read.h"
+
+struct qbr_sparse_read {
+    std::map<uint64_t, uint64_t> extents;
+    ceph::bufferlist data;
+    int result = 0;
+};
+
+// ObjectReadOperation::sparse_read of Ceph 16, and of Ceph 18, which has two more arguments.
+#define SPARSE_READ "_ZN8librados7v14_2_019ObjectReadOperation11sparse_readEmmPSt3mapImmSt4lessImESaISt4pairIKmmEEEPN4ceph6buffer7v15_2_04listEPi"
+#define ARGUMENTS librados::ObjectReadOperation *, uint64_t, uint64_t, std::map<uint64_t, uint64_t> *, ceph::bufferlist *, int *
+[[gnu::weak]] void sparse_read_16(ARGUMENTS) asm(SPARSE_READ);
+[[gnu::weak]] void sparse_read_18(ARGUMENTS, uint64_t, uint32_t) asm(SPARSE_READ "mj");
+
+#define X(symbol) [[gnu::weak]] void import##symbol() asm(#symbol);
+QBR_IMPORTS
+#undef X
+#define X(symbol) && import##symbol
+
+qbr_sparse_read *qbr_sparse_read_new()
+{
+    return (sparse_read_16 || sparse_read_18) QBR_IMPORTS ? new (std::nothrow) qbr_sparse_read : nullptr;
+}
+
+int qbr_sparse_read_submit(qbr_sparse_read *read, rados_ioctx_t io, rados_completion_t completion, const char *object,
+                           uint64_t offset, size_t length, int flags)
+try {
+    librados::IoCtx pool;
+    librados::ObjectReadOperation op;
+    // Never destroyed, as its destructor would release the caller's completion.
+    alignas(librados::AioCompletion) char place[sizeof(librados::AioCompletion)];
+    auto wrapped = new (place) librados::AioCompletion(static_cast<librados::AioCompletionImpl *>(completion));
+
+    librados::IoCtx::from_rados_ioctx_t(io, pool);
+    if (sparse_read_18) {
+        sparse_read_18(&op, offset, length, &read->extents, &read->data, &read->result, 0, 0);
+    } else {
+        sparse_read_16(&op, offset, length, &read->extents, &read->data, &read->result);
+    }
+    return pool.aio_operate(object, wrapped, &op, flags, nullptr);
+} catch (...) {
+    return -ENOMEM;
+}
+
+int64_t qbr_sparse_read_copy(qbr_sparse_read *read, uint64_t offset, char *to, size_t length)
+try {
+    auto from = read->data.cbegin();
+    uint64_t filled = 0;
+
+    for (auto [start, bytes] : read->extents) {
+        if (!bytes) {
+            continue;
+        }
+        if (start < offset + filled || start - offset > length || bytes > length - (start - offset)) {
+            return -EIO;
+        }
+        memset(to + filled, 0, start - offset - filled);
+        from.copy(bytes, to + (start - offset));
+        filled = start - offset + bytes;
+    }
+    return read->result < 0 ? read->result : static_cast<int64_t>(filled);
+} catch (...) {
+    return -EIO;
+}
+
+void qbr_sparse_read_free(qbr_sparse_read *read)
+{
+    delete read;
+}
