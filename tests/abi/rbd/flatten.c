@@ -398,7 +398,7 @@ TEST(rbd_reads_from_the_direct_parent_ask_for_no_header)
 /* Also if it fails only after a timeout. */
 TEST(rbd_reads_from_a_parents_parent_share_the_answer_of_the_headers)
 {
-    enum { READS = 6 };
+    enum { READS = 6, PARENTS = 2 };
     BlockDriverState bs = { 0 };
     struct rbd_request *reads[READS];
     QEMUIOVector *qiov[READS];
@@ -420,7 +420,7 @@ TEST(rbd_reads_from_a_parents_parent_share_the_answer_of_the_headers)
         /* It asks, or waits for who does. */
         co_wait_parked(reads[i]->co, 1);
     }
-    CHECK_INT(ceph_count(CEPH_READ_OP), asked + 1);
+    CHECK_INT(ceph_count(CEPH_READ_OP), asked + PARENTS);
     ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
     ceph_release_all();
     for (i = 0; i < READS; i++) {
@@ -428,7 +428,7 @@ TEST(rbd_reads_from_a_parents_parent_share_the_answer_of_the_headers)
         qiov_free(qiov[i]);
     }
     /* The first one had begun before the others had read their data. */
-    CHECK_INT(ceph_count(CEPH_READ_OP), asked + 2);
+    CHECK_INT(ceph_count(CEPH_READ_OP), asked + 2 * PARENTS);
     ceph_mode(CEPH_READ, CEPH_ON_THREAD);
     ceph_pass_objects();
     check_image(&bs, 0, FILLED * OBJECT, 0);

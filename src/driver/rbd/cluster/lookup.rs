@@ -239,6 +239,23 @@ impl Lookup<'_> {
         }
     }
 
+    /// Reads the parent of a format 2 image and one of its snapshots, in one operation.
+    ///
+    /// # Errors
+    /// `ENOENT` if the image or the snapshot is gone.
+    pub(crate) async fn parent_and_snapshot(
+        &self,
+        header: &CStr,
+        id: u64,
+    ) -> Result<(Option<ParentSpec>, Snapshot), Error> {
+        let calls: Vec<Call> = Snapshot::calls(id).into_iter().chain([calls::parent_get()]).collect();
+        let replies = self.ask(header, &calls).await?;
+        Ok((
+            replies::parent(replies.bytes(4))?,
+            Snapshot::decode(id, [0, 1, 2, 3].map(|member| replies.bytes(member)))?,
+        ))
+    }
+
     /// The settings of the pool, which is given in its default namespace.
     pub(crate) async fn pool_overrides(&self) -> Result<Pairs, Error> {
         match self.ask(names::INFO, &[list_overrides(OVERRIDE)]).await {

@@ -186,14 +186,12 @@ impl Parents {
 
     /// Reads the headers, and marks the chain as outdated if one has changed or is gone.
     async fn compare_headers(&self, rq: &Request) -> Result<(), Error> {
-        for parent in &self.chain {
-            match parent.read_header(rq).await {
-                Ok((state, snapshot)) if parent.is_unchanged(&state, &snapshot) => {}
-                Err(error) if error.errno() != Errno::ENOENT => return Err(error),
-                _ => {
-                    self.outdated.get_or_init(Instant::now);
-                    break;
-                }
+        let answers = rq.join_all(self.chain.iter(), async |rq, parent| parent.is_unchanged(rq).await).await;
+        // The parents of one that has changed may be anything.
+        for is_unchanged in answers {
+            if !is_unchanged? {
+                self.outdated.get_or_init(Instant::now);
+                break;
             }
         }
         Ok(())
@@ -222,7 +220,7 @@ impl Parent {
         let (state, snapshot) = parent.read_header(rq).await?;
         refusal::check_open(Access::Read, state.features, state.incompatible)?;
         parent.size = check_size(snapshot.info.size)?;
-        parent.link = link_of(&state, &snapshot);
+        parent.link = ParentLink::new(state.parent.as_ref(), snapshot.parent_overlap);
         parent.had_clones = snapshot.info.child_count > 0;
         let count = parent.data.layout().object_count(snapshot.info.size);
         let map = snapshot_maps::of_snapshot(&parent.header, rq, &snapshot).await?;
@@ -250,8 +248,15 @@ impl Parent {
 
     /// Whether the header is as it was at the open. The count of clones matters, too: a flatten of the last clone lowers it and removes a
     /// snapshot in the trash before it changes the clone's header.
-    fn is_unchanged(&self, state: &State, snapshot: &Snapshot) -> bool {
-        link_of(state, snapshot) == self.link && (snapshot.info.child_count > 0 || !self.had_clones)
+    async fn is_unchanged(&self, rq: &Request) -> Result<bool, Error> {
+        let id = self.data.snapshot.unwrap_or(0);
+        match self.header.lookup(rq).parent_and_snapshot(&self.header.object, id).await {
+            Ok((parent, snapshot)) => Ok(ParentLink::new(parent.as_ref(), snapshot.parent_overlap)
+                == self.link
+                && (snapshot.info.child_count > 0 || !self.had_clones)),
+            Err(error) if error.errno() == Errno::ENOENT => Ok(false),
+            Err(error) => Err(self.header.check_error(error)),
+        }
     }
 
     pub(crate) fn header(&self) -> &Header {
@@ -287,10 +292,6 @@ impl Parent {
     pub(super) fn with_map<T>(&self, look: impl FnOnce(&ObjectMap) -> T) -> Option<T> {
         self.has_map.then(|| look(&self.objects.read().unwrap_or_else(PoisonError::into_inner)))
     }
-}
-
-fn link_of(state: &State, snapshot: &Snapshot) -> Option<ParentLink> {
-    ParentLink::new(state.parent.as_ref(), snapshot.parent_overlap)
 }
 
 /// The error for a parent that can't be used, with the name by which its user knows it.
