@@ -19,6 +19,9 @@
 #   scripts/servers/ceph.sh stop-osds, cont-osds  let all OSDs hang (SIGSTOP), and go on (SIGCONT)
 #   scripts/servers/ceph.sh stop-mon, cont-mon    the same with the monitor
 #   scripts/servers/ceph.sh kill-mon, start-mon   kill -9 of the monitor; start it again, and wait until it answers
+#   scripts/servers/ceph.sh start-cache           start the parent cache, empty; clients use it with rbd_parent_cache_enabled
+#   scripts/servers/ceph.sh kill-cache            kill -9 of the parent cache; its files stay in the instance's folder cache/
+#   scripts/servers/ceph.sh stop-cache, cont-cache  let it hang, and go on
 #   scripts/servers/ceph.sh wait-clean            wait until every placement group is active and clean
 #   scripts/servers/ceph.sh stop                  end all of it; pools and data stay for the next start
 #   scripts/servers/ceph.sh destroy               the same, and remove pools and data
@@ -110,6 +113,8 @@ debug tp = 0/0
 keyring = $dir/keyring
 admin socket =
 log file = $dir/log/clients.log
+immutable object cache sock = $run/cache.sock
+immutable object cache path = $dir/cache
 
 [mon]
 mon data = $dir/mon
@@ -389,6 +394,19 @@ start_mon() {
     done
 }
 
+# Start ceph-immutable-object-cache, and wait until it listens.
+start_cache() {
+    local end=$((SECONDS + 60))
+    if daemon_pid "$dir/pid/cache" > /dev/null; then return; fi
+    rm -f "$run/cache.sock"
+    start_daemon "$dir/pid/cache" "$dir/log/cache.start" "$QBR_TOP/scripts/servers/in-root" "$suite" \
+        ceph-immutable-object-cache -f --id vm -c "$conf" || die "the parent cache of '$name' did not start"
+    until [[ -S $run/cache.sock ]]; do
+        daemon_pid "$dir/pid/cache" > /dev/null && ((SECONDS < end)) || die "the parent cache does not listen; see $dir/log/cache.start"
+        sleep 0.05
+    done
+}
+
 # Start these OSDs, and wait until they are up.
 start_osds() {
     local i since=() before
@@ -466,6 +484,8 @@ stop() {
     local pids file ok=1
     mapfile -t pids < <(instance_pids)
     ((${#pids[@]} == 0)) || kill -CONT "${pids[@]}" 2> /dev/null || true
+    # It has nothing to save.
+    ! daemon_pid "$dir/pid/cache" > /dev/null || kill_daemon cache
     pids=()
     for file in "$dir"/pid/osd.*; do
         if [[ $file != *.tmp ]] && pid=$(daemon_pid "$file"); then pids+=("$pid"); fi
@@ -513,14 +533,14 @@ kill_daemon() {
 command=$1
 case $command in
 env) ;;
-start | pool | namespace | cli | rbd | rados | pids | osd-pid | kill-osd | start-osd | stop-osds | cont-osds | *-mon | wait-clean | \
-    stop | destroy) need_root "$@" ;;
+start | pool | namespace | cli | rbd | rados | pids | osd-pid | kill-osd | start-osd | stop-osds | cont-osds | *-mon | *-cache | \
+    wait-clean | stop | destroy) need_root "$@" ;;
 *) usage ;;
 esac
 shift
 case $command in
 # These change the instance, one at a time.
-start | pool | kill-osd | start-osd | *-mon | stop | destroy) take_lock "ceph-$name" ;;
+start | pool | kill-osd | start-osd | *-mon | *-cache | stop | destroy) take_lock "ceph-$name" ;;
 esac
 case $command in
 start)
@@ -590,10 +610,19 @@ stop-osds | cont-osds)
     ((${#pids[@]})) || die "no OSD of '$name' is running"
     signal "$([[ $command == stop-osds ]] && echo STOP || echo CONT)" "${pids[@]}"
     ;;
-stop-mon | cont-mon)
+stop-mon | cont-mon | stop-cache | cont-cache)
     need_instance
-    pid=$(daemon_pid "$dir/pid/mon.a") || die "the monitor of '$name' is not running"
-    signal "$([[ $command == stop-mon ]] && echo STOP || echo CONT)" "$pid"
+    id=$([[ $command == *-mon ]] && echo mon.a || echo cache)
+    pid=$(daemon_pid "$dir/pid/$id") || die "$id of '$name' is not running"
+    signal "$([[ $command == stop-* ]] && echo STOP || echo CONT)" "$pid"
+    ;;
+start-cache)
+    need_running
+    start_cache
+    ;;
+kill-cache)
+    need_instance
+    kill_daemon cache
     ;;
 kill-mon)
     need_instance
