@@ -1,12 +1,13 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Any bytes are what other clients say through locks and notifications, or errors.
+//! Any bytes are what other clients say through locks and notifications, what the parent cache answers, or errors.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 use qemu_block_rs::driver::rbd::format::lock::Info;
 use qemu_block_rs::driver::rbd::format::notify::{decode_response, Notification, Reply};
+use qemu_block_rs::driver::rbd::format::object_cache;
 
 fuzz_target!(|data: &[u8]| {
     if let Ok(info) = Info::decode(data) {
@@ -29,4 +30,6 @@ fuzz_target!(|data: &[u8]| {
         }
     }
     let _ = decode_response(data);
+    assert!(object_cache::Reply::size(data).unwrap_or(0) < 10_000);
+    let _ = object_cache::Reply::decode(data);
 });

@@ -8,4 +8,6 @@ pub mod crypto;
 #[cfg(feature = "gluster")]
 pub mod gfapi;
 #[cfg(feature = "rbd")]
+pub mod local;
+#[cfg(feature = "rbd")]
 pub mod rados;

@@ -65,6 +65,17 @@ impl Buffer {
         Lent(self)
     }
 
+    /// The first `length` bytes, for an operation that owns the buffer; `None` if the buffer is shorter.
+    ///
+    /// # Safety
+    /// The buffer is neither accessed nor dropped while the span is in use. It may be moved.
+    #[must_use]
+    pub unsafe fn detached_span(&mut self, length: usize) -> Option<Span<'static>> {
+        // SAFETY: the range is within the mapping, which does not move; the caller promises the rest.
+        (length <= self.memory.bytes())
+            .then(|| unsafe { Span::from_raw(self.memory.base().as_ptr(), length) })
+    }
+
     /// Copies `length` bytes from offset `at` of the guest's vector to offset `to` of the buffer.
     pub fn copy_from(&mut self, iov: &GuestIov<'_>, at: usize, to: usize, length: usize) {
         let fits = to.checked_add(length).is_some_and(|end| end <= self.memory.bytes());

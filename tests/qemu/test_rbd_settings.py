@@ -212,10 +212,10 @@ def only_settings_that_are_not_followed_give_a_warning(t):
     make(t)
     # This also shows that the driver knows the library's defaults.
     t.io(url(t), "write 0 512", "read 0 512")
-    plain(t).rbd("config", "image", "set", spec(t), "rbd_readahead_max_bytes", "4M")
+    plain(t).rbd("config", "image", "set", spec(t), "rbd_cache_target_dirty", "4M")
     plain(t).rbd("config", "image", "set", spec(t), "rbd_qos_bps_limit", "1G")
     lines = t.io(url(t, rbd_op_threads=4), "write 0 512", "read 0 512", quiet=False).err.splitlines()
-    check(len(lines) == 2 and "the image's setting rbd_readahead_max_bytes=4M is not followed" in lines[0]
+    check(len(lines) == 2 and "the image's setting rbd_cache_target_dirty=4M is not followed" in lines[0]
           and "the client's setting rbd_op_threads=4 is not followed" in lines[1], lines)
 
 

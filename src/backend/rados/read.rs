@@ -13,7 +13,7 @@ use super::op::{ReadOp, Replica};
 use super::pending::Effect;
 use super::pool::PoolHandle;
 use crate::errno::Errno;
-use crate::host::Request;
+use crate::host::{Buffer, Request};
 use crate::iov::Span;
 use crate::sys::rados::{
     qbr_sparse_read, qbr_sparse_read_copy, qbr_sparse_read_free, qbr_sparse_read_new, qbr_sparse_read_submit,
@@ -84,6 +84,30 @@ impl PoolHandle {
             // SAFETY: a span stays valid until the promise is completed.
             unsafe { self.submit_read(mode, object, to, offset, ended) }
         }))
+    }
+
+    /// Reads `length` bytes from `offset` on into a buffer, for no request. Unless this fails, `ended` is called once, on any thread, with
+    /// the buffer and the number of bytes. The caller keeps the connection until then.
+    ///
+    /// # Errors
+    /// The library's; `EINVAL` if `length` is 0 or exceeds the buffer.
+    pub fn read_detached(
+        &self,
+        mode: ReadMode,
+        object: &CStr,
+        (offset, length): (u64, usize),
+        mut buffer: Buffer,
+        ended: impl FnOnce(Result<(Buffer, usize), Errno>) + Send + 'static,
+    ) -> Result<(), Errno> {
+        // SAFETY: the closure below owns the buffer, and hands it on only when the read has ended.
+        let to = unsafe { buffer.detached_span(length) }.filter(|_| length > 0).ok_or(Errno::EINVAL)?;
+        let ended = move |result: Result<usize, Errno>| {
+            ended(
+                result.and_then(|count| if count <= length { Ok((buffer, count)) } else { Err(Errno::EIO) }),
+            );
+        };
+        // SAFETY: as above.
+        unsafe { self.submit_read(mode, object, to, offset, ended) }
     }
 
     /// Submits a read that calls `ended` with the number of bytes. After an error `ended` is dropped without a call.

@@ -16,6 +16,7 @@
 #include "../gate.h"
 #include "../history.h"
 #include "../host/thread.h"
+#include "daemon.h"
 #include "luks.h"
 #include "operator.h"
 
@@ -72,6 +73,7 @@ static pthread_mutex_t shortage = PTHREAD_MUTEX_INITIALIZER;
 /* Protects what the nodes know of their requests. */
 static pthread_mutex_t tracking = PTHREAD_MUTEX_INITIALIZER;
 static atomic_bool trial_over;
+static bool has_parent_cache;
 
 /* --- What goes wrong ------------------------------------------------------------------------------------------------------- */
 
@@ -680,14 +682,27 @@ static void run_short(void)
     pthread_mutex_unlock(&shortage);
 }
 
+/* The parent cache fails in another way, works again, or loses its files. */
+static void upset_parent_cache(void)
+{
+    if (has_parent_cache && chaos_one_in(2)) {
+        daemon_set(chaos_one_in(2) ? DAEMON_WARM : chaos_below(DAEMON_OTHER_CLUSTER));
+    } else if (has_parent_cache) {
+        (chaos_one_in(2) ? daemon_evict : daemon_cut_files)();
+    }
+}
+
 static void *trouble(void *opaque)
 {
     (void)opaque;
     while (!trial_over) {
         usleep(chaos_below(3000));
-        switch (chaos_below(6)) {
+        switch (chaos_below(7)) {
         case 0 ... 1:
             talk();
+            break;
+        case 3:
+            upset_parent_cache();
             break;
         case 2:
             break_watch();
@@ -848,6 +863,11 @@ CHAOS(rbd)
     ceph_configure("rbd_atime_update_interval", "60");
     ceph_configure("rbd_mtime_update_interval", "60");
     ceph_configure("rbd_clone_copy_on_read", chaos_one_in(3) ? "true" : "false");
+    ceph_configure("rbd_readahead_max_bytes", chaos_one_in(4) ? "0" : chaos_one_in(2) ? "8192" : "524288");
+    has_parent_cache = chaos_one_in(2);
+    if (has_parent_cache) {
+        daemon_start(DAEMON_WARM);
+    }
     if (chaos_one_in(4)) {
         ceph_configure("rbd_qos_iops_limit", "2000");
     }
@@ -892,6 +912,9 @@ CHAOS(rbd)
         rbd.close(&nodes[i].bs);
     }
     ceph_wait_for_no_client();
+    if (has_parent_cache) {
+        daemon_stop();
+    }
     for (i = 0; i < LOOPS; i++) {
         loop_stop(loops[i]);
     }

@@ -395,6 +395,30 @@ TEST(rbd_reads_from_the_direct_parent_ask_for_no_header)
     rbd_close(&bs);
 }
 
+/* The check of the headers takes no round trip of its own. */
+TEST(rbd_read_from_a_parents_parent_checks_all_headers_at_the_same_time)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(512);
+    struct rbd_request *read;
+
+    make_chain(CEPH_LAYERING);
+    open_clone(&bs);
+    wait_until_headers_are_asked(&bs);
+    ceph_mode(CEPH_READ, CEPH_WHEN_RELEASED);
+    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = 512, .qiov = qiov });
+    /* The data, and two headers. */
+    CHECK_INT(ceph_wait_for_held(3), 3);
+    ceph_mode(CEPH_READ, CEPH_ON_THREAD);
+    ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(read), 0);
+    check_bytes(qiov, 0, 512, 0);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
 /* Also if it fails only after a timeout. */
 TEST(rbd_reads_from_a_parents_parent_share_the_answer_of_the_headers)
 {

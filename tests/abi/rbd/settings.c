@@ -99,8 +99,8 @@ TEST(rbd_settings_of_the_monitors_count_while_the_image_is_open)
     make_image();
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     ceph_monitor_setting(GRANULARITY, "8192");
-    ceph_monitor_setting("rbd_readahead_max_bytes", "0");
-    CHECK_CONTAINS(warning_wait(), "the client's setting rbd_readahead_max_bytes=0 is not followed");
+    ceph_monitor_setting("rbd_readahead_trigger_requests", "0");
+    CHECK_CONTAINS(warning_wait(), "the client's setting rbd_readahead_trigger_requests=0 is not followed");
     CHECK_INT(granularity(&bs), 8192);
     rbd_close(&bs);
 }

@@ -945,7 +945,7 @@ static void settings(void)
 {
     static const char *const keys[] = { "rbd_default_order", "rbd_default_format", "rbd_default_stripe_unit",
                                         "rbd_default_stripe_count", "rbd_default_data_pool", "rbd_validate_pool",
-                                        "rbd_cache", "rbd_cache_size", "rbd_cache_max_dirty_age", "rbd_readahead_max_bytes",
+                                        "rbd_cache", "rbd_cache_size", "rbd_cache_max_dirty_age", "rbd_readahead_trigger_requests",
                                         "rbd_quiesce_notification_attempts", "osd_op_complaint_time", "rbd_qos_iops_limit",
                                         "no_such_setting" };
     char value[512], small[2];

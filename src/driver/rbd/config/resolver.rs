@@ -69,7 +69,8 @@ impl<'a> Resolver<'a> {
             pairs.iter().find(|(name, _)| name == key.to_bytes()).map(|(_, text)| (level, text.clone()))
         };
         let client = client.map(|text| (Level::Client, text.into_bytes()));
-        for (level, text) in self.overrides.into_iter().filter_map(of_level).chain(client) {
+        let overrides = self.overrides.into_iter().filter(|_| can_be_overridden(key.to_bytes()));
+        for (level, text) in overrides.filter_map(of_level).chain(client) {
             let origin = describe(key.to_bytes(), &text, level);
             match std::str::from_utf8(&text).ok().and_then(&parse) {
                 Some(value) => return Some(Found { value, level, origin }),
@@ -88,7 +89,9 @@ impl<'a> Resolver<'a> {
     pub(super) fn refuse_the_rest(&mut self, is_irrelevant: impl Fn(&[u8]) -> bool) {
         for (level, pairs) in self.overrides {
             for (name, text) in pairs {
-                if !is_irrelevant(name) && self.asked.iter().all(|(key, _)| key.to_bytes() != name) {
+                let is_known =
+                    can_be_overridden(name) && self.asked.iter().any(|(key, _)| key.to_bytes() == name);
+                if !is_irrelevant(name) && !is_known {
                     self.warnings
                         .push(not_followed(&describe(name, text, level), "the driver does not know it"));
                 }
@@ -103,6 +106,11 @@ pub(super) struct Found<T> {
     pub(super) level: Level,
     /// The setting, for messages.
     origin: String,
+}
+
+/// Whether pool and image may make a setting. Whoever may change an image must not choose a path on the host.
+fn can_be_overridden(key: &[u8]) -> bool {
+    key.starts_with(b"rbd_")
 }
 
 /// A setting for a message. Whoever may change an image chooses these bytes, so they are escaped and cut.

@@ -104,11 +104,13 @@ fn rbd_cache_that_the_node_overrules_gives_a_warning() {
 
 #[test]
 fn unsupported_setting_gives_one_warning_unless_it_has_its_default() {
-    let made = "rbd_readahead_max_bytes=4M";
-    let warning = format!("the pool's setting {made} is not followed: the driver does not read ahead");
+    let made = "rbd_cache_target_dirty=4M";
+    let warning = format!(
+        "the pool's setting {made} is not followed: the driver's cache decides itself when to write back"
+    );
     assert_eq!(resolve([made, made, ""]).1, [warning]);
     assert_eq!(resolve([made, "", ""]).1.len(), 1);
-    assert_eq!(resolve([made, made, "rbd_readahead_max_bytes=512K"]).1, [""; 0]);
+    assert_eq!(resolve([made, made, "rbd_cache_target_dirty=16M"]).1, [""; 0]);
 }
 
 #[test]
@@ -119,6 +121,23 @@ fn unknown_override_gives_a_warning_unless_it_is_for_another_occasion() {
     );
     let warning = "the image's setting rbd_new=a\\nb is not followed: the driver does not know it";
     assert_eq!(resolve(["", "", "rbd_new=a\nb"]).1, [warning]);
+}
+
+#[test]
+fn only_the_client_chooses_the_socket_of_the_parent_cache() {
+    let (config, warnings) = resolve([
+        "immutable_object_cache_sock=/a",
+        "rbd_parent_cache_enabled=true",
+        "immutable_object_cache_sock=/b",
+    ]);
+    assert_eq!(config.parent_cache.as_deref(), Some("/a".as_ref()));
+    assert_eq!(warnings.len(), 1);
+}
+
+#[test]
+fn only_the_plugin_of_the_parent_cache_gives_no_warning() {
+    assert_eq!(resolve(["rbd_plugins=parent_cache", "", ""]).1, [""; 0]);
+    assert_eq!(resolve(["rbd_plugins=parent_cache,pwl_cache", "", ""]).1.len(), 1);
 }
 
 #[test]

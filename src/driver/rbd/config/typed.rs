@@ -3,6 +3,8 @@
 
 //! The settings that the driver follows, with their types and Ceph's defaults. No I/O.
 
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::qos::Qos;
@@ -34,6 +36,10 @@ pub(crate) struct Config {
     pub(crate) compression_hint: Option<Compression>,
     /// How data is read.
     pub(crate) read_policy: ReadPolicy,
+    /// The longest read of a snapshot that reads ahead, in bytes; 0 for none.
+    pub(crate) read_ahead_bytes: u64,
+    /// The socket of the host's parent cache, if that is switched on.
+    pub(crate) parent_cache: Option<Arc<Path>>,
     /// How often the time of the last read is stored at most; zero for never.
     pub(crate) atime_update_interval: Duration,
     /// The same for the last change.
@@ -102,6 +108,8 @@ impl Config {
             enable_alloc_hint: resolver.get(c"rbd_enable_alloc_hint", boolean, true),
             compression_hint: resolver.get(c"rbd_compression_hint", one_of(&COMPRESSION_HINTS), None),
             read_policy: ReadPolicy::new(resolver, circumstances.has_replica_reads),
+            read_ahead_bytes: resolver.get(c"rbd_readahead_max_bytes", size, 512 << 10),
+            parent_cache: parent_cache(resolver),
             atime_update_interval: Duration::from_secs(resolver.get(c"rbd_atime_update_interval", uint, 60)),
             mtime_update_interval: Duration::from_secs(resolver.get(c"rbd_mtime_update_interval", uint, 60)),
             copy_on_read: resolver.get(c"rbd_clone_copy_on_read", boolean, false),
@@ -188,6 +196,19 @@ fn is_cache_allowed(resolver: &mut Resolver<'_>, is_cached: Option<bool>) -> boo
         _ => {}
     }
     found.value || !is_override
+}
+
+/// The socket of the parent cache.
+// DIVERGES: `rbd_parent_cache_enabled` alone switches the cache on; librbd also needs `rbd_plugins=parent_cache`.
+fn parent_cache(resolver: &mut Resolver<'_>) -> Option<Arc<Path>> {
+    let is_known =
+        |text: &str| Some(text.split([',', ';', ' ']).all(|name| ["", "parent_cache"].contains(&name)));
+    if let Some(found) = resolver.find(c"rbd_plugins", is_known).filter(|found| !found.value) {
+        resolver.refuse(&found, "the only plugin that the driver has is parent_cache");
+    }
+    let default = Path::new("/var/run/ceph/immutable_object_cache_sock").into();
+    let socket = resolver.get(c"immutable_object_cache_sock", |text| Some(Path::new(text).into()), default);
+    resolver.get(c"rbd_parent_cache_enabled", boolean, false).then_some(socket)
 }
 
 fn discard_granularity(resolver: &mut Resolver<'_>) -> u64 {

@@ -32,18 +32,15 @@ impl Standard {
 /// Why settings are not followed, and the settings.
 const UNSUPPORTED: [(&str, &[(&CStr, Standard)]); 8] = [
     (
-        "the driver does not read ahead",
+        "the driver's read-ahead adapts to the guest by itself",
         &[
             (c"rbd_readahead_trigger_requests", Standard::Uint(10)),
-            (c"rbd_readahead_max_bytes", Standard::Size(512 << 10)),
             (c"rbd_readahead_disable_after_bytes", Standard::Size(50 << 20)),
         ],
     ),
     (
-        "the driver has no cache on a local disk",
+        "the driver has no write cache on a local disk",
         &[
-            (c"rbd_plugins", Standard::Text("")),
-            (c"rbd_parent_cache_enabled", Standard::Bool(false)),
             (c"rbd_persistent_cache_mode", Standard::Text("disabled")),
             (c"rbd_persistent_cache_size", Standard::Uint(1 << 30)),
             (c"rbd_persistent_cache_path", Standard::Text("/tmp")),

@@ -10,13 +10,14 @@ mod crypto;
 
 pub(crate) use crypto::{ChainCrypto, Crypto};
 
+use std::ffi::CString;
 use std::sync::Arc;
 
 use super::format::header::Identity;
 use super::format::striping::{Layout, ObjectRange};
 use crate::backend::rados::{Operation, PoolHandle, ReadMode, Replica};
 use crate::errno::Errno;
-use crate::host::Request;
+use crate::host::{Buffer, Request};
 use crate::iov::Span;
 use crate::range::{as_len, ByteRange};
 
@@ -96,6 +97,26 @@ impl DataObjects {
     /// Starts to read a range of one object. The result is the number of bytes, or `-ENOENT`.
     pub(crate) fn read(&self, rq: &Request, mode: ReadMode, object: &ObjectRange, to: Span<'_>) -> Operation {
         self.pool.read_with(rq, mode, self.identity.names.name(object.object).as_c_str(), to, object.offset)
+    }
+
+    /// As [`DataObjects::read`], for no request. See [`PoolHandle::read_detached`].
+    ///
+    /// # Errors
+    /// The library's.
+    pub(crate) fn read_detached(
+        &self,
+        mode: ReadMode,
+        object: &ObjectRange,
+        buffer: Buffer,
+        ended: impl FnOnce(Result<(Buffer, usize), Errno>) + Send + 'static,
+    ) -> Result<(), Errno> {
+        let (name, range) = (self.identity.names.name(object.object), (object.offset, as_len(object.length)));
+        self.pool.read_detached(mode, name.as_c_str(), range, buffer, ended)
+    }
+
+    /// The name of an object, for another program that reads it.
+    pub(crate) fn object_name(&self, object: u64) -> CString {
+        self.identity.names.name(object).as_c_str().to_owned()
     }
 
     /// Starts to ask whether an object exists. The result is 0 or `-ENOENT`.

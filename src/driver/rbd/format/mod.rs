@@ -15,6 +15,7 @@ pub mod lock;
 pub mod mirror;
 pub mod names;
 pub mod notify;
+pub mod object_cache;
 pub mod object_map;
 pub mod operation;
 pub mod records;

@@ -89,7 +89,7 @@ impl Image {
         let dirty = self.cache.read(rq, range).await?;
         if !dirty.covers(range.len()) {
             let attempt = async || {
-                let sources = self.chain.read(rq, range, ReadMemory::Guest(iov), config.read_policy).await?;
+                let sources = self.chain.read(rq, range, ReadMemory::Guest(iov), &config).await?;
                 if sources.ancestry.is_some() {
                     self.writer.copy_on_read().record(range);
                 }

@@ -6,6 +6,7 @@
 //! This layer reads the parents' headers, but never the image's own. A read returns [`Sources`], which the refresh layer validates.
 
 mod existence;
+mod immutable;
 mod parent;
 mod read;
 mod revalidation;
@@ -25,7 +26,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::state::{ImageState, WriteContext};
 use crate::driver::rbd::cluster::window::ret_of;
-use crate::driver::rbd::config::ReadPolicy;
+use crate::driver::rbd::config::Config;
 use crate::driver::rbd::data::ChainCrypto;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::object_map::ObjectMap;
@@ -34,7 +35,8 @@ use crate::host::{Buffer, Pool, Request};
 use crate::iov::{ReadMemory, Span};
 use crate::range::ByteRange;
 use existence::ExistenceCache;
-use read::{Existence, Outcome, OwnObjects, Reader};
+use immutable::{ImmutableCaches, Source};
+use read::{Context, Existence, Outcome, OwnObjects, Reader};
 use unlocked_map::UnlockedMap;
 use walk::Part;
 
@@ -49,6 +51,7 @@ pub(super) struct Chain {
     crypto: Arc<ChainCrypto>,
     existence: ExistenceCache,
     unlocked_map: UnlockedMap,
+    caches: ImmutableCaches,
     /// Bounce buffers of reads. A request takes them last: while it has one it only waits for the cluster.
     buffers: Pool<Buffer>,
 }
@@ -89,6 +92,7 @@ impl OwnObjects for Own<'_> {
 impl Chain {
     pub(super) fn new(state: Arc<ImageState>, ancestry: Ancestry, crypto: Arc<ChainCrypto>) -> Self {
         Self {
+            caches: ImmutableCaches::new(state.header().text()),
             state,
             parents: Mutex::new(ancestry.parents),
             overlap: AtomicI64::new(ancestry.overlap),
@@ -162,7 +166,7 @@ impl Chain {
         rq: &Request,
         range: ByteRange,
         memory: ReadMemory<'_>,
-        policy: ReadPolicy,
+        config: &Config,
     ) -> Result<Sources, Error> {
         let ancestry = if self.overlap() > 0 { self.ancestry() } else { Ancestry::default() };
         let mut own = Own { chain: self, may_predict: true, has_unconfirmed_hole: false };
@@ -171,13 +175,18 @@ impl Chain {
         let is_plain = |first: &ObjectRange| {
             first.is_all_of(range)
                 && data.crypto.is_none()
+                && !Source { data, parent: None, config }.is_cached(first.length)
                 && own.existence(first.object) == Existence::Possible
         };
         let mut first = None;
         if let Some((object, span)) =
             data.layout().objects(range).next().filter(is_plain).zip(memory.span(0, range.len()))
         {
-            let mode = policy.mode(ancestry.walk(data).origin(0), object.length, data.layout().object_size());
+            let mode = config.read_policy.mode(
+                ancestry.walk(data).origin(0),
+                object.length,
+                data.layout().object_size(),
+            );
             let ret = ret_of(data.read(rq, mode, &object, span).await);
             if ret == range.bytes() {
                 own.found(object.object, true);
@@ -185,8 +194,9 @@ impl Chain {
             }
             first = Some((object, ret));
         }
+        let context = Context { config, caches: &self.caches, is_guests: true };
         let outcome = loop {
-            let mut reader = Reader::new(ancestry.walk(data), memory, own, policy);
+            let mut reader = Reader::new(ancestry.walk(data), memory, own, Some(context));
             match first.take() {
                 Some((object, ret)) => reader.push_result(part, object, ret)?,
                 None => reader.push(part),
@@ -218,9 +228,10 @@ impl Chain {
         ranges: impl Iterator<Item = ByteRange>,
         memory: Span<'_>,
     ) -> Result<Vec<Range<usize>>, Error> {
-        let policy = self.state.config().read_policy;
+        let config = self.state.config();
+        let context = Context { config: &config, caches: &self.caches, is_guests: false };
         let mut reader =
-            Reader::new(ancestry.walk(self.state.data()), ReadMemory::Buffer(memory), (), policy);
+            Reader::new(ancestry.walk(self.state.data()), ReadMemory::Buffer(memory), (), Some(context));
         reader.collect_holes();
         let mut at: usize = 0;
         for range in ranges {
@@ -231,6 +242,16 @@ impl Chain {
         let (outcome, ()) = reader.finish();
         self.validate_parents(rq, ancestry, &outcome).await?;
         Ok(outcome.holes.unwrap_or_default())
+    }
+
+    /// Frees the memory of the read-ahead if the node is idle. The worker calls this each second.
+    pub(super) fn free_if_idle(&self) {
+        self.caches.free_if_idle();
+    }
+
+    /// Waits for the operations of the read-ahead, which no request waits for. For a close.
+    pub(super) async fn wait_for_read_ahead(&self, rq: &Request) {
+        self.caches.wait_for_fetches(rq).await;
     }
 
     /// Checks what a read has got from the parents, by the rules of [`parent`]. Returns whether it has got anything.

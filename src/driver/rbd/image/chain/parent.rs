@@ -177,6 +177,11 @@ impl Parents {
         self.check_not_outdated()
     }
 
+    /// Whether [`Parents::revalidate_if_due`] would read the headers now.
+    pub(super) fn is_revalidation_due(&self) -> bool {
+        !self.revalidation.is_valid(false)
+    }
+
     /// As [`Parents::revalidate`], but only after the deadline.
     pub(super) async fn revalidate_if_due(&self, rq: &Request) -> Result<(), Error> {
         self.check_not_outdated()?;

@@ -5,18 +5,21 @@
 //!
 //! A [`Reader`] cuts the parts of its walk into ranges of objects, and reads a window of them at a time. Where an object is known to be missing
 //! the walk descends at once, so objects of different images are read side by side. Where an object turns out to be missing, it descends for the
-//! next window.
+//! next window. Objects of snapshots are read through the caches, side by side with the window's own operations.
 
 use std::ops::Range;
 
+use super::immutable::{ImmutableCaches, Source};
+use super::parent::Parents;
 use super::walk::{Part, Walk};
 use crate::backend::rados::Operation;
-use crate::driver::rbd::cluster::window::Window;
-use crate::driver::rbd::config::ReadPolicy;
+use crate::driver::rbd::cluster::window::{Window, WINDOW};
+use crate::driver::rbd::config::{Config, ReadPolicy};
+use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::{ObjectRange, Objects};
-use crate::errno::Errno;
+use crate::errno::{Errno, ToErrno};
 use crate::host::{Buffer, Lent, Pool, Request};
-use crate::iov::ReadMemory;
+use crate::iov::{ReadMemory, Span};
 use crate::range::{as_len, ByteRange};
 
 /// What is known of an object before it is read.
@@ -76,6 +79,33 @@ enum Target {
     Bounce(usize),
 }
 
+/// The open image that a read belongs to.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Context<'a> {
+    pub(super) config: &'a Config,
+    pub(super) caches: &'a ImmutableCaches,
+    /// False for a copyup.
+    pub(super) is_guests: bool,
+}
+
+/// What one round of a read does beside the operations of its window.
+#[derive(Debug, Default)]
+struct Round {
+    /// How many bytes of the bounce buffer are given out.
+    bounced: usize,
+    /// The tasks that go through the caches.
+    cached: Vec<Task>,
+    /// The greatest depth of a task.
+    deepest: usize,
+}
+
+/// What runs beside the window.
+#[derive(Debug, Clone, Copy)]
+enum Step<'a> {
+    Read(&'a Task),
+    Revalidate(&'a Parents),
+}
+
 /// One read.
 pub(super) struct Reader<'a, O> {
     walk: Walk<'a>,
@@ -83,14 +113,15 @@ pub(super) struct Reader<'a, O> {
     current: Option<(Part, Objects)>,
     memory: ReadMemory<'a>,
     own: O,
-    policy: ReadPolicy,
+    /// `None` for plain reads from the primary OSD.
+    context: Option<Context<'a>>,
     outcome: Outcome,
 }
 
 impl<'a, O: OwnObjects> Reader<'a, O> {
     /// A reader without a range.
-    pub(super) fn new(walk: Walk<'a>, memory: ReadMemory<'a>, own: O, policy: ReadPolicy) -> Self {
-        Self { walk, current: None, memory, own, policy, outcome: Outcome::default() }
+    pub(super) fn new(walk: Walk<'a>, memory: ReadMemory<'a>, own: O, context: Option<Context<'a>>) -> Self {
+        Self { walk, current: None, memory, own, context, outcome: Outcome::default() }
     }
 
     /// Has the reader list the holes in [`Outcome::holes`], and leave their memory untouched.
@@ -124,29 +155,83 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     pub(super) async fn run(&mut self, rq: &Request, buffers: &Pool<Buffer>) -> Result<(), Errno> {
         let mut window = Window::new();
         loop {
-            let mut bounced = 0;
-            if !window.fill(|| self.next_task(&mut bounced)) {
+            let mut round = Round::default();
+            if !window.fill(|| self.next_uncached(&mut round)) && round.cached.is_empty() {
                 return Ok(());
             }
-            let mut buffer = if bounced > 0 { Some(buffers.borrow(rq, bounced).await?) } else { None };
+            let mut buffer =
+                if round.bounced > 0 { Some(buffers.borrow(rq, round.bounced).await?) } else { None };
             let lent = buffer.as_mut().map(|buffer| buffer.lend());
             let started = window.start(|task| self.start(rq, task, lent.as_ref()));
+            let rets = self.read_cached(rq, &round, lent.as_ref()).await;
             if let Some(lent) = lent {
                 lent.returned(rq).await;
             }
-            let completed =
+            let mut completed =
                 window.complete(rq, |task, ret| self.complete(task, ret, buffer.as_deref_mut())).await;
+            for (task, ret) in round.cached.iter().zip(&rets) {
+                completed = completed.and(self.complete(task, *ret, buffer.as_deref_mut()));
+            }
             if self.outcome.is_mispredicted {
                 // Errors of the parent don't count then: after a flatten it may be gone.
                 return Ok(());
             }
             completed.and(started)?;
+            rets.get(round.cached.len()).copied().map(Errno::check).transpose()?;
         }
     }
 
     /// Ends the read.
     pub(super) fn finish(self) -> (Outcome, O) {
         (self.outcome, self.own)
+    }
+
+    /// The next task for the window. The tasks that go through the caches are added to `round`.
+    fn next_uncached(&mut self, round: &mut Round) -> Option<Task> {
+        while round.cached.len() < WINDOW {
+            let task = self.next_task(&mut round.bounced)?;
+            round.deepest = round.deepest.max(task.part.depth);
+            let is_cached = |context| self.source(context, &task).is_cached(task.object.length);
+            if matches!(task.target, Target::Nothing) || !self.context.is_some_and(is_cached) {
+                return Some(task);
+            }
+            round.cached.push(task);
+        }
+        None
+    }
+
+    fn source(&self, context: Context<'a>, task: &Task) -> Source<'a> {
+        Source {
+            data: self.walk.data(task.part.depth),
+            parent: self.walk.parent(task.part.depth),
+            config: context.config,
+        }
+    }
+
+    /// Runs the cached tasks of a round, and returns their results. A round that reads a grandparent also checks the parents' headers if that
+    /// is due, so the caller's validation needs no further round trip. The result of that check comes last.
+    async fn read_cached(&self, rq: &Request, round: &Round, lent: Option<&Lent<'_>>) -> Vec<i64> {
+        let Some(context) = self.context else { return Vec::new() };
+        let parents =
+            self.walk.parents().filter(|parents| round.deepest > 1 && parents.is_revalidation_due());
+        if round.cached.is_empty() && parents.is_none() {
+            return Vec::new();
+        }
+        let run = async |rq: &Request, step: Step<'_>| match step {
+            Step::Read(task) => {
+                let stored = self.stored_range(task.part, &task.object);
+                let Some(to) = self.span(task, &stored, lent) else { return Errno::EINVAL.to_ret().into() };
+                context.caches.read(rq, self.source(context, task), &stored, to, context.is_guests).await
+            }
+            Step::Revalidate(parents) => match parents.revalidate_if_due(rq).await {
+                // The caller's validation finds the parents outdated.
+                Ok(()) | Err(Error::ParentMoved) => 0,
+                Err(error) => error.errno().to_ret().into(),
+            },
+        };
+        let steps = round.cached.iter().map(Step::Read).chain(parents.map(Step::Revalidate));
+        // On the heap, which keeps the future of other reads small.
+        Box::pin(rq.join_all(steps, run)).await
     }
 
     /// The next operation. `bounced` counts the bytes of the bounce buffer that are given out.
@@ -199,15 +284,22 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
 
     fn start(&self, rq: &Request, task: &Task, lent: Option<&Lent<'_>>) -> Result<Operation, Errno> {
         let (data, stored) = (self.walk.data(task.part.depth), self.stored_range(task.part, &task.object));
+        let policy = self.context.map_or(ReadPolicy::default(), |context| context.config.read_policy);
+        let mode = policy.mode(self.walk.origin(task.part.depth), stored.length, data.layout().object_size());
+        if let Target::Nothing = task.target {
+            return data.stat_at(rq, mode.replica, stored.object);
+        }
+        Ok(data.read(rq, mode, &stored, self.span(task, &stored, lent).ok_or(Errno::EINVAL)?))
+    }
+
+    /// The memory that a task reads into.
+    fn span<'s>(&'s self, task: &Task, stored: &ObjectRange, lent: Option<&'s Lent<'_>>) -> Option<Span<'s>> {
         let length = as_len(stored.length);
-        let mode =
-            self.policy.mode(self.walk.origin(task.part.depth), stored.length, data.layout().object_size());
-        let span = match task.target {
-            Target::Nothing => return data.stat_at(rq, mode.replica, stored.object),
+        match task.target {
+            Target::Nothing => None,
             Target::Memory => self.memory.span(task.part.at.saturating_add(as_len(stored.first)), length),
-            Target::Bounce(offset) => lent.and_then(|lent| lent.span(offset, length)),
-        };
-        Ok(data.read(rq, mode, &stored, span.ok_or(Errno::EINVAL)?))
+            Target::Bounce(offset) => lent?.span(offset, length),
+        }
     }
 
     /// Handles what the library has returned for a task.
@@ -307,7 +399,7 @@ pub(crate) async fn read_raw(
     let lent = buffer.lend();
     let read = async {
         let memory = ReadMemory::Buffer(lent.span(0, range.len()).ok_or(Errno::EINVAL)?);
-        let mut reader = Reader::new(walk.raw(), memory, (), ReadPolicy::default());
+        let mut reader = Reader::new(walk.raw(), memory, (), None);
         reader.push(Part { depth, range, at: 0 });
         reader.run(rq, &Pool::new()).await
     };

@@ -81,6 +81,10 @@ impl<'a> Walk<'a> {
         Self { is_raw: true, ..self }
     }
 
+    pub(super) fn parents(&self) -> Option<&'a Parents> {
+        self.parents
+    }
+
     /// The parent at a depth; `None` for depth 0.
     pub(super) fn parent(&self, depth: usize) -> Option<&'a Parent> {
         self.parents?.get(depth)

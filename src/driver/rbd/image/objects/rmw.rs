@@ -11,7 +11,7 @@ use std::iter;
 use super::change::{Change, Condition, Mutation};
 use super::new_object::NewObject;
 use super::request::{Objects, Options};
-use crate::driver::rbd::config::ReadPolicy;
+use crate::driver::rbd::config::{Config, ReadPolicy};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::state::{WhenFull, WriteContext};
@@ -63,9 +63,10 @@ pub(super) async fn write_sector(
 
 async fn read(rq: &Request, objects: &Objects, sector: ByteRange, buffer: &mut Buffer) -> Result<(), Error> {
     let lent = buffer.lend();
+    // From the primary OSD, whose version the write asserts.
+    let config = Config { read_policy: ReadPolicy::default(), ..Config::clone(&objects.state().config()) };
     let read = match lent.span(0, sector.len()) {
-        // From the primary OSD, whose version the write asserts.
-        Some(span) => objects.chain().read(rq, sector, ReadMemory::Buffer(span), ReadPolicy::default()).await,
+        Some(span) => objects.chain().read(rq, sector, ReadMemory::Buffer(span), &config).await,
         None => Err(Errno::EINVAL.into()),
     };
     lent.returned(rq).await;

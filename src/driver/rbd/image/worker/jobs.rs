@@ -41,6 +41,7 @@ impl Worker {
                 self.image.state.owner().watcher.close();
                 watch_thread.recv().unwrap_or_default();
                 self.image.state.owner().requests.wait_for_threads();
+                drop(block_on(async |rq| self.image.chain.wait_for_read_ahead(rq).await));
                 drop(self);
                 drop(closing);
                 return;
@@ -91,6 +92,7 @@ impl Worker {
     async fn poll(&self, rq: &Request) -> Result<(), Error> {
         let (state, now) = (&self.image.state, Instant::now());
         state.owner().jobs.add_after(Job::Poll, POLL);
+        self.image.chain.free_if_idle();
         state.requests().timestamps().update(rq, state.header(), &state.config(), now).await;
         state.settings().poll(rq).await
     }

@@ -1,0 +1,101 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! A file that another program owns, and may remove or write anew at any time.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::errno::Errno;
+use crate::host::{spawn_blocking, Request};
+use crate::iov::Span;
+use crate::range::{as_len, as_u64};
+
+/// A regular file as it was when it was first opened. Each read opens it again, so it takes no descriptor, and its removal frees its space.
+#[derive(Debug)]
+pub struct LocalFile {
+    path: PathBuf,
+    version: Version,
+}
+
+/// What changes when a file is replaced or written.
+#[derive(Debug, PartialEq, Eq)]
+struct Version {
+    device: u64,
+    inode: u64,
+    length: u64,
+    changed: (i64, i64),
+}
+
+impl Version {
+    fn of(file: &File) -> io::Result<Self> {
+        let status = file.metadata()?;
+        if !status.is_file() {
+            return Err(io::Error::new(ErrorKind::InvalidData, "not a regular file"));
+        }
+        let changed = (status.ctime(), status.ctime_nsec());
+        Ok(Self { device: status.dev(), inode: status.ino(), length: status.len(), changed })
+    }
+}
+
+/// Follows no link, and does not wait for the writer of a pipe.
+fn open(path: &Path) -> io::Result<File> {
+    OpenOptions::new()
+        .read(true)
+        .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK | libc::O_NOCTTY)
+        .open(path)
+}
+
+impl LocalFile {
+    /// Looks at a file of `max_length` bytes at most. Blocks.
+    ///
+    /// # Errors
+    /// The system's, with the path; `InvalidData` for a file that is too long, or not regular.
+    pub fn open(path: PathBuf, max_length: u64) -> io::Result<Self> {
+        let version = open(&path).and_then(|file| Version::of(&file)).and_then(|version| {
+            (version.length <= max_length)
+                .then_some(version)
+                .ok_or(io::Error::new(ErrorKind::InvalidData, "too long"))
+        });
+        match version {
+            Ok(version) => Ok(Self { path, version }),
+            Err(error) => Err(io::Error::new(error.kind(), format!("{path:?}: {error}"))),
+        }
+    }
+
+    /// The length in bytes.
+    #[must_use]
+    pub fn length(&self) -> u64 {
+        self.version.length
+    }
+
+    /// Reads from `offset` on into `to`, on a thread of the pool. Returns the number of bytes, which is smaller than `to` if the file ends
+    /// first.
+    ///
+    /// # Errors
+    /// `EIO` if the file is gone, has changed, or can't be read; then `to` may have any bytes. Those of [`spawn_blocking`].
+    pub async fn read(self: &Arc<Self>, rq: &Request, offset: u64, to: Span<'_>) -> Result<usize, Errno> {
+        // SAFETY: a span stays valid until the operations of its request have completed, and the call is such an operation.
+        let (file, to) = (Arc::clone(self), unsafe { to.detach() });
+        spawn_blocking(rq, move || file.read_blocking(offset, to.span())).await?.ok_or(Errno::EIO)
+    }
+
+    fn read_blocking(&self, offset: u64, to: Span<'_>) -> Option<usize> {
+        let file = open(&self.path).ok()?;
+        let wanted = as_len(self.length().saturating_sub(offset)).min(to.length());
+        let mut done = 0;
+        while done < wanted {
+            let rest = to.part(done, wanted.checked_sub(done)?)?;
+            let at = libc::off_t::try_from(offset.checked_add(as_u64(done))?).ok()?;
+            // SAFETY: the descriptor is open, and the span is valid for its length.
+            let count = unsafe { libc::pread(file.as_raw_fd(), rest.as_ptr().cast(), rest.length(), at) };
+            done = done.checked_add(usize::try_from(count).ok().filter(|count| *count > 0)?)?;
+        }
+        // A write changes the time before it changes a byte.
+        (Version::of(&file).ok()? == self.version).then_some(done)
+    }
+}

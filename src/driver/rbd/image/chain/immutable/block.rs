@@ -1,0 +1,58 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! A block of an object that is read ahead, from the start of its fetch on.
+
+use std::sync::{Mutex, OnceLock, PoisonError};
+
+use crate::errno::Errno;
+use crate::host::{Buffer, Request, Signal};
+
+/// A block, shared by the table, the fetch and the requests that read it.
+#[derive(Debug, Default)]
+pub(super) struct Block {
+    /// The buffer, and how many bytes the object has there. Unset while the fetch is in flight.
+    result: OnceLock<Result<(Buffer, usize), Errno>>,
+    /// Dropping a signal wakes its request.
+    waiting: Mutex<Vec<Signal>>,
+}
+
+impl Block {
+    /// Ends the fetch, and wakes the requests that wait. Any thread.
+    pub(super) fn complete(&self, result: Result<(Buffer, usize), Errno>) {
+        self.result.get_or_init(|| result);
+        let waiting = std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner));
+        drop(waiting);
+    }
+
+    pub(super) fn is_in_flight(&self) -> bool {
+        self.result.get().is_none()
+    }
+
+    /// Waits for the fetch, and returns the bytes. They are fewer than a block has if only zeroes follow.
+    ///
+    /// # Errors
+    /// The fetch's; `ENOMEM`, and then the fetch may still be in flight.
+    pub(super) async fn bytes(&self, rq: &Request) -> Result<&[u8], Errno> {
+        if self.is_in_flight() {
+            let woken = rq.submit(|token| {
+                let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+                waiting.try_reserve(1).map_err(|_| Errno::ENOMEM)?;
+                let signal = token.signal();
+                // `complete` sets the result before it takes the mutex.
+                if self.is_in_flight() {
+                    waiting.push(signal);
+                }
+                Ok(())
+            });
+            woken.await?;
+        }
+        let (buffer, length) = self.result.get().ok_or(Errno::EIO)?.as_ref().map_err(|errno| *errno)?;
+        Ok(buffer.bytes(0, *length))
+    }
+
+    /// The memory, for another block.
+    pub(super) fn into_buffer(self) -> Option<Buffer> {
+        self.result.into_inner()?.ok().map(|(buffer, _)| buffer)
+    }
+}

@@ -1,0 +1,250 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The parent cache: Ceph's daemon `ceph-immutable-object-cache` keeps objects of parents in files, for all machines of a host.
+//!
+//! The protocol does not name the cluster. So before a file is used, its length and its last bytes are compared with the object, which takes
+//! one small read. Whatever goes wrong, the caller reads from the cluster.
+
+use std::collections::HashMap;
+use std::fmt::Display;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::{daemon, ObjectId, Source};
+use crate::backend::local::LocalFile;
+use crate::backend::rados::ReadMode;
+use crate::driver::rbd::cluster::window::ret_of;
+use crate::driver::rbd::format::object_cache::Object;
+use crate::driver::rbd::format::striping::ObjectRange;
+use crate::errno::Errno;
+use crate::host::{qemu, spawn_blocking, Buffer, RangeLock, Request};
+use crate::iov::Span;
+use crate::range::{as_len, as_u64};
+
+/// How many of a file's last bytes are compared with the object.
+const TAIL: usize = 4096;
+/// The most objects that are remembered. Then all are forgotten.
+const MAX_OBJECTS: usize = 16_384;
+/// The first pause before the daemon is asked again for an object that it had no file for.
+const OBJECT_PAUSE: Duration = Duration::from_millis(100);
+/// The first pause after a failure of the daemon.
+const DAEMON_PAUSE: Duration = Duration::from_secs(1);
+/// Pauses double up to this one.
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+
+/// What a node knows of the daemon and its files.
+#[derive(Debug)]
+pub(super) struct ParentCache {
+    /// The name of the image, for messages.
+    name: String,
+    state: Mutex<State>,
+    /// The numbers of the objects that are being asked for, so that concurrent reads ask once.
+    asking: RangeLock,
+    has_warned: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// A file that was verified, or the pause before the next question.
+    objects: HashMap<ObjectId, Result<Arc<LocalFile>, Pause>>,
+    /// Set from a failure of the daemon until its next answer.
+    failure: Option<Pause>,
+    /// A file had other bytes than its object. No file is used any more.
+    is_distrusted: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Pause {
+    begun: Instant,
+    length: Duration,
+}
+
+impl Pause {
+    /// The pause that follows `last`; without one it has the length `first`.
+    fn after(last: Option<Self>, first: Duration) -> Self {
+        let length = last.map_or(first, |last| last.length.saturating_mul(2).min(MAX_PAUSE));
+        Self { begun: Instant::now(), length }
+    }
+
+    fn is_over(self) -> bool {
+        self.begun.elapsed() >= self.length
+    }
+}
+
+/// Where a read of an object goes.
+enum Route {
+    File(Arc<LocalFile>),
+    Cluster,
+    Daemon,
+}
+
+impl State {
+    fn route(&self, id: ObjectId) -> Route {
+        match self.objects.get(&id) {
+            _ if self.is_distrusted => Route::Cluster,
+            Some(Ok(file)) => Route::File(Arc::clone(file)),
+            Some(Err(pause)) if !pause.is_over() => Route::Cluster,
+            _ if self.failure.is_some_and(|pause| !pause.is_over()) => Route::Cluster,
+            _ => Route::Daemon,
+        }
+    }
+
+    /// Remembers the verified file of an object, or that there is none.
+    fn set(&mut self, id: ObjectId, file: Option<Arc<LocalFile>>) {
+        let last = self.objects.remove(&id).and_then(Result::err);
+        if self.objects.len() >= MAX_OBJECTS {
+            self.objects.clear();
+        }
+        if self.objects.try_reserve(1).is_ok() {
+            self.objects.insert(id, file.ok_or_else(|| Pause::after(last, OBJECT_PAUSE)));
+        }
+    }
+}
+
+impl ParentCache {
+    pub(super) fn new(name: String) -> Self {
+        Self {
+            name,
+            state: Mutex::default(),
+            asking: RangeLock::default(),
+            has_warned: AtomicBool::new(false),
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reads a range of an object from its file. Returns the number of bytes; `None` if the caller has to ask the cluster.
+    pub(super) async fn read(
+        &self,
+        rq: &Request,
+        source: Source<'_>,
+        range: &ObjectRange,
+        to: Span<'_>,
+    ) -> Option<i64> {
+        let socket = source.config.parent_cache.as_ref().filter(|_| source.parent.is_some())?;
+        let id = source.object(range.object);
+        let route = self.state().route(id);
+        let file = match route {
+            Route::File(file) => file,
+            Route::Cluster => return None,
+            Route::Daemon => Box::pin(self.find(rq, source, socket, id)).await?,
+        };
+        let read = file.read(rq, range.offset, to).await;
+        if read.is_err() {
+            self.state().set(id, None);
+        }
+        i64::try_from(read.ok()?).ok()
+    }
+
+    /// Asks the daemon for the file of an object, verifies the file, and remembers the result.
+    async fn find(
+        &self,
+        rq: &Request,
+        source: Source<'_>,
+        socket: &Arc<Path>,
+        id: ObjectId,
+    ) -> Option<Arc<LocalFile>> {
+        let _range_guard = self.asking.lock(rq, id.number..id.number.saturating_add(1)).await.ok()?;
+        let route = self.state().route(id);
+        match route {
+            Route::File(file) => return Some(file),
+            Route::Cluster => return None,
+            Route::Daemon => {}
+        }
+        let file = match self.ask(rq, source, socket, id).await {
+            Some(file) if self.verify(rq, source, id, &file).await == Ok(true) => Some(file),
+            _ => None,
+        };
+        self.state().set(id, file.clone());
+        file
+    }
+
+    async fn ask(
+        &self,
+        rq: &Request,
+        source: Source<'_>,
+        socket: &Arc<Path>,
+        id: ObjectId,
+    ) -> Option<Arc<LocalFile>> {
+        let object = Object {
+            pool: id.pool,
+            namespace: source.data.pool.namespace().to_owned(),
+            snapshot: id.snapshot,
+            name: source.data.object_name(id.number),
+            size: source.data.layout().object_size(),
+        };
+        let path = Arc::clone(socket);
+        let answer = spawn_blocking(rq, move || {
+            let Some(file) = daemon::lookup(&path, &object)? else { return Ok(None) };
+            match LocalFile::open(file, object.size) {
+                // The daemon has evicted the file since.
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+                opened => opened.map(Some),
+            }
+        });
+        let answer = answer.await.ok()?;
+        let mut state = self.state();
+        match answer {
+            Ok(file) => {
+                state.failure = None;
+                file.map(Arc::new)
+            }
+            Err(error) => {
+                if state.failure.is_none_or(Pause::is_over) {
+                    state.failure = Some(Pause::after(state.failure, DAEMON_PAUSE));
+                }
+                drop(state);
+                if !self.has_warned.swap(true, Ordering::Relaxed) {
+                    self.warn(format_args!(
+                        "at {} fails: {error}; the cluster serves its reads meanwhile",
+                        socket.display()
+                    ));
+                }
+                None
+            }
+        }
+    }
+
+    /// Whether a file has the length and the last bytes of its object.
+    async fn verify(
+        &self,
+        rq: &Request,
+        source: Source<'_>,
+        id: ObjectId,
+        file: &Arc<LocalFile>,
+    ) -> Result<bool, Errno> {
+        let tail = as_len(file.length()).min(TAIL);
+        let offset = file.length().saturating_sub(as_u64(tail));
+        // One more byte shows whether the object is longer. A sparse read would not tell where the object ends.
+        let range = ObjectRange::of(id.number, offset, as_u64(tail).saturating_add(1));
+        let mode = ReadMode { is_sparse: false, ..source.mode(range.length) };
+        let mut buffer = Buffer::with_length(2 * TAIL + 1)?;
+        let lent = buffer.lend();
+        let lengths = match lent.span(0, tail).zip(lent.span(TAIL, as_len(range.length))) {
+            Some((of_file, of_object)) => {
+                let object = source.data.read(rq, mode, &range, of_object);
+                (file.read(rq, offset, of_file).await, Errno::check(ret_of(object.await)))
+            }
+            None => (Err(Errno::EINVAL), Err(Errno::EINVAL)),
+        };
+        lent.returned(rq).await;
+        if lengths.0? != tail || usize::try_from(lengths.1?) != Ok(tail) {
+            return Ok(false);
+        }
+        let is_equal = buffer.bytes(0, tail) == buffer.bytes(TAIL, tail);
+        if !is_equal && !std::mem::replace(&mut self.state().is_distrusted, true) {
+            self.warn("has other data than the cluster, and is not used any more. Does its daemon serve another cluster?");
+        }
+        Ok(is_equal)
+    }
+
+    fn warn(&self, what: impl Display) {
+        qemu::report_warning(&format!("rbd image '{}': the parent cache {what}", self.name));
+    }
+}
