@@ -9,7 +9,7 @@
 # erasure-coded pool, on three OSDs with BlueStore. --features default: images as rbd create makes them, with the exclusive lock
 # and the object map; clients are killed, too, and the rbd tool changes the images meanwhile, also through our driver
 # as the owner of the lock (--maintenance says how often). --clones: images with up to 17 parents, of
-# both clone formats. --encrypted: images with LUKS1 or LUKS2, of format 2, neither striped nor clones: Debian 12's librbd, which the C
+# both clone formats, which our driver reads through a parent cache that fails now and then. --encrypted: images with LUKS1 or LUKS2, of format 2, neither striped nor clones: Debian 12's librbd, which the C
 # driver uses, can't read all that it writes to those. Without --features or --combo there are three runs: with the feature layering alone,
 # with all of those, and with clones (not if they are encrypted). The latter two are of format 2 only, in parts that each have a cluster
 # of their own.
@@ -64,8 +64,24 @@ new_cluster() {
     run_logged oracle ceph pool oracle && run_logged oracle ceph pool oracle-data ${erasure:+--erasure} ||
         die "the pools could not be made"
     run_logged oracle ceph namespace oracle space || die "the namespace could not be made"
+    # Debian's librbd has no plugin for the parent cache, so only our driver follows this.
+    run_logged oracle ceph start-cache && run_logged oracle ceph cli config set client rbd_parent_cache_enabled true ||
+        die "the parent cache could not be started"
     eval "$(ceph env)"
     export QBR_ORACLE_CONF=$CEPH_CONF
+}
+
+# Every few seconds, until the file $out/upset is gone, the parent cache loses files, hangs, or is killed and started again.
+upset_cache() {
+    local files=${CEPH_CONF%/*}/cache
+    while sleep 4 && [[ -e $out/upset ]]; do
+        case $((RANDOM % 4)) in
+        0) find "$files" -type f -name '*[0-7]' -delete ;;
+        1) find "$files" -type f -name '*[48c]' -exec truncate -s '<1000' {} + ;;
+        2) ceph stop-cache && sleep 1 && ceph cont-cache ;;
+        3) ceph kill-cache && sleep 1 && ceph start-cache ;;
+        esac || true
+    done > /dev/null 2>&1
 }
 
 [[ -n ${QBR_ORACLE_CEPH:-} ]] || at_exit 'ceph destroy > /dev/null 2>&1'
@@ -74,7 +90,17 @@ export QBR_CEPH=${QBR_ORACLE_CEPH:-oracle} QBR_ORACLE_PROGRAM=$out/worker QBR_OR
     QBR_ORACLE_C_DRIVER=$out/drivers/c QBR_ORACLE_POOL=oracle QBR_ORACLE_DATA_POOL=oracle-data \
     QBR_ORACLE_NAMESPACE=space QBR_ORACLE_RBD="$QBR_TOP/scripts/servers/ceph.sh rbd" QBR_ORACLE_OUT=$out/log
 # The distribution's Python is the one that has rados.
-oracle() { /usr/bin/python3 -B "$QBR_TOP/tests/oracle/oracle.py" "$@"; }
+oracle() {
+    local status=0
+    if [[ " $* " == *" --clones "* ]]; then
+        touch "$out/upset"
+        upset_cache &
+    fi
+    /usr/bin/python3 -B "$QBR_TOP/tests/oracle/oracle.py" "$@" || status=$?
+    rm -f "$out/upset"
+    wait
+    return "$status"
+}
 
 status=0
 case " ${options[*]} " in

@@ -2,6 +2,7 @@
 """The private Ceph clusters that the tests use: pools and daemons through scripts/servers/ceph.sh, images with Ceph's own tools."""
 
 import functools
+import glob
 import json
 import os
 import re
@@ -178,6 +179,22 @@ class Ceph:
 
     def start_mon(self):
         self._call("start-mon")
+
+    def cache(self, action):
+        """Start, kill, stop or cont the parent cache."""
+        self._call(f"{action}-cache")
+
+    def cache_socket(self):
+        return self._setting("immutable object cache sock")
+
+    def cache_files(self, prefix):
+        """The files that the parent cache has of the objects whose names begin with `prefix`."""
+        return glob.glob(f"{self._setting('immutable object cache path')}/*/*:{prefix}.*")
+
+    def bytes_read(self):
+        """How many bytes all OSDs have sent for reads so far."""
+        dumps = (json.loads(self.cli("tell", f"osd.{number}", "perf", "dump", "osd")) for number in range(self.osds))
+        return sum(dump["osd"]["op_r_out_bytes"] for dump in dumps)
 
     def wait_clean(self):
         self._call("wait-clean")
