@@ -20,6 +20,8 @@ VIEW = "rate"
 MODULE = "block-rbd.so"
 IMAGE_SIZE = 512 << 20
 OBJECT_SIZE = 4 << 20
+# The round trip of a real cluster, for the workloads that begin with "rtt-".
+ROUND_TRIP_US = 1000
 IMAGE = "bench.img"
 # What clones are made of, a clone that is only read, and an image that is made anew before each run.
 PARENT, CLONE, NEW = "parent.img", "clone.img", "new.img"
@@ -85,7 +87,12 @@ class Rbd:
         # With direct I/O librbd has no cache.
         yield from matrix(IMAGE_SIZE, DRIVERS, limits=("bare", "null"))
         few = {"orders": ("random",), "depths": (1, 32), "caches": ("none",)}
-        yield from matrix(IMAGE_SIZE, DRIVERS, "clone-", ops=("read",), sizes=("4k",), image=CLONE, **few)
+        far = {"depths": few["depths"], "round_trip_us": ROUND_TRIP_US}
+        yield from matrix(IMAGE_SIZE, DRIVERS, "rtt-", **far)
+        # Nobody has the lock of CLONE, so each read also asks whether the clone has the object.
+        parent = {"ops": ("read",), "sizes": ("4k", "64k"), "caches": ("none",), "image": CLONE}
+        yield from matrix(IMAGE_SIZE, DRIVERS, "clone-", depths=few["depths"], **parent)
+        yield from matrix(IMAGE_SIZE, DRIVERS, "rtt-clone-", **parent, **far)
         for depth in few["depths"]:
             # Each goes to an object that the clone doesn't have yet.
             yield Workload(f"clone-write-4k-first-qd{depth}-none", "write", SIZES["4k"], OBJECT_SIZE, depth, "none", DRIVERS, NEW,
@@ -115,7 +122,8 @@ class Rbd:
 
     def io(self, subject, work, count):
         """The client that does `count` requests of a workload; it goes first, as its server does."""
-        return [*self._first, *self._client(subject, work, count)]
+        delay = f'LD_PRELOAD="$LD_PRELOAD:$QBR_BENCH_LATENCY" LATENCY_US={work.round_trip_us} exec "$@"'
+        return [*self._first, *(["sh", "-c", delay, "-"] if work.round_trip_us else []), *self._client(subject, work, count)]
 
     def _client(self, subject, work, count):
         if subject == "bare":

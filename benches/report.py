@@ -17,7 +17,7 @@ from stats import beyond_noise, ratio_text, ratios, span, table, worst
 
 # Colours that colour-blind people tell apart.
 COLOURS = {"bare": "#999999", "limit": "#999999", "c": "#e69f00", "rust": "#0072b2", "keep": "#cc79a7", "one": "#56b4e9",
-           "builtin": "#d55e00"}
+           "builtin": "#d55e00", "cold": "#56b4e9", "warm": "#009e73"}
 
 
 def command_rows(results):

@@ -36,6 +36,8 @@ class Workload:
     count: int = 0
     # A flush follows so many cached writes; 0: there are ten in a run.
     flush_after: int = 0
+    # What is added to each round trip to the server, in microseconds.
+    round_trip_us: int = 0
 
     @property
     def flushes(self):

@@ -7,6 +7,8 @@
 # keep everything else off the processors while they have work, which makes figures of a busy machine comparable.
 # BENCH_CEPH is what scripts/servers/ceph.sh start gets: "--osds 1 --store memstore" (default), or "--osds 3 --store bluestore" for
 # three copies on disk. BENCH_ONLY also has groups:
+#   rtt      the matrix, and reads from a parent, with a round trip of 1 ms
+#   boot     the first boot of a guest on fresh clones, with and without the parent cache: benches/boot.py
 #   clone    reads from the parent, and first writes to objects of 4 MiB, which copy them
 #   copied   cached writes to a clone that has all its objects
 #   wide     writes to 1500 objects in turn, of an image with the default features: first ones, later ones, and without a flush
@@ -63,13 +65,21 @@ eval "$(ceph env)"
 in_tree sh -c 'gcc -O2 -Wall -Wextra -Werror -o "$1" "$2" -lrados' - \
     "$out/bare-rados" "$QBR_TOP/benches/bare-rados.c" || die "the bare loop could not be built"
 
-step "measuring rbd: ${BENCH_ROUNDS:-5} rounds (a full one takes about two and a half minutes)"
-in_tree PYTHONDONTWRITEBYTECODE=1 QBR_BENCH_CONF="$CEPH_CONF" QBR_BENCH_POOL=vms \
-    QBR_BENCH_CLUSTER="${cluster[*]}" QBR_BENCH_FILES="$files" QBR_BENCH_GUEST="$guest" \
-    QBR_BENCH_PATIENCE=60 QBR_BENCH_FEATURES="${BENCH_FEATURES:-layering}" QBR_BENCH_FIRST="${first[*]}" \
-    QBR_BENCH_BARE="$out/bare-rados" QBR_BENCH_MODULES="$out/modules" \
-    QBR_BENCH_LIBRARY="$(in_tree ceph --version | cut -d' ' -f1-3)" \
-    QBR_BENCH_REVISION="$(git -C "$QBR_TOP" describe --always --dirty 2> /dev/null || true)" \
-    setsid --wait sh -c 'echo -15 2> /dev/null > /proc/self/autogroup; exec "$@"' - \
-    python3 "$QBR_TOP/benches/run.py" rbd --out "$out" --rounds "${BENCH_ROUNDS:-5}" --seconds "${BENCH_SECONDS:-0.5}" \
-    --only "${BENCH_ONLY:-}"
+in_tree gcc -O2 -shared -fPIC -pthread -o "$out/latency.so" "$QBR_TOP/tests/backends/latency/latency.c" ||
+    die "the library that delays messages could not be built"
+
+# measure SCRIPT ARGUMENT...
+measure() {
+    in_tree PYTHONDONTWRITEBYTECODE=1 QBR_BENCH_CONF="$CEPH_CONF" QBR_BENCH_POOL=vms \
+        QBR_BENCH_CLUSTER="${cluster[*]}" QBR_BENCH_FILES="$files" QBR_BENCH_GUEST="$guest" \
+        QBR_BENCH_PATIENCE=60 QBR_BENCH_FEATURES="${BENCH_FEATURES:-layering}" QBR_BENCH_FIRST="${first[*]}" \
+        QBR_BENCH_BARE="$out/bare-rados" QBR_BENCH_MODULES="$out/modules" QBR_BENCH_LATENCY="$out/latency.so" \
+        QBR_BENCH_LIBRARY="$(in_tree ceph --version | cut -d' ' -f1-3)" \
+        QBR_BENCH_REVISION="$(git -C "$QBR_TOP" describe --always --dirty 2> /dev/null || true)" \
+        setsid --wait sh -c 'echo -15 2> /dev/null > /proc/self/autogroup; exec "$@"' - \
+        python3 "$QBR_TOP/benches/$1" "${@:2}" --out "$out" --rounds "${BENCH_ROUNDS:-5}" --only "${BENCH_ONLY:-}"
+}
+
+step "measuring rbd: ${BENCH_ROUNDS:-5} rounds (a full one takes about five minutes)"
+measure run.py rbd --seconds "${BENCH_SECONDS:-0.5}"
+measure boot.py

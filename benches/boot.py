@@ -1,0 +1,176 @@
+#!/usr/bin/env python3
+# SPDX-License-Identifier: GPL-2.0-or-later
+# Copyright (c) 2026 The qemu-block-rs authors
+"""The first boot of a guest on fresh clones: the requests of boot-requests.txt, one at a time, with a round trip of 1 ms.
+
+    boot.py --out FOLDER [--rounds N] [--only PATTERN]
+
+Called by scripts/bench/rbd.sh. Writes boot.json, boot.txt and boot.svg. Operations and bytes are the OSDs' counters of reads, so they
+include the open, and what the parent cache fetches.
+"""
+
+import argparse
+import contextlib
+import importlib
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import plot
+from client import Client, ClientError
+from report import COLOURS
+from run import say, turned
+from stats import middle, ratio_text, ratios, span, table
+
+# Ceph's modules, of which one has the name of a file in this folder.
+sys.path.append(sys.path.pop(0))
+rados, rbd = map(importlib.import_module, ("rados", "rbd"))
+
+SUBJECTS = {"c": "C driver", "rust": "qemu-block-rs", "cold": "with the parent cache, first clone", "warm": "with the parent cache, later clones"}
+# Name: how many parents a clone has, how many clones boot at once, QEMU's cache mode.
+CELLS = {"boot-none": (1, 1, "none"), "boot-writeback": (1, 1, "writeback"), "boot-4-parents": (4, 1, "none"), "boot-8-clones": (1, 8, "none")}
+SIZE, OBJECT_SIZE, ROUND_TRIP_US = 4 << 30, 4 << 20, 1000
+SOCKET = "/run/bench-cache.sock"
+
+
+def requests():
+    """Kind (r or w), offset and length of each request."""
+    with open(os.path.join(os.path.dirname(__file__), "boot-requests.txt"), encoding="ascii") as lines:
+        return [(kind, int(offset), int(length)) for kind, offset, length in (line.split() for line in lines if line[0] != "#")]
+
+
+class Boot:
+    """The template, its clones and the parent cache. QBR_BENCH_* in the environment say where things are."""
+
+    def __init__(self, cluster):
+        self._cluster, self._conf = cluster, os.environ["QBR_BENCH_CONF"]
+        self._pool = cluster.open_ioctx(os.environ["QBR_BENCH_POOL"])
+        self._requests = requests()
+
+    def make_templates(self, count):
+        """The template has data in each object that the guest reads. Each further one is an unchanged clone of the one before."""
+        rbd.RBD().create(self._pool, "template1", SIZE)
+        read = {number for kind, offset, length in self._requests if kind == "r"
+                for number in range(offset // OBJECT_SIZE, (offset + length - 1) // OBJECT_SIZE + 1)}
+        with rbd.Image(self._pool, "template1") as image:
+            for number in read:
+                image.write(os.urandom(OBJECT_SIZE), number * OBJECT_SIZE)
+        for depth in range(1, count + 1):
+            if depth > 1:
+                self._clone(depth - 1, f"template{depth}")
+            with rbd.Image(self._pool, f"template{depth}") as image:
+                image.create_snap("gold")
+
+    def _clone(self, depth, name):
+        rbd.RBD().clone(self._pool, f"template{depth}", "gold", self._pool, name)
+
+    def _counters(self):
+        """Reads, and their bytes, of all OSDs so far."""
+        osds = json.loads(self._cluster.mon_command(json.dumps({"prefix": "osd ls", "format": "json"}), b"")[1])
+        dump = json.dumps({"prefix": "perf dump", "logger": "osd", "format": "json"})
+        found = [json.loads(self._cluster.osd_command(osd, dump, b"")[1])["osd"] for osd in osds]
+        return [sum(counters[name] for counters in found) for name in ("op_r", "op_r_out_bytes")]
+
+    @contextlib.contextmanager
+    def parent_cache(self):
+        """Within it an empty parent cache runs."""
+        files = os.path.join(os.environ["QBR_BENCH_FILES"], "cache")
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(SOCKET)
+        with subprocess.Popen(["ceph-immutable-object-cache", "-f", "-c", self._conf, f"--immutable_object_cache_sock={SOCKET}",
+                               f"--immutable_object_cache_path={files}"]) as daemon:
+            try:
+                while not os.path.exists(SOCKET):
+                    if daemon.poll() is not None:
+                        raise ClientError("the parent cache has ended")
+                    time.sleep(0.05)
+                yield
+            finally:
+                daemon.kill()
+        shutil.rmtree(files)
+
+    def _replay(self, subject, name, cache):
+        """The seconds that one clone takes, without its open."""
+        settings = [f"conf={self._conf}", "rbd_cache_writethrough_until_flush=false"]
+        settings += ["rbd_parent_cache_enabled=true", f"immutable_object_cache_sock={SOCKET}"] if subject in ("cold", "warm") else []
+        commands = [f"{'read' if kind == 'r' else 'write'} -q {offset} {length}" for kind, offset, length in self._requests]
+        words = [word for command in ("length", *commands, "flush", "length") for word in ("-c", command)]
+        env = {"LD_PRELOAD": os.environ["QBR_BENCH_LATENCY"], "LATENCY_US": str(ROUND_TRIP_US)}
+        env |= {} if subject == "c" else {"QEMU_MODULE_DIR": os.environ["QBR_BENCH_MODULES"]}
+        argv = [*os.environ["QBR_BENCH_FIRST"].split(), "qemu-io", "-f", "raw", "-t", cache, *words,
+                ":".join([f"rbd:{self._pool.name}/{name}", *settings])]
+        with Client(argv, env) as client:
+            client.wait_for("GiB")
+            begin = time.monotonic()
+            client.wait_for("GiB")
+            seconds = time.monotonic() - begin
+            client.wait()
+        return seconds
+
+    def measure(self, subject, parents, clones, cache):
+        """One sample, for each of the clones."""
+        names = [f"machine{number}" for number in range(clones)]
+        for name in names:
+            self._clone(parents, name)
+        before = self._counters()
+        with ThreadPoolExecutor(clones) as threads:
+            seconds = list(threads.map(lambda name: self._replay(subject, name, cache), names))
+        reads, size = (after - first for first, after in zip(before, self._counters()))
+        for name in names:
+            rbd.RBD().remove(self._pool, name)
+        return {"seconds": sum(seconds) / clones, "reads": reads / clones, "mib": size / clones / 2**20}
+
+
+def rows(results):
+    for name, samples in results.items():
+        for subject in SUBJECTS:
+            figures = [form.format(middle(samples, subject, field)) for field, form in (("seconds", "{:.2f}"), ("reads", "{:.0f}"), ("mib", "{:.0f}"))]
+            against = [ratios(samples, "c", subject, "seconds"), *(ratios(samples, subject, "c", field) for field in ("reads", "mib"))]
+            yield [name, *figures, *map(ratio_text, against), SUBJECTS[subject]]
+
+
+def write(results, folder):
+    text = "\n".join(table(["each clone", "seconds", "reads", "MiB", "speed/c", "reads/c", "MiB/c", ""], rows(results))) + "\n"
+    points = [(name, {subject: span([run["seconds"] for run in runs]) for subject, runs in samples.items()}) for name, samples in results.items()]
+    series = [(subject, label, COLOURS[subject]) for subject, label in SUBJECTS.items()]
+    picture = plot.bars("Seconds for the I/O of a clone's first boot, round trip 1 ms (less is better)", points, series)
+    for name, content in (("json", json.dumps(results, indent=1)), ("txt", text), ("svg", picture)):
+        with open(os.path.join(folder, f"boot.{name}"), "w", encoding="utf-8") as out:
+            out.write(content)
+    print(text, end="")
+
+
+def main():
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--out", required=True)
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--only", default="")
+    args = parser.parse_args()
+
+    cells = {name: cell for name, cell in CELLS.items() if re.search(args.only, f"{name}-")}
+    if not cells:
+        return
+    results = {name: {subject: [] for subject in SUBJECTS} for name in cells}
+    with rados.Rados(conffile=os.environ["QBR_BENCH_CONF"], conf={"rbd_default_clone_format": "2"}) as cluster:
+        boot = Boot(cluster)
+        boot.make_templates(max(parents for parents, _, _ in cells.values()))
+        for number in range(args.rounds):
+            say(f"boot: round {number + 1} of {args.rounds}")
+            for name, cell in cells.items():
+                for group in turned((("c",), ("rust",), ("cold", "warm")), number):
+                    with boot.parent_cache() if "cold" in group else contextlib.nullcontext():
+                        for subject in group:
+                            results[name][subject].append(boot.measure(subject, *cell))
+    write(results, args.out)
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except ClientError as failure:
+        sys.exit(f"error: {failure}")
