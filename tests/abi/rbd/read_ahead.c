@@ -4,7 +4,9 @@
 
 #include "template.h"
 
-#define BLOCK 16384
+/* An object has two such blocks, and a shorter one. */
+#define BLOCK 24576
+#define MAX_BYTES 32768
 
 static void open_clone(BlockDriverState *bs)
 {
@@ -26,18 +28,18 @@ TEST(rbd_reads_of_one_block_of_a_parent_take_one_operation)
     check_image(&bs, BLOCK, 100, BLOCK);
     check_image(&bs, 2 * BLOCK - 1, 1, 2 * BLOCK - 1);
     CHECK_INT(template_reads(0), 1);
-    CHECK_INT(ceph_log_count(" 16384+16384 "), 1);
+    CHECK_INT(ceph_log_count(" 24576+24576 "), 1);
     rbd_close(&bs);
 }
 
 TEST(rbd_read_across_blocks_and_objects_of_a_parent_has_their_bytes)
 {
     BlockDriverState bs = { 0 };
-    QEMUIOVector *qiov = qiov_new((const size_t[]) { 3, BLOCK, 1000, BLOCK - 1003, 0 });
+    QEMUIOVector *qiov = qiov_new((const size_t[]) { 3, BLOCK, 1000, MAX_BYTES - BLOCK - 1003, 0 });
 
     open_clone(&bs);
-    CHECK_INT(rbd_read(&bs, OBJECT - BLOCK - 7, qiov), 0);
-    check_bytes(qiov, 0, 2 * BLOCK, OBJECT - BLOCK - 7);
+    CHECK_INT(rbd_read(&bs, 2 * BLOCK - 7, qiov), 0);
+    check_bytes(qiov, 0, MAX_BYTES, 2 * BLOCK - 7);
     CHECK_INT(template_reads(0) + template_reads(1), 3);
     rbd_close(&bs);
     qiov_free(qiov);
@@ -48,7 +50,7 @@ TEST(rbd_long_read_of_a_parent_reads_nothing_ahead)
     BlockDriverState bs = { 0 };
 
     open_clone(&bs);
-    check_image(&bs, 100, 2 * BLOCK + 1, 100);
+    check_image(&bs, 100, MAX_BYTES + 1, 100);
     CHECK_INT(template_reads(0), 1);
     CHECK_INT(ceph_log_count(" 100+32769 "), 1);
     rbd_close(&bs);
@@ -75,11 +77,11 @@ TEST(rbd_reads_in_a_row_run_ahead_into_the_next_object)
     for (offset = 0; offset < OBJECT; offset += 4096) {
         check_image(&bs, offset, 4096, offset);
     }
-    ceph_wait_for_log(ceph_data(TEMPLATE, 1), 2);
+    ceph_wait_for_log(ceph_data(TEMPLATE, 1), 1);
     for (; offset < 8 * OBJECT; offset += 4096) {
         check_image(&bs, offset, 4096, offset);
     }
-    CHECK_INT(template_reads(7), OBJECT / BLOCK);
+    CHECK_INT(template_reads(7), 3);
     check_hole(&bs, 8 * OBJECT, 4096);
     rbd_close(&bs);
 }
@@ -192,10 +194,10 @@ TEST(rbd_connection_outlives_the_fetches_of_the_read_ahead)
     open_clone(&bs);
     check_image(&bs, 0, BLOCK, 0);
     check_image(&bs, BLOCK, BLOCK, BLOCK);
-    check_image(&bs, 2 * BLOCK, 512, 2 * BLOCK);
-    ceph_wait_for_log(ceph_data(TEMPLATE, 0), 4);
+    check_image(&bs, 2 * BLOCK, OBJECT - 2 * BLOCK, 2 * BLOCK);
+    ceph_wait_for_log(ceph_data(TEMPLATE, 1), 1);
     ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
-    check_image(&bs, 2 * BLOCK + 512, 2 * BLOCK - 512, 2 * BLOCK + 512);
+    check_image(&bs, OBJECT, 512, OBJECT);
     CHECK_INT(ceph_wait_for_held(2), 2);
     ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
     rbd.close(&bs);

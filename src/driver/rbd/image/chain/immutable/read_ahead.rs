@@ -12,15 +12,16 @@ use std::{iter, mem, thread};
 
 use super::block::Block;
 use super::table::{Key, Table};
-use super::Source;
+use super::{ObjectId, Source};
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::errno::Errno;
 use crate::host::{Buffer, Request};
 use crate::iov::{ReadMemory, Span};
 use crate::range::as_len;
 
-/// The least and the most bytes of a block, unless objects are smaller.
-const MIN_BLOCK: u64 = 4 << 10;
+/// Blocks begin at multiples of this many bytes.
+const PAGE: u64 = 4 << 10;
+/// The most bytes of a block.
 const MAX_BLOCK: u64 = 4 << 20;
 /// After so many calls of [`ReadAhead::free_if_idle`] without a read the blocks are freed.
 const IDLE_CALLS: u32 = 5;
@@ -86,15 +87,14 @@ impl ReadAhead {
     /// Records a read, and starts the fetches that it needs. Returns its pieces, and how many blocks are to be fetched ahead of it. `None` if
     /// a block is missing and not worth a fetch.
     fn start(&self, source: Source<'_>, range: &ObjectRange) -> Option<(Vec<Piece>, u64)> {
-        let (object, size) = (source.object(range.object), block_size(source));
+        let object = source.object(range.object);
         let end = range.offset.saturating_add(range.length);
-        let first = range.offset.saturating_sub(range.offset.checked_rem(size)?);
         let parts = || {
-            (first..end).step_by(as_len(size)).map(move |offset| {
-                (
-                    Key { object, offset, size },
-                    range.offset.saturating_sub(offset)..end.saturating_sub(offset).min(size),
-                )
+            let keys = iter::successors(Some(block_at(source, object, range.offset)), |key| {
+                (key.end() < end).then(|| block_at(source, object, key.end()))
+            });
+            keys.map(|key| {
+                (key, range.offset.saturating_sub(key.offset)..end.saturating_sub(key.offset).min(key.size))
             })
         };
         let (mut table, mut is_served, mut ahead) = (self.table(), true, 0);
@@ -162,35 +162,35 @@ impl ReadAhead {
     }
 }
 
-/// Half of `rbd_readahead_max_bytes`, so that a short read across the boundary of two blocks fetches no more than that.
-fn block_size(source: Source<'_>) -> u64 {
-    let half = (source.config.read_ahead_bytes / 2).clamp(MIN_BLOCK, MAX_BLOCK);
-    1_u64.checked_shl(half.ilog2()).unwrap_or(MIN_BLOCK).min(source.data.layout().object_size())
+/// The block with the byte `offset` of an object. Blocks have three quarters of `rbd_readahead_max_bytes`: with its default, smaller ones
+/// cost a boot more operations than they save bytes, and larger ones more bytes than they save operations.
+fn block_at(source: Source<'_>, object: ObjectId, offset: u64) -> Key {
+    let pages = (source.config.read_ahead_bytes / 4).saturating_mul(3).clamp(PAGE, MAX_BLOCK) / PAGE;
+    let size = pages.saturating_mul(PAGE);
+    let offset = offset.saturating_sub(offset.checked_rem(size).unwrap_or(0));
+    Key { object, offset, size: size.min(source.data.layout().object_size().saturating_sub(offset)) }
 }
 
 /// The block that a stream reads before `key`. With striping each object of a set has a stream of its own.
-fn previous(source: Source<'_>, mut key: Key) -> Option<Key> {
-    let layout = source.data.layout();
-    if key.offset == 0 {
-        key.object.number = key.object.number.checked_sub(layout.stripe_count())?;
-        key.offset = layout.object_size();
+fn previous(source: Source<'_>, key: Key) -> Option<Key> {
+    let (layout, mut object, mut end) = (source.data.layout(), key.object, key.offset);
+    if end == 0 {
+        (object.number, end) = (object.number.checked_sub(layout.stripe_count())?, layout.object_size());
     }
-    Some(Key { offset: key.offset.checked_sub(key.size)?, ..key })
+    Some(block_at(source, object, end.checked_sub(1)?))
 }
 
 /// The block that a stream reads after `key`; `None` if the snapshot is known to have no data there.
-fn next(source: Source<'_>, mut key: Key) -> Option<Key> {
-    let layout = source.data.layout();
-    key.offset = key.offset.checked_add(key.size)?;
-    if key.offset >= layout.object_size() {
-        key.object.number = key.object.number.checked_add(layout.stripe_count())?;
-        key.offset = 0;
+fn next(source: Source<'_>, key: Key) -> Option<Key> {
+    let (layout, mut object, mut offset) = (source.data.layout(), key.object, key.end());
+    if offset >= layout.object_size() {
+        (object.number, offset) = (object.number.checked_add(layout.stripe_count())?, 0);
     }
     let has_data = source.parent.is_none_or(|parent| {
-        !parent.is_absent(key.object.number)
-            && key.offset < layout.object_length(key.object.number, parent.size().unsigned_abs())
+        !parent.is_absent(object.number)
+            && offset < layout.object_length(object.number, parent.size().unsigned_abs())
     });
-    has_data.then_some(key)
+    has_data.then(|| block_at(source, object, offset))
 }
 
 /// Starts to read a block into `buffer`.

@@ -19,7 +19,7 @@ use crate::host::Buffer;
 /// The most bytes of all blocks.
 const CAPACITY: u64 = 32 << 20;
 /// The most credit: how many bytes may be fetched for nothing when the guest turns to random reads.
-const MAX_CREDIT: i64 = 8 << 20;
+const MAX_CREDIT: i64 = 16 << 20;
 /// The least credit: how much has to be earned until blocks are fetched again.
 const MIN_CREDIT: i64 = -(1 << 20);
 /// From so many blocks in a row on, reads are a stream.
@@ -31,10 +31,16 @@ const MAX_AHEAD: u64 = 8;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Key {
     pub(super) object: ObjectId,
-    /// The first byte in the object; a multiple of `size`.
+    /// The first byte in the object.
     pub(super) offset: u64,
-    /// In bytes; a power of two.
+    /// In bytes. The last block of an object may be shorter than the others.
     pub(super) size: u64,
+}
+
+impl Key {
+    pub(super) fn end(self) -> u64 {
+        self.offset.saturating_add(self.size)
+    }
 }
 
 /// What [`Table::record`] advises.
@@ -174,7 +180,7 @@ mod tests {
         let mut table = Table::default();
         let fetched =
             (0..10_000).filter(|n| read(&mut table, n * 7919 % 32_768, 4096..8192).is_worthwhile).count();
-        assert!((16..=32).contains(&fetched), "{fetched}");
+        assert!((48..=64).contains(&fetched), "{fetched}");
     }
 
     #[test]
