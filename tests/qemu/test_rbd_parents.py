@@ -9,7 +9,7 @@ import time
 from lib.ceph import Ceph
 from lib.harness import cases, check, test, wait_for
 from lib.model import compare
-from lib.rbd import MIB, POOL, SPACE, Served, c_cell, info, io, make, plain, some_bytes, spec, url
+from lib.rbd import ERASURE_POOL, MIB, POOL, SPACE, Served, c_cell, info, io, make, plain, some_bytes, spec, url
 from lib.rbd_operator import BLOCK, OBJECT, PASSPHRASE, WITH_KEY, Guest, Tool, far_away, librbd
 
 SIZE = 8 * MIB
@@ -127,6 +127,14 @@ def holes_of_a_parent_stay_on_the_osds(t):
         t.note(f"{kind}: {amounts[0]:.2f} MiB, the C driver {amounts[1]:.2f}")
         check(amounts[0] < 1.1, f"{kind}: {amounts[0]:.1f} MiB were received")
     compare(ceph.export(spec(t, "c")), ceph.export(spec(t, "a")), "the clones of both drivers")
+
+
+@test(alone=True)
+def sparse_reads_behind_the_end_of_an_erasure_coded_object_give_zeroes(t):
+    ceph = t.clusters.sturdy()
+    io(t, make(t, "parent", 4 * MIB, "--data-pool", ERASURE_POOL, ceph=ceph), "write -q -P 1 0 4k", "read -q -P 0 1M 1M")
+    clone(t, ceph=ceph)
+    io(t, url(t, ceph=ceph), "read -q -P 0 1M 4k", "write -q -P 2 2M 4k", "read -q -P 1 0 4k", "read -q -P 0 4k 1M")
 
 
 @test(core=True)

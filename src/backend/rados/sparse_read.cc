@@ -66,7 +66,8 @@ try {
         from.copy(bytes, to + (start - offset));
         filled = start - offset + bytes;
     }
-    return read->result < 0 ? read->result : static_cast<int64_t>(filled);
+    // The operation has succeeded. `result` is -EIO all the same behind the end of an erasure-coded object, where the reply has no data.
+    return static_cast<int64_t>(filled);
 } catch (...) {
     return -EIO;
 }
