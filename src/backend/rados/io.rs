@@ -172,8 +172,10 @@ impl PoolHandle {
     ) -> Result<(), Errno> {
         // SAFETY: NULL is allowed.
         let pending = unsafe { self.cluster().pending().add(object, effect, ptr::null_mut()) };
+        let context = self.context();
         let ended = move |result| {
-            drop(pending);
+            // The caller keeps the connection until `ended` has run, so the connection never ends on a thread of the library.
+            drop((pending, context));
             ended(result);
         };
         self.submit_with_callback(object, ended, call)

@@ -19,20 +19,26 @@ use crate::sys::rados::{
 };
 
 /// A handle of a pool.
-///
-/// # Invariants
-/// `raw` is valid until drop. Operations in flight hold their own reference to it inside the library.
 #[derive(Debug)]
 pub struct PoolHandle {
-    raw: NonNull<std::ffi::c_void>,
+    context: Arc<IoContext>,
     namespace: CString,
+}
+
+/// The library's handle. The completion of a read uses it, and has no reference of its own: it has to outlive its operations.
+///
+/// # Invariants
+/// `raw` is valid until drop.
+#[derive(Debug)]
+pub(super) struct IoContext {
+    raw: NonNull<std::ffi::c_void>,
     cluster: Arc<Cluster>,
 }
 
 // SAFETY: librados.h allows a rados_ioctx_t to be used on any thread.
-unsafe impl Send for PoolHandle {}
+unsafe impl Send for IoContext {}
 // SAFETY: as above; changing the snapshots would be a race, and is only done before the handle is shared.
-unsafe impl Sync for PoolHandle {}
+unsafe impl Sync for IoContext {}
 
 impl PoolHandle {
     /// Opens a pool by name. Blocks on a monitor if the client doesn't know the pool.
@@ -62,7 +68,10 @@ impl PoolHandle {
         Errno::check(create(&raw mut raw).into())?;
         let raw = NonNull::new(raw).ok_or(Errno::ENOMEM)?;
         // INVARIANT: the library has just created the handle.
-        Ok(Self { raw, namespace: CString::default(), cluster: Arc::clone(cluster) })
+        Ok(Self {
+            context: Arc::new(IoContext { raw, cluster: Arc::clone(cluster) }),
+            namespace: CString::default(),
+        })
     }
 
     /// A new handle of this pool for the namespace `name`. The empty name is the default namespace.
@@ -70,9 +79,9 @@ impl PoolHandle {
     /// # Errors
     /// `ENOENT` if the pool has gone.
     pub fn in_namespace(&self, name: &CStr) -> Result<Self, Errno> {
-        let mut handle = Self::open_by_id(&self.cluster, self.id())?;
+        let mut handle = Self::open_by_id(&self.context.cluster, self.id())?;
         // SAFETY: the handle is valid (type invariant) and new, so nothing is submitted with it; the library copies the name.
-        unsafe { rados_ioctx_set_namespace(handle.raw.as_ptr(), name.as_ptr()) }
+        unsafe { rados_ioctx_set_namespace(handle.context.raw.as_ptr(), name.as_ptr()) }
         handle.namespace = name.to_owned();
         Ok(handle)
     }
@@ -84,7 +93,7 @@ impl PoolHandle {
     pub fn at_snapshot(&self, id: u64) -> Result<Self, Errno> {
         let handle = self.in_namespace(&self.namespace)?;
         // SAFETY: the handle is valid (type invariant) and new, so nothing is submitted with it.
-        unsafe { rados_ioctx_snap_set_read(handle.raw.as_ptr(), id) }
+        unsafe { rados_ioctx_snap_set_read(handle.context.raw.as_ptr(), id) }
         Ok(handle)
     }
 
@@ -98,7 +107,9 @@ impl PoolHandle {
         let count = c_int::try_from(ids.len()).map_err(|_| Errno::EINVAL)?;
         let ids = ids.as_ptr().cast_mut();
         // SAFETY: the handle is valid (type invariant) and new, so nothing is submitted with it; the library copies the numbers.
-        let ret = unsafe { rados_ioctx_selfmanaged_snap_set_write_ctx(handle.raw.as_ptr(), seq, ids, count) };
+        let ret = unsafe {
+            rados_ioctx_selfmanaged_snap_set_write_ctx(handle.context.raw.as_ptr(), seq, ids, count)
+        };
         Errno::check(ret.into())?;
         Ok(handle)
     }
@@ -107,7 +118,7 @@ impl PoolHandle {
     #[must_use]
     pub fn also_when_full(self) -> Self {
         // SAFETY: the handle is valid (type invariant), and this function owns it, so no submission runs concurrently.
-        unsafe { rados_set_pool_full_try(self.raw.as_ptr()) }
+        unsafe { rados_set_pool_full_try(self.context.raw.as_ptr()) }
         self
     }
 
@@ -115,7 +126,7 @@ impl PoolHandle {
     #[must_use]
     pub fn id(&self) -> i64 {
         // SAFETY: the handle is valid (type invariant).
-        unsafe { rados_ioctx_get_id(self.raw.as_ptr()) }
+        unsafe { rados_ioctx_get_id(self.context.raw.as_ptr()) }
     }
 
     /// The namespace; empty for the default one.
@@ -127,7 +138,7 @@ impl PoolHandle {
     /// The cluster of the pool.
     #[must_use]
     pub fn cluster(&self) -> &Arc<Cluster> {
-        &self.cluster
+        &self.context.cluster
     }
 
     /// Gives an object the content it had at a snapshot. Blocks on the network.
@@ -136,18 +147,24 @@ impl PoolHandle {
     /// The server's.
     pub fn roll_back(&self, object: &CStr, snapshot: u64) -> Result<(), Errno> {
         // SAFETY: the handle is valid (type invariant), and the library copies the name.
-        let ret =
-            unsafe { rados_ioctx_selfmanaged_snap_rollback(self.raw.as_ptr(), object.as_ptr(), snapshot) };
+        let ret = unsafe {
+            rados_ioctx_selfmanaged_snap_rollback(self.context.raw.as_ptr(), object.as_ptr(), snapshot)
+        };
         Errno::check(ret.into()).map(drop)
+    }
+
+    /// A reference that keeps the library's handle, for an operation that may outlive this one.
+    pub(super) fn context(&self) -> Arc<IoContext> {
+        Arc::clone(&self.context)
     }
 
     /// The raw handle, for the other modules of this wrapper.
     pub(super) fn as_raw(&self) -> rados_ioctx_t {
-        self.raw.as_ptr()
+        self.context.raw.as_ptr()
     }
 }
 
-impl Drop for PoolHandle {
+impl Drop for IoContext {
     fn drop(&mut self) {
         let raw = self.raw.as_ptr();
         // SAFETY: the handle is valid (type invariant), and no call of ours uses it any more.

@@ -207,6 +207,27 @@ TEST(rbd_connection_outlives_the_fetches_of_the_read_ahead)
     ceph_wait_for_no_client();
 }
 
+TEST(rbd_parent_may_be_detached_while_its_blocks_are_fetched)
+{
+    BlockDriverState bs = { 0 };
+
+    open_clone(&bs);
+    check_image(&bs, 0, BLOCK, 0);
+    check_image(&bs, BLOCK, BLOCK, BLOCK);
+    check_image(&bs, 2 * BLOCK, OBJECT - 2 * BLOCK, 2 * BLOCK);
+    ceph_wait_for_log(ceph_data(TEMPLATE, 1), 1);
+    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+    check_image(&bs, OBJECT, 512, OBJECT);
+    CHECK_INT(ceph_wait_for_held(2), 2);
+    ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
+    ceph_set_parent(IMAGE, "", 0, 0);
+    CHECK_INT(ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE), 1);
+    /* Waits until the header was read again. */
+    CHECK_INT(write_object(&bs, OBJECTS), 0);
+    ceph_release_all();
+    rbd_close(&bs);
+}
+
 TEST(rbd_idle_node_frees_what_it_has_read_ahead)
 {
     BlockDriverState bs = { 0 };

@@ -342,6 +342,7 @@ static int submit(enum ceph_call call, rados_ioctx_t io, rados_completion_t c, s
     handle->used = true;
     handle->client->in_flight++;
     op->client = handle->client;
+    op->handle = handle;
     op->pool = handle->pool;
     op->context = handle->context;
     op->snap = handle->snap;

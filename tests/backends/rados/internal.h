@@ -298,6 +298,7 @@ struct op {
     struct op *next;
     enum ceph_call call;
     struct client *client;
+    struct handle *handle;
     struct pool *pool;
     char namespace[64];
     char name[MAX_NAME];

@@ -404,6 +404,9 @@ static int perform_reads(struct op *op)
     unsigned i;
     int ret = 0;
 
+    if (op->handle->ended && !op->late) {
+        ceph_violate("a handle was destroyed while a read was in flight");
+    }
     op->completion->version = view.version;
     for (i = 0; i < op->count && ret >= 0; i++) {
         ret = read_member(op, &op->member[i], object, &view);
