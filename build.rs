@@ -88,7 +88,7 @@ fn rbd(out: &std::path::Path) {
         "aio_(read|write)_op_operate",
         "create_(read|write)_op",
         "release_(read|write)_op",
-        "read_op_(assert_exists|exec|read)",
+        "read_op_(assert_exists|checksum|exec|read)",
         "write_op_(assert_version|assert_exists|create|write|write_full|writesame|zero|truncate|remove|exec|set_alloc_hint2)",
         "watch3",
         "watch_flush",

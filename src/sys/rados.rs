@@ -5,6 +5,7 @@
 #![expect(
     missing_docs,
     non_camel_case_types,
+    non_upper_case_globals,
     reason = "generated; the header is the documentation, and layout checks run at compile time"
 )]
 

@@ -138,27 +138,33 @@ def sparse_reads_behind_the_end_of_an_erasure_coded_object_give_zeroes(t):
 
 
 @test(core=True)
-def clone_reads_the_files_of_the_parent_cache(t):
-    """Only a daemon could change a file's first bytes unnoticed, so they show where the data comes from."""
+def wrong_file_of_the_parent_cache_is_noticed_and_not_used(t):
     pool = f"{POOL}/{SPACE}"
     content, conf = template(t, pool), with_cache(t)
-    with open(min(warm(t, conf, pool=pool), key=os.path.basename), "r+b") as file:
-        file.write(b"from the file")
+    with open(warm(t, conf, pool=pool)[0], "r+b") as file:
+        file.write(b"not the object")
     with Served(t, conf=conf, pool=pool) as guest:
-        compare(b"from the file" + content[13:], read_all(guest), "the clone")
+        compare(content, read_all(guest), "the clone")
+        check("has a wrong copy" in guest.daemon.output(), guest.daemon.output())
 
 
-@test(alone=True)
-def reads_and_copyups_with_a_warm_parent_cache_spare_the_cluster(t):
-    content, conf = template(t), with_cache(t)
-    warm(t, conf)
-    with counting(plain(t)) as received, Served(t, conf=conf) as guest:
+def warm_cache_spares_the_cluster(t, is_erasure_coded):
+    ceph, content = t.clusters.sturdy() if is_erasure_coded else plain(t), some_bytes(SIZE)
+    ceph.load(spec(t, "parent"), content, "--object-size", "1M", *(["--data-pool", ERASURE_POOL] if is_erasure_coded else []))
+    clone(t, ceph=ceph)
+    conf = with_cache(t, ceph)
+    warm(t, conf, ceph=ceph)
+    with counting(ceph) as received, Served(t, conf=conf, ceph=ceph) as guest:
         compare(content[:4 * MIB], read_all(guest, 4 * MIB), "the clone")
         for offset in range(4 * MIB, SIZE, MIB):
             guest.write(offset, content[offset:offset + BLOCK])
         guest.flush()
         check(received() < SIZE / 100, f"{received()} bytes were received")
-    compare(content, plain(t).export(spec(t)), "librbd")
+    compare(content, ceph.export(spec(t)), "librbd")
+
+
+cases("rbd_parents", [(f"reads and copyups with a warm parent cache spare {kind} pool", warm_cache_spares_the_cluster, kind != "a replicated")
+                      for kind in ("a replicated", "an erasure-coded")], alone=True)
 
 
 def restart(ceph, _):

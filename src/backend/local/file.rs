@@ -4,16 +4,23 @@
 //! A file that another program owns, and may remove or write anew at any time.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, ErrorKind};
+use std::future::Future;
+use std::hash::Hasher;
+use std::io::{self, ErrorKind, Read};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use twox_hash::XxHash64;
+
 use crate::errno::Errno;
 use crate::host::{spawn_blocking, Request};
 use crate::iov::Span;
 use crate::range::{as_len, as_u64};
+
+/// How many bytes are hashed at a time; they stay in the processor's cache.
+const PIECE: usize = 64 << 10;
 
 /// A regular file as it was when it was first opened. Each read opens it again, so it takes no descriptor, and its removal frees its space.
 #[derive(Debug)]
@@ -67,10 +74,33 @@ impl LocalFile {
         }
     }
 
-    /// The length in bytes.
-    #[must_use]
-    pub fn length(&self) -> u64 {
-        self.version.length
+    /// Starts to compute the XXH64 of the file with the seed 0, on a thread of the pool.
+    ///
+    /// # Errors
+    /// As [`LocalFile::read`].
+    pub fn checksum<'a>(
+        self: &Arc<Self>,
+        rq: &'a Request,
+    ) -> impl Future<Output = Result<u64, Errno>> + use<'a> {
+        let file = Arc::clone(self);
+        let checksum = spawn_blocking(rq, move || file.checksum_blocking());
+        async { checksum.await?.ok_or(Errno::EIO) }
+    }
+
+    fn checksum_blocking(&self) -> Option<u64> {
+        let mut file = open(&self.path).ok()?.take(self.version.length);
+        let (mut hasher, mut piece) = (XxHash64::with_seed(0), vec![0; PIECE]);
+        loop {
+            match file.read(&mut piece).ok()? {
+                0 => return self.is_unchanged(file.get_ref()).then(|| hasher.finish()),
+                count => hasher.write(piece.get(..count)?),
+            }
+        }
+    }
+
+    /// Whether all that was read from `file` so far is of this version. A write changes the time before it changes a byte.
+    fn is_unchanged(&self, file: &File) -> bool {
+        Version::of(file).is_ok_and(|version| version == self.version)
     }
 
     /// Reads from `offset` on into `to`, on a thread of the pool. Returns the number of bytes, which is smaller than `to` if the file ends
@@ -86,7 +116,7 @@ impl LocalFile {
 
     fn read_blocking(&self, offset: u64, to: Span<'_>) -> Option<usize> {
         let file = open(&self.path).ok()?;
-        let wanted = as_len(self.length().saturating_sub(offset)).min(to.length());
+        let wanted = as_len(self.version.length.saturating_sub(offset)).min(to.length());
         let mut done = 0;
         while done < wanted {
             let rest = to.part(done, wanted.checked_sub(done)?)?;
@@ -95,7 +125,6 @@ impl LocalFile {
             let count = unsafe { libc::pread(file.as_raw_fd(), rest.as_ptr().cast(), rest.length(), at) };
             done = done.checked_add(usize::try_from(count).ok().filter(|count| *count > 0)?)?;
         }
-        // A write changes the time before it changes a byte.
-        (Version::of(&file).ok()? == self.version).then_some(done)
+        self.is_unchanged(&file).then_some(done)
     }
 }

@@ -16,8 +16,9 @@ use crate::host::Request;
 use crate::iov::Span;
 use crate::sys::rados::{
     rados_aio_ioctx_selfmanaged_snap_create, rados_aio_ioctx_selfmanaged_snap_remove, rados_aio_notify,
-    rados_aio_read_op_operate, rados_aio_write_op_operate, rados_buffer_free, rados_create_read_op,
-    rados_create_write_op, rados_read_op_assert_exists, rados_read_op_exec, rados_read_op_read,
+    rados_aio_read_op_operate, rados_aio_write_op_operate, rados_buffer_free,
+    rados_checksum_type_t_LIBRADOS_CHECKSUM_TYPE_XXHASH64, rados_create_read_op, rados_create_write_op,
+    rados_read_op_assert_exists, rados_read_op_checksum, rados_read_op_exec, rados_read_op_read,
     rados_release_read_op, rados_release_write_op, rados_write_op_assert_exists,
     rados_write_op_assert_version, rados_write_op_create, rados_write_op_exec, rados_write_op_remove,
     rados_write_op_set_alloc_hint2, rados_write_op_truncate, rados_write_op_write, rados_write_op_write_full,
@@ -188,6 +189,31 @@ impl ReadOp {
                 input.len(),
                 &raw mut output.data,
                 &raw mut output.length,
+                &raw mut output.result,
+            );
+        }
+        self.outputs.push(output);
+        self
+    }
+
+    /// Adds the XXH64 of the whole object, with the seed 0. The output has 12 bytes: the number of checksums, which is 0 for an empty
+    /// object, and the checksum.
+    #[must_use]
+    pub fn checksum(mut self) -> Self {
+        let (seed, mut output) = ([0_u8; 8], Output::new(vec![0; 12]));
+        output.length = output.own.len();
+        // SAFETY: as in `exec`.
+        unsafe {
+            rados_read_op_checksum(
+                self.raw.as_ptr(),
+                rados_checksum_type_t_LIBRADOS_CHECKSUM_TYPE_XXHASH64,
+                seed.as_ptr().cast(),
+                seed.len(),
+                0,
+                0,
+                0,
+                output.own.as_mut_ptr().cast(),
+                output.length,
                 &raw mut output.result,
             );
         }

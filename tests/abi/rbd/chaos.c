@@ -686,7 +686,7 @@ static void run_short(void)
 static void upset_parent_cache(void)
 {
     if (has_parent_cache && chaos_one_in(2)) {
-        daemon_set(chaos_one_in(2) ? DAEMON_WARM : chaos_below(DAEMON_OTHER_CLUSTER));
+        daemon_set(chaos_one_in(2) ? DAEMON_WARM : chaos_below(DAEMON_SILENT));
     } else if (has_parent_cache) {
         (chaos_one_in(2) ? daemon_evict : daemon_cut_files)();
     }

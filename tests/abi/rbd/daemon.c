@@ -40,7 +40,7 @@ static void write_file(const char *path, const unsigned char *bytes, size_t leng
     size_t i;
 
     for (i = 0; file && i < length; i++) {
-        putc_unlocked(bytes[i] ^ flip, file);
+        putc_unlocked(bytes[i] ^ (i ? 0 : flip), file);
     }
     CHECK(!file || !fclose(file));
 }
@@ -88,7 +88,7 @@ static void serve_read(int fd, const unsigned char *body)
         mkfifo(path, 0600);
         break;
     default:
-        write_file(path, bytes, now == DAEMON_SHORT_FILE ? length / 2 : length, now == DAEMON_OTHER_FILE || now == DAEMON_OTHER_CLUSTER);
+        write_file(path, bytes, now == DAEMON_SHORT_FILE ? length / 2 : length, now == DAEMON_OTHER_FILE || now == DAEMON_WRONG_BYTE);
         break;
     }
     reply(fd, READ_REPLY, path);

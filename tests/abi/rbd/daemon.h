@@ -24,8 +24,8 @@ enum daemon_mode {
     DAEMON_NO_FILE,
     /* Names a pipe. */
     DAEMON_PIPE,
-    /* Names a file with other bytes. */
-    DAEMON_OTHER_CLUSTER,
+    /* Names a file whose first byte is wrong, as one of another cluster, or of an older state of the template. */
+    DAEMON_WRONG_BYTE,
     /* Never answers. */
     DAEMON_SILENT
 };

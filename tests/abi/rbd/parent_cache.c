@@ -17,7 +17,7 @@ static void close_clone(BlockDriverState *bs)
     daemon_stop();
 }
 
-TEST(rbd_parent_cache_is_asked_once_for_an_object_and_the_cluster_only_for_its_end)
+TEST(rbd_parent_cache_is_asked_once_for_an_object_and_the_cluster_only_for_its_checksum)
 {
     BlockDriverState bs = { 0 };
 
@@ -26,8 +26,8 @@ TEST(rbd_parent_cache_is_asked_once_for_an_object_and_the_cluster_only_for_its_e
     check_image(&bs, 0, OBJECT, 0);
     check_image(&bs, OBJECT - 1, 1, OBJECT - 1);
     CHECK_INT(daemon_requests(), 1);
-    CHECK_INT(template_reads(0), 1);
-    CHECK_INT(ceph_log_count(" 61440+4097 "), 1);
+    CHECK_INT(template_reads(0), 0);
+    CHECK_INT(ceph_log_count("checksum "), 1);
     close_clone(&bs);
 }
 
@@ -39,8 +39,8 @@ TEST(rbd_copyup_reads_from_the_parent_cache)
     open_clone(&bs, DAEMON_WARM);
     CHECK_INT(rbd_write(&bs, OBJECT, qiov), 0);
     check_image(&bs, OBJECT, OBJECT, OBJECT);
-    CHECK_INT(template_reads(1), 1);
-    CHECK_INT(ceph_log_count(" 61440+4097 "), 1);
+    CHECK_INT(template_reads(1), 0);
+    CHECK_INT(ceph_log_count("checksum "), 1);
     close_clone(&bs);
     qiov_free(qiov);
 }
@@ -52,7 +52,7 @@ TEST(rbd_object_that_the_parent_cache_has_fetched_meanwhile_is_read_from_there)
     open_clone(&bs, DAEMON_COLD);
     check_image(&bs, 0, 512, 0);
     daemon_set(DAEMON_WARM);
-    while (!ceph_log_count(" 61440+4097 ")) {
+    while (!ceph_log_count("checksum ")) {
         check_image(&bs, 0, 512, 0);
     }
     ceph_log_clear();
@@ -69,7 +69,7 @@ TEST(rbd_parent_cache_that_comes_back_is_used_again)
     open_clone(&bs, DAEMON_KILLED);
     check_image(&bs, 0, 512, 0);
     daemon_set(DAEMON_WARM);
-    while (!ceph_log_count(" 61440+4097 ")) {
+    while (!ceph_log_count("checksum ")) {
         check_image(&bs, 0, 512, 0);
     }
     CHECK_CONTAINS(warning_take(), "the parent cache at /tmp/");
@@ -97,7 +97,7 @@ static void check_files_changed(void (*change)(void))
     change();
     check_image(&bs, 0, 50, 0);
     check_image(&bs, OBJECT + 50, 4096, OBJECT + 50);
-    CHECK_INT(template_reads(0) + template_reads(1), 4);
+    CHECK_INT(template_reads(0) + template_reads(1), 2);
     close_clone(&bs);
 }
 
@@ -121,10 +121,10 @@ static const struct failure {
     { "rbd_parent_cache_that_is_killed_costs_no_data", DAEMON_KILLED, "the cluster serves its reads" },
     { "rbd_parent_cache_that_talks_nonsense_costs_no_data", DAEMON_NONSENSE, "reply of the parent cache" },
     { "rbd_parent_cache_that_names_another_file_costs_no_data", DAEMON_OTHER_FILE, "the file of another object" },
-    { "rbd_parent_cache_that_names_a_short_file_costs_no_data", DAEMON_SHORT_FILE, NULL },
+    { "rbd_parent_cache_that_names_a_short_file_costs_no_data", DAEMON_SHORT_FILE, "a wrong copy" },
     { "rbd_parent_cache_that_names_a_missing_file_costs_no_data", DAEMON_NO_FILE, NULL },
     { "rbd_parent_cache_that_names_a_pipe_costs_no_data", DAEMON_PIPE, "not a regular file" },
-    { "rbd_parent_cache_of_another_cluster_costs_no_data", DAEMON_OTHER_CLUSTER, "another cluster" },
+    { "rbd_parent_cache_whose_file_differs_in_one_byte_costs_no_data", DAEMON_WRONG_BYTE, "a wrong copy" },
     { "rbd_parent_cache_that_is_silent_costs_no_data", DAEMON_SILENT, "timed out" },
 };
 

@@ -260,6 +260,21 @@ static void read_replica(const char *object, size_t length, uint64_t offset)
     bytes(what, buffer, ret ? 0 : count);
 }
 
+static void checksum(const char *object)
+{
+    rados_read_op_t op = rados_create_read_op();
+    struct waiter waiter;
+    char seed[8] = { 0 }, buffer[12] = { 0 }, what[200];
+    int ret;
+
+    rados_read_op_checksum(op, LIBRADOS_CHECKSUM_TYPE_XXHASH64, seed, sizeof(seed), 0, 0, 0, buffer, sizeof(buffer), NULL);
+    begin(&waiter);
+    ret = end(&waiter, rados_aio_read_op_operate(op, io, waiter.completion, object, 0));
+    rados_release_read_op(op);
+    snprintf(what, sizeof(what), "checksum of %s = %d", object, ret);
+    bytes(what, buffer, sizeof(buffer));
+}
+
 static void replicas(void)
 {
     int8_t release = 0;
@@ -270,7 +285,9 @@ static void replicas(void)
     do_write(io, "rbd_data.replica", "0123456789", 5);
     read_replica("rbd_data.replica", 100, 0);
     read_replica("rbd_data.replica", 4, 1000);
+    checksum("rbd_data.replica");
     do_remove(io, "rbd_data.replica", false);
+    checksum("rbd_data.replica");
 }
 
 static void data(void)

@@ -15,7 +15,7 @@ if [[ -z ${CEPH_CONF:-} ]]; then
     echo "skip - $name # CEPH_CONF names no cluster"
     exit 0
 fi
-need_packages gcc libc6-dev librados-dev
+need_packages gcc libc6-dev librados-dev libxxhash-dev
 mkdir -p "$out"
 flags=(-std=gnu11 -g -O1 -Wall -Wextra -Werror -D_GNU_SOURCE)
 run_logged compare-build gcc "${flags[@]}" -o "$out/fake" "$here"/*.c -lpthread

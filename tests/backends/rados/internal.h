@@ -243,6 +243,7 @@ int class_add_snapshot(struct object *object, const char *name, uint64_t id, uin
 enum kind {
     READ,
     STAT,
+    CHECKSUM,
     EXEC,
     CREATE,
     ASSERT_EXISTS,

@@ -8,6 +8,9 @@
 
 #include "internal.h"
 
+#define XXH_INLINE_ALL
+#include <xxhash.h>
+
 /* --- Putting together ------------------------------------------------------------------------------------------------------ */
 
 static void *new_members(void)
@@ -86,6 +89,16 @@ void rados_read_op_read(rados_read_op_t read_op, uint64_t offset, size_t len, ch
                              .result = prval };
 
     add(read_op, member, NULL, 0);
+}
+
+void rados_read_op_checksum(rados_read_op_t read_op, rados_checksum_type_t type, const char *init_value, size_t init_value_len,
+                            uint64_t offset, size_t len, size_t chunk_size, char *pchecksum, size_t checksum_len, int *prval)
+{
+    if (type != LIBRADOS_CHECKSUM_TYPE_XXHASH64 || init_value_len != 8 || memcmp(init_value, (char[8]) { 0 }, 8) || offset || len || chunk_size
+        || checksum_len != 12) {
+        abort();
+    }
+    add(read_op, (struct member) { .kind = CHECKSUM, .place = pchecksum, .result = prval }, NULL, 0);
 }
 
 void rados_read_op_assert_exists(rados_read_op_t read_op)
@@ -296,7 +309,7 @@ static const struct fault *fault_of(const struct op *op)
 static const char *const kinds[] = {
     [READ] = "read", [STAT] = "stat", [EXEC] = "exec", [CREATE] = "create", [ASSERT_EXISTS] = "assert",
     [ASSERT_VERSION] = "assert", [WRITE] = "write", [WRITE_FULL] = "write_full", [ZERO] = "zero",
-    [TRUNCATE] = "truncate", [REMOVE] = "remove", [ALLOC_HINT] = "hint",
+    [TRUNCATE] = "truncate", [REMOVE] = "remove", [ALLOC_HINT] = "hint", [CHECKSUM] = "checksum",
 };
 
 static unsigned sparse_reads;
@@ -368,6 +381,19 @@ static int do_read(const struct member *member, const struct view *view)
     return length;
 }
 
+static int do_checksum(const struct member *member, const struct view *view)
+{
+    uint32_t count = view->length > 0;
+    uint64_t checksum = XXH64(view->data, view->length, 0);
+
+    if (!view->exists) {
+        return -ENOENT;
+    }
+    memcpy(member->place, &count, sizeof(count));
+    memcpy(member->place + sizeof(count), &checksum, count * sizeof(checksum));
+    return 0;
+}
+
 static int read_member(const struct op *op, const struct member *member, struct object *object, const struct view *view)
 {
     struct bytes reply = { .length = 0 };
@@ -383,6 +409,8 @@ static int read_member(const struct op *op, const struct member *member, struct 
         return ret;
     case STAT:
         return view->exists ? 0 : -ENOENT;
+    case CHECKSUM:
+        return do_checksum(member, view);
     default:
         ret = class_call(object ? object : &nothing, member->class, member->method, op->client->number, member->input, &reply,
                          false);

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use super::format::header::Identity;
 use super::format::striping::{Layout, ObjectRange};
-use crate::backend::rados::{Operation, PoolHandle, ReadMode, Replica};
+use crate::backend::rados::{Operation, PoolHandle, ReadMode, ReadOp, Replica};
 use crate::errno::Errno;
 use crate::host::{Buffer, Request};
 use crate::iov::Span;
@@ -112,6 +112,17 @@ impl DataObjects {
     ) -> Result<(), Errno> {
         let (name, range) = (self.identity.names.name(object.object), (object.offset, as_len(object.length)));
         self.pool.read_detached(mode, name.as_c_str(), range, buffer, ended)
+    }
+
+    /// The XXH64 of an object, which its OSD computes; `None` if the object is empty.
+    ///
+    /// # Errors
+    /// The cluster's; `ENOENT` if the object is missing.
+    pub(crate) async fn checksum(&self, rq: &Request, object: u64) -> Result<Option<u64>, Errno> {
+        let name = self.identity.names.name(object);
+        let replies = self.pool.ask(rq, name.as_c_str(), ReadOp::new()?.checksum()).await?;
+        let checksum = replies.last().strip_prefix(&1_u32.to_le_bytes());
+        Ok(checksum.and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes))
     }
 
     /// The name of an object, for another program that reads it.

@@ -3,8 +3,8 @@
 
 //! The parent cache: Ceph's daemon `ceph-immutable-object-cache` keeps objects of parents in files, for all machines of a host.
 //!
-//! The protocol does not name the cluster. So before a file is used, its length and its last bytes are compared with the object, which takes
-//! one small read. Whatever goes wrong, the caller reads from the cluster.
+//! The protocol does not name the cluster, and the daemon keeps whatever an OSD answers for a snapshot that is gone or not made yet. So before a
+//! file is used, its checksum is compared with one that the OSD computes. Whatever goes wrong, the caller reads from the cluster.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -16,17 +16,11 @@ use std::time::{Duration, Instant};
 
 use super::{daemon, ObjectId, Source};
 use crate::backend::local::LocalFile;
-use crate::backend::rados::ReadMode;
-use crate::driver::rbd::cluster::window::ret_of;
 use crate::driver::rbd::format::object_cache::Object;
 use crate::driver::rbd::format::striping::ObjectRange;
-use crate::errno::Errno;
-use crate::host::{qemu, spawn_blocking, Buffer, RangeLock, Request};
+use crate::host::{qemu, spawn_blocking, RangeLock, Request};
 use crate::iov::Span;
-use crate::range::{as_len, as_u64};
 
-/// How many of a file's last bytes are compared with the object.
-const TAIL: usize = 4096;
 /// The most objects that are remembered. Then all are forgotten.
 const MAX_OBJECTS: usize = 16_384;
 /// The first pause before the daemon is asked again for an object that it had no file for.
@@ -53,8 +47,6 @@ struct State {
     objects: HashMap<ObjectId, Result<Arc<LocalFile>, Pause>>,
     /// Set from a failure of the daemon until its next answer.
     failure: Option<Pause>,
-    /// A file had other bytes than its object. No file is used any more.
-    is_distrusted: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -66,7 +58,7 @@ struct Pause {
 impl Pause {
     /// The pause that follows `last`; without one it has the length `first`.
     fn after(last: Option<Self>, first: Duration) -> Self {
-        let length = last.map_or(first, |last| last.length.saturating_mul(2).min(MAX_PAUSE));
+        let length = last.map_or(first, |last| last.length.saturating_mul(2).max(first).min(MAX_PAUSE));
         Self { begun: Instant::now(), length }
     }
 
@@ -85,7 +77,6 @@ enum Route {
 impl State {
     fn route(&self, id: ObjectId) -> Route {
         match self.objects.get(&id) {
-            _ if self.is_distrusted => Route::Cluster,
             Some(Ok(file)) => Route::File(Arc::clone(file)),
             Some(Err(pause)) if !pause.is_over() => Route::Cluster,
             _ if self.failure.is_some_and(|pause| !pause.is_over()) => Route::Cluster,
@@ -93,14 +84,14 @@ impl State {
         }
     }
 
-    /// Remembers the verified file of an object, or that there is none.
-    fn set(&mut self, id: ObjectId, file: Option<Arc<LocalFile>>) {
+    /// Remembers the verified file of an object; or that there is none, with the length of the first pause.
+    fn set(&mut self, id: ObjectId, file: Result<Arc<LocalFile>, Duration>) {
         let last = self.objects.remove(&id).and_then(Result::err);
         if self.objects.len() >= MAX_OBJECTS {
             self.objects.clear();
         }
         if self.objects.try_reserve(1).is_ok() {
-            self.objects.insert(id, file.ok_or_else(|| Pause::after(last, OBJECT_PAUSE)));
+            self.objects.insert(id, file.map_err(|first| Pause::after(last, first)));
         }
     }
 }
@@ -137,7 +128,7 @@ impl ParentCache {
         };
         let read = file.read(rq, range.offset, to).await;
         if read.is_err() {
-            self.state().set(id, None);
+            self.state().set(id, Err(OBJECT_PAUSE));
         }
         i64::try_from(read.ok()?).ok()
     }
@@ -158,11 +149,11 @@ impl ParentCache {
             Route::Daemon => {}
         }
         let file = match self.ask(rq, source, socket, id).await {
-            Some(file) if self.verify(rq, source, id, &file).await == Ok(true) => Some(file),
-            _ => None,
+            Some(file) => self.verify(rq, source, id, &file).await.map(|()| file),
+            None => Err(OBJECT_PAUSE),
         };
         self.state().set(id, file.clone());
-        file
+        file.ok()
     }
 
     async fn ask(
@@ -200,51 +191,39 @@ impl ParentCache {
                     state.failure = Some(Pause::after(state.failure, DAEMON_PAUSE));
                 }
                 drop(state);
-                if !self.has_warned.swap(true, Ordering::Relaxed) {
-                    self.warn(format_args!(
-                        "at {} fails: {error}; the cluster serves its reads meanwhile",
-                        socket.display()
-                    ));
-                }
+                self.warn(format_args!("at {} fails: {error}", socket.display()));
                 None
             }
         }
     }
 
-    /// Whether a file has the length and the last bytes of its object.
+    /// Checks that a file has the bytes of its object. The error is the pause before the next attempt.
     async fn verify(
         &self,
         rq: &Request,
         source: Source<'_>,
         id: ObjectId,
         file: &Arc<LocalFile>,
-    ) -> Result<bool, Errno> {
-        let tail = as_len(file.length()).min(TAIL);
-        let offset = file.length().saturating_sub(as_u64(tail));
-        // One more byte shows whether the object is longer. A sparse read would not tell where the object ends.
-        let range = ObjectRange::of(id.number, offset, as_u64(tail).saturating_add(1));
-        let mode = ReadMode { is_sparse: false, ..source.mode(range.length) };
-        let mut buffer = Buffer::with_length(2 * TAIL + 1)?;
-        let lent = buffer.lend();
-        let lengths = match lent.span(0, tail).zip(lent.span(TAIL, as_len(range.length))) {
-            Some((of_file, of_object)) => {
-                let object = source.data.read(rq, mode, &range, of_object);
-                (file.read(rq, offset, of_file).await, Errno::check(ret_of(object.await)))
+    ) -> Result<(), Duration> {
+        let of_file = file.checksum(rq);
+        match (source.data.checksum(rq, id.number).await, of_file.await) {
+            (Ok(Some(of_object)), Ok(of_file)) if of_object == of_file => Ok(()),
+            (Ok(Some(_)), Ok(_)) => {
+                let name = source.data.object_name(id.number);
+                self.warn(format_args!("has a wrong copy of {name:?}; its daemon may serve another cluster"));
+                Err(MAX_PAUSE)
             }
-            None => (Err(Errno::EINVAL), Err(Errno::EINVAL)),
-        };
-        lent.returned(rq).await;
-        if lengths.0? != tail || usize::try_from(lengths.1?) != Ok(tail) {
-            return Ok(false);
+            _ => Err(OBJECT_PAUSE),
         }
-        let is_equal = buffer.bytes(0, tail) == buffer.bytes(TAIL, tail);
-        if !is_equal && !std::mem::replace(&mut self.state().is_distrusted, true) {
-            self.warn("has other data than the cluster, and is not used any more. Does its daemon serve another cluster?");
-        }
-        Ok(is_equal)
     }
 
+    /// Only the first call logs a line.
     fn warn(&self, what: impl Display) {
-        qemu::report_warning(&format!("rbd image '{}': the parent cache {what}", self.name));
+        if !self.has_warned.swap(true, Ordering::Relaxed) {
+            let name = &self.name;
+            qemu::report_warning(&format!(
+                "rbd image '{name}': the parent cache {what}; the cluster serves its reads meanwhile"
+            ));
+        }
     }
 }
