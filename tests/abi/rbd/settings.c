@@ -383,6 +383,24 @@ TEST(rbd_times_are_stored_once_in_their_interval)
     CHECK_INT(ceph_log_count("set_modify_timestamp"), 1);
 }
 
+TEST(rbd_cache_is_written_back_while_the_times_wait_for_the_header)
+{
+    BlockDriverState bs = { 0 };
+
+    keep_times("1000");
+    ceph_configure("rbd_cache_writethrough_until_flush", "false");
+    ceph_configure("rbd_cache_max_dirty_age", "0.01");
+    rbd_node(&bs);
+    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+    check_hole(&bs, OBJECT, BLOCK);
+    ceph_wait_for_held(1);
+    ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
+    write_block(&bs, 0);
+    ceph_wait_for_log(ceph_data(IMAGE, 0), 1);
+    ceph_release_all();
+    rbd_close(&bs);
+}
+
 TEST(rbd_times_that_are_new_enough_are_left_alone)
 {
     BlockDriverState bs = { 0 };

@@ -3,7 +3,7 @@
 
 //! The times of access and modification in the header. Source: RBD format document, section 8.3.
 //!
-//! The first request of an interval sets a flag, and the worker does the rest. No request waits for that, and errors are ignored: a client may
+//! The first request of an interval sets a flag, and the worker has a thread do the rest. No request waits for that, and errors are ignored: a client may
 //! be allowed only to read.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,7 +30,7 @@ pub(crate) struct Timestamps {
 struct Stamp {
     /// There has been a request in this interval.
     is_used: AtomicBool,
-    /// When the worker has looked at the header in this interval, and how old the time there was then.
+    /// When [`Timestamps::store`] has looked at the header in this interval, and how old the time there was then.
     checked: Mutex<Option<(Instant, Duration)>>,
 }
 
@@ -42,7 +42,7 @@ impl Timestamps {
         }
     }
 
-    /// Records a read, or a request that changes data. True if the worker has to call [`Timestamps::update`] now.
+    /// Records a read, or a request that changes data. True if the worker has to call [`Timestamps::poll`] now.
     pub(crate) fn record(&self, kind: Kind, config: &Config) -> bool {
         let (stamp, interval) =
             self.of(if kind == Kind::Read { Timestamp::Access } else { Timestamp::Modify }, config);
@@ -51,27 +51,38 @@ impl Timestamps {
             && !stamp.is_used.swap(true, Ordering::Relaxed)
     }
 
-    /// Stores the times that are due, and ends the intervals that are over at `now`. Only for the worker.
-    pub(crate) async fn update(&self, rq: &Request, header: &Header, config: &Config, now: Instant) {
+    /// Ends the intervals that are over at `now`. True if [`Timestamps::store`] has to run. No I/O.
+    pub(crate) fn poll(&self, config: &Config, now: Instant) -> bool {
         for which in [Timestamp::Access, Timestamp::Modify] {
             let (stamp, interval) = self.of(which, config);
-            let checked = *stamp.checked();
-            match checked {
-                None if stamp.is_used.load(Ordering::Relaxed) => {
-                    let age = store_if_older(rq, header, which, interval).await.unwrap_or_default();
-                    *stamp.checked() = Some((now, age));
-                }
-                Some((at, age)) if now.saturating_duration_since(at).saturating_add(age) >= interval => {
-                    *stamp.checked() = None;
-                    stamp.is_used.store(false, Ordering::Relaxed);
-                }
-                _ => {}
+            let is_over = |(at, age): &mut (Instant, Duration)| {
+                now.saturating_duration_since(*at).saturating_add(*age) >= interval
+            };
+            if stamp.checked().take_if(is_over).is_some() {
+                stamp.is_used.store(false, Ordering::Relaxed);
+            }
+        }
+        self.access.is_due() || self.modify.is_due()
+    }
+
+    /// Stores the times that are due. One call at a time.
+    pub(crate) async fn store(&self, rq: &Request, header: &Header, config: &Config) {
+        for which in [Timestamp::Access, Timestamp::Modify] {
+            let (stamp, interval) = self.of(which, config);
+            if stamp.is_due() {
+                let begun = Instant::now();
+                let age = store_if_older(rq, header, which, interval).await.unwrap_or_default();
+                *stamp.checked() = Some((begun, age));
             }
         }
     }
 }
 
 impl Stamp {
+    fn is_due(&self) -> bool {
+        self.checked().is_none() && self.is_used.load(Ordering::Relaxed)
+    }
+
     fn checked(&self) -> MutexGuard<'_, Option<(Instant, Duration)>> {
         self.checked.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -3,7 +3,8 @@
 
 //! The worker thread of an image. Source: RBD format document, sections 11.7 and 12.6.
 
-use std::sync::mpsc::{Receiver, Sender};
+use std::cell::RefCell;
+use std::sync::mpsc::{channel, Receiver, Sender, TryRecvError};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -16,16 +17,18 @@ use crate::driver::rbd::image::exclusive_lock::GRACE;
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::{Closing, Job, Round, POLL, RETRY};
 use crate::errno::ToErrno;
-use crate::host::{block_on, Request};
+use crate::host::{block_on, spawn_thread, Request};
 
 /// Runs the jobs of an image, one after the other.
 pub(super) struct Worker {
     image: Arc<Image>,
+    /// Disconnects when the thread that stores the timestamps has ended.
+    storing: RefCell<Option<Receiver<()>>>,
 }
 
 impl Worker {
     pub(super) fn new(image: Arc<Image>) -> Self {
-        Self { image }
+        Self { image, storing: RefCell::default() }
     }
 
     /// The life of the thread. `watch_thread` disconnects when the image's other thread has ended.
@@ -41,6 +44,7 @@ impl Worker {
                 self.image.state.owner().watcher.close();
                 watch_thread.recv().unwrap_or_default();
                 self.image.state.owner().requests.wait_for_threads();
+                self.storing.take().inspect(|thread| thread.recv().unwrap_or_default());
                 drop(block_on(async |rq| self.image.chain.wait_for_read_ahead(rq).await));
                 drop(self);
                 drop(closing);
@@ -93,8 +97,30 @@ impl Worker {
         let (state, now) = (&self.image.state, Instant::now());
         state.owner().jobs.add_after(Job::Poll, POLL);
         self.image.chain.free_if_idle();
-        state.requests().timestamps().update(rq, state.header(), &state.config(), now).await;
+        if state.requests().timestamps().poll(&state.config(), now) {
+            self.store_timestamps();
+        }
         state.settings().poll(rq).await
+    }
+
+    /// Starts a thread that stores the timestamps, unless one runs. The write-back must go on while the header's OSD does not answer.
+    fn store_timestamps(&self) {
+        let mut storing = self.storing.borrow_mut();
+        if storing.as_ref().is_some_and(|thread| thread.try_recv() == Err(TryRecvError::Empty)) {
+            return;
+        }
+        let (image, (ended, thread)) = (Arc::clone(&self.image), channel::<()>());
+        *storing = Some(thread);
+        // Without a thread the next poll tries again.
+        let _started = spawn_thread("qbr-rbd-times", move || {
+            let state = &image.state;
+            drop(block_on(async |rq| {
+                state.requests().timestamps().store(rq, state.header(), &state.config()).await
+            }));
+            // The worker has to drop the last reference.
+            drop(image);
+            drop(ended);
+        });
     }
 
     async fn write_back(&self, rq: &Request) -> Result<(), Error> {
