@@ -10,13 +10,12 @@ mod block;
 mod daemon;
 mod parent_cache;
 mod read_ahead;
+mod source;
 mod table;
 
-use super::parent::Parent;
-use crate::backend::rados::ReadMode;
+pub(super) use source::Source;
+
 use crate::driver::rbd::cluster::window::ret_of;
-use crate::driver::rbd::config::{Config, Origin};
-use crate::driver::rbd::data::DataObjects;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::host::Request;
 use crate::iov::Span;
@@ -28,40 +27,6 @@ use read_ahead::ReadAhead;
 pub(super) struct ImmutableCaches {
     parent_cache: ParentCache,
     read_ahead: ReadAhead,
-}
-
-/// A snapshot that is read: a parent, or the open snapshot.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Source<'a> {
-    pub(super) data: &'a DataObjects,
-    pub(super) parent: Option<&'a Parent>,
-    pub(super) config: &'a Config,
-}
-
-/// An object of a snapshot. The ids of snapshots are unique in their data pool.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct ObjectId {
-    pool: i64,
-    snapshot: u64,
-    number: u64,
-}
-
-impl Source<'_> {
-    /// Whether a cache may serve a read of `length` bytes. False for an image that is no snapshot.
-    pub(super) fn is_cached(&self, length: u64) -> bool {
-        self.data.snapshot.is_some()
-            && (length <= self.config.read_ahead_bytes
-                || self.parent.is_some() && self.config.parent_cache.is_some())
-    }
-
-    fn object(&self, number: u64) -> ObjectId {
-        ObjectId { pool: self.data.pool.id(), snapshot: self.data.snapshot.unwrap_or(0), number }
-    }
-
-    fn mode(&self, length: u64) -> ReadMode {
-        let origin = if self.parent.is_some() { Origin::Parent } else { Origin::Snapshot };
-        self.config.read_policy.mode(origin, length, self.data.layout().object_size())
-    }
 }
 
 impl ImmutableCaches {

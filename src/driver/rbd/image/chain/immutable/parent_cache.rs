@@ -14,7 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::{daemon, ObjectId, Source};
+use super::daemon;
+use super::source::{ObjectId, Source};
 use crate::backend::local::LocalFile;
 use crate::driver::rbd::format::object_cache::Object;
 use crate::driver::rbd::format::striping::ObjectRange;

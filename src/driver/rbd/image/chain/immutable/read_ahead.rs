@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{iter, mem, thread};
 
 use super::block::Block;
+use super::source::{ObjectId, Source};
 use super::table::{Key, Table};
-use super::{ObjectId, Source};
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::errno::Errno;
 use crate::host::{Buffer, Request};

@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::block::Block;
-use super::ObjectId;
+use super::source::ObjectId;
 use crate::host::Buffer;
 
 /// The most bytes of all blocks.
