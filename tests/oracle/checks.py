@@ -16,6 +16,8 @@ KNOWN = (
     ("length and list of snapshots", "ours are as last heard, and never ask the cluster: another client's change is there a moment after "
      "that client has been answered"),
     ("a write of nothing beyond the end", "makes the image longer with the C driver; none is sent"),
+    ("a write beyond the end while another client has the lock", "librbd has the owner resize the image, whichever driver that is, and then "
+     "refuses the write with EINVAL as it has not refreshed; the C driver makes the image larger before"),
     ("object maps after a rollback, until the next snapshot", "ours says of every object that it has changed, as it may differ from a newer "
      "snapshot; librbd copies the snapshot's map, and its differences to newer snapshots may lack an object"),
     ("rbd object-map check: marked as 1, but should be 3", "librbd itself says that an object has changed also for zeroes behind the end of that "

@@ -142,10 +142,12 @@ class Encrypted:
         return side.worker.call(hands.TRUNCATE, size + extra, flags=hands.DIRECT if extra else flags)
 
     def _make_room(self, side, parts):
-        """Makes the image larger before requests behind its end, if the driver would give it a wrong size."""
+        """Makes the image larger before requests behind its end, if the driver would give it a wrong size, or would not notice the new one."""
         end = max((part.offset + part.length for part in parts if part.kind in ("write", "zeroes") and part.length), default=0)
-        if end > self.model.size and self._extra_of(side):
+        may_ask_owner = side.worker.has_librbd and self.locked and self.kind == "turns" and self.together
+        if end > self.model.size and (self._extra_of(side) or may_ask_owner):
             self._expect(side, f"truncate to {end}", self._set_size(side, end)[0], 0)
+            side.worker.call(hands.LENGTH)
 
     # --- what librbd reads where nobody has written ---
 
