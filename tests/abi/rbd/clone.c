@@ -936,6 +936,8 @@ TEST(rbd_zeroes_are_copied_up_only_beside_data_that_stays)
     static const char zeroes[3 * BLOCK];
     BlockDriverState bs = { 0 };
 
+    /* The parent's zeroes are data, and no holes. */
+    ceph_without_sparse_reads();
     ceph_image(PARENT, OBJECTS * OBJECT, ORDER, FEATURES);
     for (unsigned object = 0; object < 4; object++) {
         ceph_put(ceph_data(PARENT, object), zeroes, sizeof(zeroes));

@@ -177,6 +177,8 @@ TEST(rbd_completions_that_come_twice_count_once)
     QEMUIOVector *out = qiov_bytes_in(sizes, 0), *in = qiov_new(sizes);
     unsigned i;
 
+    /* A sparse read has a callback that owns memory, as a detached write has. librados calls those once. */
+    ceph_without_sparse_reads();
     rbd_node(&bs);
     ceph_call_back_twice(true);
     for (i = 0; i < test_rounds(200); i++) {

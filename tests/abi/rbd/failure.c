@@ -276,6 +276,8 @@ TEST(rbd_read_that_claims_more_than_was_asked_for_is_an_error)
     QEMUIOVector *qiov = qiov_flat(4096), *odd = qiov_new((const size_t[]) { 5, 100, 0 });
     QEMUIOVector *many = qiov_flat(4 * OBJECT);
 
+    /* A sparse read returns no length. */
+    ceph_without_sparse_reads();
     rbd_node(&bs);
     fill_image();
     ceph_next_return(CEPH_READ, 4097);

@@ -309,6 +309,8 @@ static void check_allocates_nothing(struct rbd_request rq)
     BlockDriverState bs = { 0 };
     unsigned i, allocations = 0;
 
+    /* A sparse read allocates its list of extents. */
+    ceph_without_sparse_reads();
     mapped_image();
     fill_image();
     mapped_open(&bs);

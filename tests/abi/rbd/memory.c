@@ -10,6 +10,8 @@ static void check_allocates_nothing(struct rbd_request rq, enum ceph_mode mode)
     BlockDriverState bs = { 0 };
     unsigned i, allocations = 0, mappings = 0;
 
+    /* A sparse read allocates its list of extents. */
+    ceph_without_sparse_reads();
     rbd_node(&bs);
     fill_image();
     rq.bs = &bs;
