@@ -384,6 +384,8 @@ TEST(a_request_without_an_answer_makes_the_client_look_at_its_queue)
     fake_mode(FAKE_ON_THREAD);
     CHECK_INT(do_flush(&bs), 0);
     gluster.close(&bs);
+    /* The thread of the extra call may have the last reference. */
+    fake_wait_for_no_file();
     qiov_free(qiov);
 }
 

@@ -885,8 +885,9 @@ CHAOS(rbd)
             workers[i][j] = co_start(loops[(i + j) % LOOPS], many_requests, &nodes[i]);
         }
     }
-    CHECK(!pthread_create(&troublemaker, NULL, trouble, NULL));
     CHECK(!has_operator || !pthread_create(&operator, NULL, maintain, NULL));
+    /* The last one, as it takes the threads away. */
+    CHECK(!pthread_create(&troublemaker, NULL, trouble, NULL));
     for (i = 0; i < steps; i++) {
         usleep(chaos_below(3000));
         changes[chaos_below(sizeof(changes) / sizeof(changes[0]))]();
