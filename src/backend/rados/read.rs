@@ -39,10 +39,10 @@ struct SparseRead(NonNull<qbr_sparse_read>);
 unsafe impl Send for SparseRead {}
 
 impl SparseRead {
-    /// `None` if librados has no sparse reads.
-    fn new() -> Option<Self> {
+    /// `None` if the mode is not sparse, or librados has no sparse reads.
+    fn new(mode: ReadMode) -> Option<Self> {
         // SAFETY: no precondition.
-        NonNull::new(unsafe { qbr_sparse_read_new() }).map(Self)
+        mode.is_sparse.then(|| unsafe { qbr_sparse_read_new() }).and_then(NonNull::new).map(Self)
     }
 
     /// Copies the result of a read from `offset` on that has succeeded. Returns the number of bytes.
@@ -61,7 +61,7 @@ impl Drop for SparseRead {
 }
 
 impl PoolHandle {
-    /// As [`PoolHandle::read`], in any mode. Allocates unless that is the default.
+    /// As [`PoolHandle::read`], in any mode. Allocates for a sparse read, and for one from a replica.
     pub fn read_with(
         &self,
         rq: &Request,
@@ -70,7 +70,8 @@ impl PoolHandle {
         to: Span<'_>,
         offset: u64,
     ) -> Operation {
-        if mode == ReadMode::default() || to.length() == 0 {
+        let sparse = SparseRead::new(mode);
+        if sparse.is_none() && mode.replica == Replica::Primary || to.length() == 0 {
             return self.read(rq, object, to, offset);
         }
         Operation::of(rq.submit(|token| {
@@ -82,7 +83,7 @@ impl PoolHandle {
                 ));
             };
             // SAFETY: a span stays valid until the promise is completed.
-            unsafe { self.submit_read(mode, object, to, offset, ended) }
+            unsafe { self.submit_read(mode.replica, sparse, object, to, offset, ended) }
         }))
     }
 
@@ -107,7 +108,7 @@ impl PoolHandle {
             );
         };
         // SAFETY: as above.
-        unsafe { self.submit_read(mode, object, to, offset, ended) }
+        unsafe { self.submit_read(mode.replica, SparseRead::new(mode), object, to, offset, ended) }
     }
 
     /// Submits a read that calls `ended` with the number of bytes. After an error `ended` is dropped without a call.
@@ -116,16 +117,17 @@ impl PoolHandle {
     /// `to` stays valid until `ended` is called or dropped.
     unsafe fn submit_read(
         &self,
-        mode: ReadMode,
+        replica: Replica,
+        sparse: Option<SparseRead>,
         object: &CStr,
         to: Span<'_>,
         offset: u64,
         ended: impl FnOnce(Result<usize, Errno>) + Send + 'static,
     ) -> Result<(), Errno> {
-        if let Some(sparse) = mode.is_sparse.then(SparseRead::new).flatten() {
+        if let Some(sparse) = sparse {
             // SAFETY: the caller's promise.
             let (read, to) = (sparse.0.as_ptr(), unsafe { to.detach() });
-            let (length, flags) = (to.span().length(), mode.replica.flags());
+            let (length, flags) = (to.span().length(), replica.flags());
             let ended =
                 move |result: Result<(), Errno>| ended(result.and_then(|()| sparse.copy(offset, to.span())));
             // SAFETY: the handle is valid, the name is copied, and `ended` keeps the read until the library has called back.
@@ -136,7 +138,7 @@ impl PoolHandle {
         // Only a compound operation takes flags, and it stores the number of bytes in place of returning it.
         let count = Arc::new(AtomicUsize::new(0));
         // SAFETY: the caller's promise; `ended` keeps the count.
-        let op = unsafe { ReadOp::of_span(mode.replica, to, offset, &count) }?;
+        let op = unsafe { ReadOp::of_span(replica, to, offset, &count) }?;
         let ended = move |result: Result<(), Errno>| ended(result.map(|()| count.load(Ordering::Acquire)));
         self.submit_detached(object, Effect::Read, ended, op.into_call())
     }
