@@ -489,6 +489,21 @@ TEST(rbd_new_object_map_is_invalid_until_it_is_rebuilt)
     close_owner(&bs);
 }
 
+TEST(rbd_new_object_map_that_has_timed_out_does_not_replace_that_of_the_next_owner)
+{
+    BlockDriverState bs = { 0 };
+
+    owner_of(&bs, CEPH_EXCLUSIVE_LOCK);
+    /* The first operation locks the map. */
+    ceph_delay_object(MAP, CEPH_WRITE_OP, 1, 1, ETIMEDOUT);
+    CHECK_INT(order_run(order_features(CEPH_OBJECT_MAP, true)), -ETIMEDOUT);
+    rbd_close(&bs);
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 1", "internal");
+    ceph_map_lock_as(IMAGE, CEPH_STRANGER);
+    ceph_do_delayed();
+    CHECK_INT(ceph_map_count(IMAGE), -1);
+}
+
 TEST(rbd_rebuild_keeps_an_object_that_is_written_after_it_was_missing)
 {
     BlockDriverState bs = { 0 };

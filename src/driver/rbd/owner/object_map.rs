@@ -306,9 +306,7 @@ impl LockedMap {
         rq: &Request,
         call: &calls::Call,
     ) -> Result<Result<(), Errno>, Error> {
-        let assert = lock::assert_locked(b"", b"");
-        let op = WriteOp::new()?.exec(assert.class, assert.method, &assert.input);
-        let op = op.exec(call.class, call.method, &call.input);
+        let op = while_locked()?.exec(call.class, call.method, &call.input);
         match owner.header.change_object(rq, &self.object, op).await {
             Err(errno) if errno == Errno::EBUSY => {
                 owner.lose_lock();
@@ -416,6 +414,31 @@ async fn lock_map(header: &Header, rq: &Request, object: &CStr) -> Result<(), Er
     }
 }
 
+/// The beginning of each change of the map. An OSD may execute a change that has timed out after the next owner has taken over; that owner
+/// breaks the map's lock first, so the change fails.
+fn while_locked() -> Result<WriteOp, Errno> {
+    let assert = lock::assert_locked(b"", b"");
+    Ok(WriteOp::new()?.exec(assert.class, assert.method, &assert.input))
+}
+
+/// Locks the map of an image, and gives it a new content; without one, removes it. For the owner of the exclusive lock.
+///
+/// # Errors
+/// The cluster's.
+pub(crate) async fn replace(
+    header: &Header,
+    rq: &Request,
+    object: &CStr,
+    map: Option<&ObjectMap>,
+) -> Result<(), Errno> {
+    lock_map(header, rq, object).await?;
+    let op = match map {
+        Some(map) => while_locked()?.write_full(&map.encode()),
+        None => while_locked()?.remove(),
+    };
+    header.change_object(rq, object, op).await
+}
+
 /// Recreates an unusable map, with every object marked as existing.
 async fn recreate(
     header: &Header,
@@ -424,7 +447,7 @@ async fn recreate(
     count: u64,
     is_damaged: bool,
 ) -> Result<ObjectMap, Errno> {
-    let mut op = WriteOp::new()?;
+    let mut op = while_locked()?;
     if is_damaged {
         op = op.truncate(0);
     }

@@ -18,7 +18,7 @@ use crate::driver::rbd::format::notify::Message;
 use crate::driver::rbd::format::object_map::{ObjectMap, State};
 use crate::driver::rbd::image::state::WriteContext;
 use crate::driver::rbd::owner::lock::Event;
-use crate::driver::rbd::owner::object_map::INVALID;
+use crate::driver::rbd::owner::object_map::{self, INVALID};
 use crate::errno::Errno;
 
 /// These two are always switched together, as in librbd.
@@ -87,14 +87,16 @@ async fn replace_maps(
     let versions = snapshots.iter().map(|snapshot| (Some(snapshot.info.id), snapshot.info.size));
     for (snapshot, size) in iter::once((None, state.header_size().unsigned_abs())).chain(versions) {
         let object = image.object_map(snapshot);
-        if create {
-            let mut map = ObjectMap::default();
-            if !map.resize(state.layout().object_count(size), State::Absent) {
-                return Err(Errno::EINVAL.into());
+        let mut map = ObjectMap::default();
+        if create && !map.resize(state.layout().object_count(size), State::Absent) {
+            return Err(Errno::EINVAL.into());
+        }
+        match snapshot {
+            None => object_map::replace(state.header(), rq, &object, create.then_some(&map)).await?,
+            Some(_) if create => {
+                state.header().change_object(rq, &object, WriteOp::new()?.write_full(&map.encode())).await?;
             }
-            state.header().change_object(rq, &object, WriteOp::new()?.write_full(&map.encode())).await?;
-        } else {
-            unless_gone(state.header().remove_object(rq, &object).await)?;
+            Some(_) => drop(unless_gone(state.header().remove_object(rq, &object).await)?),
         }
     }
     Ok(())
