@@ -109,7 +109,8 @@ def tool_is_killed(t, tool, daemon):
 def second_flatten_begins(t, tool, _):
     second = Tool(t, "flatten", spec(t)).wait()
     tool.succeed()
-    check_equal(second.status, errno.EINVAL)
+    # The owner says that there is no parent any more, which the tool of Ceph 16 takes for a success.
+    check_equal(second.status, 0 if t.cell.servers == "bookworm" else errno.EINVAL)
 
 
 def snapshots_come_and_go(t, tool, daemon):

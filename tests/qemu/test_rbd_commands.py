@@ -9,7 +9,7 @@ import glob
 import os
 import re
 import struct
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from lib.harness import Skip, cases, check, test
 from lib.rbd import BITS, ERASURE_POOL, MIB, Served, c_cell, plain, some_bytes
@@ -34,6 +34,8 @@ class Row:
     fails: bool = False
     # The guest's writes change nothing meanwhile, as the command overwrites them.
     is_steady: bool = False
+    # The guest only reads meanwhile: the tool does the work itself, and starts again whenever a write of either driver takes the lock.
+    needs_the_lock: bool = False
     # The data is random afterwards.
     has_new_key: bool = False
     # The sizes of the objects are compared, too.
@@ -51,7 +53,7 @@ SCRIPTS = {
         "info a", "status a", "disk-usage a", "lock list a", "watch a", "snap create a@s", "snap list a", "children a@s", "diff a",
         "export a exported", "export-diff a@s exported.diff", "copy a copied", "deep copy a deep", "bench --io-type read --io-total 64K a",
         "import-diff operator.diff a", refused("import exported a"), refused("create -s 1M a"), refused("lock add a mine"),
-        "persistent-cache invalidate a", "persistent-cache flush a", "object-map check a",
+        "persistent-cache invalidate a", "persistent-cache flush a", Row("object-map check a", needs_the_lock=True),
         Row("encryption format a luks1 passphrase", has_new_key=True),
         Row("bench --io-type write --io-total 4K --io-threads 1 a", has_new_key=True)],
     "snapshots": [
@@ -187,8 +189,9 @@ class Run:
             (lock,) = self.ceph.rbd_json("lock", "ls", self.names["pool"] + "/a")
             self.names |= {"cookie": lock["id"], "locker": lock["locker"]}
         guest.changes_nothing, first = row.is_steady, guest.requests
+        guest.only_reads = row.needs_the_lock
         done = self._tool(row.command)
-        last = guest.requests
+        guest.only_reads, last = False, guest.requests
         guest.go_on()
         seen = other("describe", image)
         for snapshot in seen["snapshots"]:
@@ -249,6 +252,9 @@ def compare_drivers(t, script, kind, data_pool=None):
     ceph, rows = t.clusters.sturdy() if data_pool else plain(t), rows_of(script)
     if kind != "plain image" and script is SCRIPTS["mirroring"]:
         rows.insert(2, Row(MIRRORED_PARENT))
+    if kind == "clone" and t.cell.servers == "bookworm":
+        # librbd 16 gives a clone no key of its own.
+        rows = [replace(row, fails=True) if row.command.startswith("encryption format") else row for row in rows]
     with open(t.path("passphrase"), "w", encoding="utf-8") as file:
         file.write("another one")
     with open(t.path("operator.diff"), "wb") as file:

@@ -108,6 +108,7 @@ class Guest:
         self.requests, self.longest, self.errors = 0, 0.0, set()
         # Its writes store the bytes that are there already.
         self.changes_nothing = False
+        self.only_reads = False
 
     def __enter__(self):
         self._request("write")
@@ -124,7 +125,7 @@ class Guest:
     def _run(self):
         try:
             while not self._stop.wait(self.PACE):
-                self._request(("write", "read", "zero", "write", "flush")[self.requests % 5])
+                self._request("read" if self.only_reads else ("write", "read", "zero", "write", "flush")[self.requests % 5])
         except (Mismatch, OSError) as error:
             self._trouble = error
 
