@@ -93,7 +93,7 @@ def paused_machine_goes_on_after_two_of_three_bricks_were_killed(t):
         flushed.submit(0, [Request(WRITE, SHARD + 4096, data=b"b" * 4096)])
         # Without a quorum the machine just pauses again.
         guest.command("cont")
-        wait_for(guest.is_paused, 60, "the second pause")
+        wait_for(lambda: work() and guest.is_paused(), 60, "the second pause")
         t.gluster.restart_bricks("virt")
         # As docs/gluster.md says: any earlier, Gluster may read from a brick that lacks writes.
         wait_for(lambda: reconnections(t) >= 2, 30, "the reconnection")

@@ -39,7 +39,8 @@ cases("rbd_cache", [(title(*case), write_and_die, case) for case in SETTINGS])
 def memory_of_cached_writes_is_bounded_and_given_back(t):
     size, piece = 256 * MIB, bytes([1]) * (256 << 10)
     make(t, "a", size)
-    with Served(t) as client:
+    # glibc keeps up to 16 MiB at the top of a thread's arena, whatever the driver does, unless this limit is fixed.
+    with Served(t, cell=t.cell.behind("env", f"MALLOC_TRIM_THRESHOLD_={MIB}", f"MALLOC_MMAP_THRESHOLD_={32 * MIB}")) as client:
         def memory(kind):
             return client.daemon.memory(kind) << 10
 
