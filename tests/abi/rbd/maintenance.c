@@ -324,8 +324,11 @@ static void *release_when_not_served(void *opaque)
     return opaque;
 }
 
-static void check_flatten_is_interrupted(bool is_closed)
+enum interruption { BY_CLOSE, BY_MIGRATION, BY_REOPEN };
+
+static void check_flatten_is_interrupted(enum interruption how)
 {
+    bool is_closed = how == BY_CLOSE;
     BlockDriverState bs = { 0 };
     struct order order;
     pthread_t cluster;
@@ -335,8 +338,13 @@ static void check_flatten_is_interrupted(bool is_closed)
     CHECK(!pthread_create(&cluster, NULL, release_when_not_served, NULL));
     if (is_closed) {
         rbd_close(&bs);
-    } else {
+    } else if (how == BY_MIGRATION) {
         CHECK_INT(rbd.inactivate(&bs), 0);
+    } else {
+        BDRVReopenState state = { .bs = &bs };
+
+        CHECK_INT(rbd.reopen_prepare(&state, NULL, NULL), 0);
+        rbd.reopen_commit(&state);
     }
     CHECK_INT(ceph_lock_holder(IMAGE), 0);
     pthread_join(cluster, NULL);
@@ -349,12 +357,17 @@ static void check_flatten_is_interrupted(bool is_closed)
 
 TEST(rbd_flatten_ends_when_the_machine_migrates)
 {
-    check_flatten_is_interrupted(false);
+    check_flatten_is_interrupted(BY_MIGRATION);
 }
 
 TEST(rbd_flatten_ends_when_the_node_closes)
 {
-    check_flatten_is_interrupted(true);
+    check_flatten_is_interrupted(BY_CLOSE);
+}
+
+TEST(rbd_flatten_ends_when_the_node_becomes_read_only)
+{
+    check_flatten_is_interrupted(BY_REOPEN);
 }
 
 /* --- Resize ----------------------------------------------------------------------------------------------------------------- */

@@ -117,7 +117,7 @@ impl ExclusiveLock {
         is_needed: impl Fn() -> bool,
     ) -> Result<Option<ExclusiveGuard<'_>>, Error> {
         if self.state.access() == Access::Read {
-            return Err(Errno::EROFS.into());
+            return if is_needed() { Err(Errno::EROFS.into()) } else { Ok(None) };
         }
         let mut guard = self.state.context().block_writes(rq).await?;
         if !is_needed() {
