@@ -2,6 +2,7 @@
 """Several threads at once: disks whose queues are served by threads of their own, on one image and on many."""
 
 import contextlib
+import re
 import threading
 import time
 
@@ -22,7 +23,9 @@ def guest(t, iothreads, **variables):
     with QueueGuest(t.cell, t.work, iothreads, variables=variables) as machine:
         yield machine
         machine.unmap()
-        check(machine.quit() == 0 and "rbd" not in machine.output(), machine.output())
+        check(machine.quit() == 0, machine.output())
+        # The owner of the lock reports the snapshots that it makes for the rbd tool.
+        check("rbd" not in re.sub(r"info: rbd image .*: snap .* (begins|is done after .*)", "", machine.output()), machine.output())
 
 
 def attach(t, machine, name="a", queues=4, node_name=None, **options):
