@@ -34,7 +34,7 @@ typedef struct QemuOpts QemuOpts;
 typedef struct ReplicationState ReplicationState;
 
 /* Raised whenever a declaration below changes; an adapter and an archive with different numbers do not register. */
-#define QBR_HOST_VERSION 18u
+#define QBR_HOST_VERSION 19u
 
 /* Modules and built-in drivers alike keep these services to themselves. */
 #ifndef QBR_HOST_API
@@ -252,6 +252,19 @@ QBR_HOST_API void qbr_host_co_wait_serialising(BlockDriverState *bs);
  * time or has ended. Only in a coroutine.
  */
 QBR_HOST_API void qbr_host_child_start(QbrChildIo *io);
+
+/* --- Quorum nodes --------------------------------------------------------------------------------------------------------- */
+
+typedef struct QbrQuorumNode QbrQuorumNode;
+
+/*
+ * Registers a quorum node that is being opened; never NULL. Until qbr_host_quorum_unregister(), QEMU's replication core calls
+ * qbr_quorum_start_replication() and its relatives. Main loop.
+ */
+QBR_HOST_API QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs);
+QBR_HOST_API void qbr_host_quorum_unregister(QbrQuorumNode *node);
+/* Whether the child's node, or a node below it, is a replication node. With the graph locked. */
+QBR_HOST_API bool qbr_host_child_is_replication(BdrvChild *child);
 
 /* --- Events --------------------------------------------------------------------------------------------------------------- */
 

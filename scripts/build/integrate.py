@@ -32,6 +32,7 @@ TOP_MESON = "meson.build"
 SHARED = {
     "block/qbr/qbr-child.c": "adapter/qbr-child.c",
     "block/qbr/qbr-image.c": "adapter/qbr-image.c",
+    "block/qbr/qbr-quorum.c": "adapter/qbr-quorum.c",
     "block/qbr/qbr-replication.c": "adapter/qbr-replication.c",
     "block/qbr/qbr-host.c": "adapter/qbr-host.c",
     "block/qbr/qbr-host.h": "adapter/qbr-host.h",
@@ -64,7 +65,7 @@ DRIVERS = {
         "condition": None,
         "row": None,
         "built_in": r"^  'quorum\.c',\n",
-        "services": ["qbr/qbr-child.c"],
+        "services": ["qbr/qbr-child.c", "qbr/qbr-quorum.c"],
     },
     "replication": {
         "condition": "not get_option('replication').disabled()",

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Exports of the quorum driver: the callbacks of `struct BlockDriver`, in their order there.
+//! Exports of the quorum driver: the callbacks of `struct BlockDriver`, in their order there, and then those of
+//! `qbr_host_quorum_register()`.
 
 use std::ffi::{c_char, c_int, c_uint, CStr};
 use std::ptr::NonNull;
@@ -18,7 +19,7 @@ use crate::host::qemu::Bs;
 use crate::host::HostError;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
-use crate::sys::host::{BdrvChild, BlockDriverState, Error, QDict, QEMUIOVector};
+use crate::sys::host::{BdrvChild, BlockDriverState, Error, QDict, QEMUIOVector, QBR_REPLICATION_PRIMARY};
 
 /// The options that the driver takes, apart from the children. The block layer refuses any that are left over.
 const RUNTIME_OPTIONS: [&CStr; 4] = [c"vote-threshold", c"read-pattern", c"blkverify", c"rewrite-corrupted"];
@@ -49,7 +50,7 @@ pub unsafe extern "C" fn qbr_quorum_open(
         let count = unsafe { array_entries(dict, c"children.") };
         // SAFETY: as above.
         let mut map = unsafe { take_from_qdict(dict, &RUNTIME_OPTIONS) };
-        let quorum = Quorum::new(Options::parse(&mut map, count)?);
+        let quorum = Quorum::new(bs, Options::parse(&mut map, count)?);
         // The block layer calls `child_perm` while it attaches the children, so the state must be stored first.
         // SAFETY: the slot belongs to the node, and is NULL before open.
         unsafe { guard::store(bs.state(), quorum) };
@@ -356,8 +357,8 @@ pub unsafe extern "C" fn qbr_quorum_del_child(
         quorum.check_removal(child)?;
         let name = child.name();
         // SAFETY: the block layer holds requests back, and no reference to the children is kept here.
-        unsafe { quorum.children().update(|children| children.remove(child, &name)) };
-        quorum.forget(parent, child);
+        let removed = unsafe { quorum.children().update(|children| children.remove(child, &name)) };
+        quorum.forget(parent, &removed.ok_or(QuorumError::NoSuchChild)?);
         // SAFETY: this is the `.bdrv_del_child` callback, and the child has been removed from the list.
         unsafe { parent.detach_child(child) };
         parent.set_flags(quorum.children().get().flags());
@@ -411,4 +412,68 @@ pub unsafe extern "C" fn qbr_quorum_recurse_can_replace(
     };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::query(c"qbr_quorum_recurse_can_replace", bs, |_| false, body) }
+}
+
+/// Runs an export that can fail with a message, on an open node.
+///
+/// # Safety
+/// `bs` is NULL or a quorum node, and `errp` is NULL or points to an error that is not set.
+unsafe fn operation(
+    export: &'static CStr,
+    bs: *mut BlockDriverState,
+    errp: *mut *mut Error,
+    body: impl FnOnce(Bs, &Quorum) -> Result<(), QuorumError>,
+) {
+    let body = || {
+        // SAFETY: the caller's promise.
+        let quorum = unsafe { guard::state::<Quorum>(bs) }?;
+        // SAFETY: the caller's promise.
+        body(unsafe { arg::bs(bs) }?, quorum).map(|()| 0)
+    };
+    // SAFETY: the caller's promise.
+    unsafe { guard::call_errp::<Quorum, QuorumError>(export, bs, errp, body) };
+}
+
+/// COLO starts in @mode, a `ReplicationMode`. On a primary, all children but the first become secondaries if vote-threshold is 1.
+/// Main loop. On failure @errp is set.
+///
+/// # Safety
+/// Pointers as the replication core passes them.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_quorum_start_replication(
+    bs: *mut BlockDriverState,
+    mode: c_uint,
+    errp: *mut *mut Error,
+) {
+    let body = |bs: Bs, quorum: &Quorum| {
+        if mode == QBR_REPLICATION_PRIMARY {
+            quorum.start_replication(bs)
+        } else {
+            Ok(())
+        }
+    };
+    // SAFETY: the caller's promise.
+    unsafe { operation(c"qbr_quorum_start_replication", bs, errp, body) }
+}
+
+/// COLO makes a checkpoint, or asks for errors. Main loop. @errp is set if a secondary lacks a write.
+///
+/// # Safety
+/// Pointers as the replication core passes them.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_quorum_check_replication(bs: *mut BlockDriverState, errp: *mut *mut Error) {
+    let body = |bs: Bs, quorum: &Quorum| quorum.check_replication(bs);
+    // SAFETY: the caller's promise.
+    unsafe { operation(c"qbr_quorum_check_replication", bs, errp, body) }
+}
+
+/// COLO stops, or fails over. Main loop.
+///
+/// # Safety
+/// Pointers as the replication core passes them.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_quorum_stop_replication(bs: *mut BlockDriverState) {
+    let body = |_: Bs, quorum: &Quorum| quorum.stop_replication();
+    // SAFETY: the replication core passes a valid node.
+    unsafe { guard::query(c"qbr_quorum_stop_replication", bs, drop, body) }
 }

@@ -10,7 +10,7 @@ use libc::iovec;
 use crate::sys::host::{
     BDRVReopenState, BdrvChild, BlockDriverInfo, BlockDriverState, BlockJob, BlockdevCreateOptions, Error,
     ImageInfoSpecific, QDict, QEMUIOVector, QEMUSnapshotInfo, QbrBlocker, QbrChildIo, QbrDisks, QbrFlags,
-    QbrLimits, QbrOptionFn, QbrTask, QbrTurnFn, QemuOpts, ReplicationState,
+    QbrLimits, QbrOptionFn, QbrQuorumNode, QbrTask, QbrTurnFn, QemuOpts, ReplicationState,
 };
 
 macro_rules! absent {
@@ -77,6 +77,9 @@ absent! {
     qbr_host_child_start(io: *mut QbrChildIo);
     qbr_host_quorum_report_bad(kind: u32, error: c_int, child: *mut BdrvChild, sector: i64, sectors: i64);
     qbr_host_quorum_failure(bs: *mut BlockDriverState, sector: i64, sectors: i64);
+    qbr_host_quorum_register(bs: *mut BlockDriverState) -> *mut QbrQuorumNode;
+    qbr_host_quorum_unregister(node: *mut QbrQuorumNode);
+    qbr_host_child_is_replication(child: *mut BdrvChild) -> bool;
     qbr_host_bs_is_writable(bs: *mut BlockDriverState) -> bool;
     qbr_host_filtered_open(bs: *mut BlockDriverState, options: *mut QDict, errp: *mut *mut Error) -> *mut BdrvChild;
     qbr_host_replication_new(bs: *mut BlockDriverState) -> *mut ReplicationState;

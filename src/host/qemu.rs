@@ -8,6 +8,7 @@ use std::ptr::{self, NonNull};
 
 use super::text::c_text;
 use crate::errno::Errno;
+use crate::range::ByteRange;
 use crate::sys::host as raw;
 use crate::sys::host::{BDRVReopenState, BlockDriverState, QbrFlags, QbrLimits};
 
@@ -84,6 +85,12 @@ impl Bs {
     pub fn known_length(self) -> i64 {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_bs_length(self.0.as_ptr()) }
+    }
+
+    /// The range from 0 to [`Bs::known_length`].
+    #[must_use]
+    pub fn whole(self) -> ByteRange {
+        ByteRange::ALL.truncate(self.known_length())
     }
 
     /// The alignment of the node's requests, in bytes.

@@ -7,14 +7,14 @@ import re
 import shlex
 import signal
 
-from lib.harness import check, test, wait_for
+from lib.harness import cases, check, test, wait_for
 from lib.qmp import Machine
 from lib.replication import children, free_port, image, status
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 # What the page calls the sets of commands, in its order.
 COMMANDS = ("server", "connect", "primary alone", "secondary alone", "copy", "connect again", "copy back", "become primary",
-            "begin", "take over", "go on alone")
+            "begin", "take over", "go on alone", "with a replication node")
 PORTS = ("9001", "9003", "9004", "9005", "9998", "9999")
 # What only COLO needs.
 COLO = ("migrate", "migrate-set-capabilities", "migrate-set-parameters")
@@ -46,9 +46,18 @@ class Pc(Machine):
 class Page:
     """The page's commands, for two processes of this machine."""
 
-    def __init__(self, t):
+    def __init__(self, t, has_replication_node=False):
         self._t = t
         self._primary, self._secondary, self.commands = documented()
+        if has_replication_node:
+            add, delete = self.commands["with a replication node"]
+            attach = {"execute": "x-blockdev-change", "arguments": {"parent": "colo-disk0", "node": "replication0"}}
+            for commands in self.commands.values():
+                for at, command in enumerate(commands):
+                    if command["execute"] == "blockdev-add":
+                        commands[at:at + 2] = add, attach
+                    elif command["execute"] == "blockdev-del":
+                        commands[at] = delete
         self._ports = {port: str(free_port()) for port in PORTS}
         self._folders = 0
         self._has_rewriter = "filter-rewriter" in t.cell.run("qemu-system-x86_64", "-object", "help").out
@@ -222,8 +231,8 @@ def documented_colo_goes_on_with_the_secondary_and_a_new_one(t):
 
 
 @test(core=True)
-def documented_colo_goes_on_with_the_primary_and_a_new_secondary(t):
-    page = Page(t)
+def documented_colo_goes_on_with_the_primary_and_a_new_secondary(t, has_replication_node=False):
+    page = Page(t, has_replication_node)
     primary, secondary = start_colo(page, page.folder(), page.folder())
     with primary:
         with secondary:
@@ -235,8 +244,8 @@ def documented_colo_goes_on_with_the_primary_and_a_new_secondary(t):
 
 
 @test(core=True)
-def documented_commands_work_on_both_sides(t):
-    page = Page(t)
+def documented_commands_work_on_both_sides(t, has_replication_node=False):
+    page = Page(t, has_replication_node)
     primary_folder = page.folder()
     for survivor in ("secondary", "primary"):
         secondary, primary = page.secondary(page.folder(), False), page.primary(primary_folder, False)
@@ -266,9 +275,9 @@ def documented_commands_work_on_both_sides(t):
 
 
 @test(core=True)
-def documented_commands_go_on_with_the_primary_beside_a_silent_secondary(t):
+def documented_commands_go_on_with_the_primary_beside_a_silent_secondary(t, has_replication_node=False):
     """As one is whose host was switched off: nobody closes its end of the connection."""
-    page = Page(t)
+    page = Page(t, has_replication_node)
     with page.secondary(page.folder(), False) as secondary, page.primary(page.folder(), False) as primary:
         page.say(secondary, "server", colo=False)
         page.say(primary, "connect", colo=False)
@@ -283,9 +292,9 @@ def documented_commands_go_on_with_the_primary_beside_a_silent_secondary(t):
 
 
 @test(core=True)
-def colo_ends_when_the_secondary_has_missed_a_write(t):
+def colo_ends_when_the_secondary_has_missed_a_write(t, has_replication_node=False):
     """Both guests stand still then, and either can go on."""
-    page = Page(t)
+    page = Page(t, has_replication_node)
     primary, secondary = start_colo(page, page.folder(), page.folder())
     with primary, secondary:
         secondary.command("nbd-server-stop")
@@ -300,3 +309,11 @@ def colo_ends_when_the_secondary_has_missed_a_write(t):
         page.say(secondary, "secondary alone", slice(1, None))
         wait_until_alone(secondary)
         check(holds(secondary, "11", "0"), "the secondary is not as at the last checkpoint")
+
+
+cases("replication_documents", [(f"{function.__name__} with a replication node on the primary", function, True) for function in (
+    documented_colo_goes_on_with_the_primary_and_a_new_secondary,
+    documented_commands_work_on_both_sides,
+    documented_commands_go_on_with_the_primary_beside_a_silent_secondary,
+    colo_ends_when_the_secondary_has_missed_a_write,
+)])

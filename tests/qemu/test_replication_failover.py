@@ -3,8 +3,9 @@
 
 import os
 
-from lib.harness import cases, check, test
-from lib.replication import SIZE, Content, Load, Primary, Secondary, start, status, stop
+from lib.harness import cases, check, test, wait_for
+from lib.nbd import Client
+from lib.replication import SIZE, Content, Load, Primary, Secondary, refused, start, status, stop
 
 # How many failovers of each kind; each after up to CHECKPOINTS checkpoints.
 FAILOVERS = int(os.environ.get("QBR_REPLICATION_FAILOVERS", "2"))
@@ -65,8 +66,7 @@ class Pair:
         self.primary = Primary(t, content)
         self.primary.connect(self.secondary, is_plain)
         start(self.secondary.machine, False)
-        if not is_plain:
-            start(self.primary.machine, True)
+        start(self.primary.machine, True)
 
     def close(self):
         self.primary.machine.kill()
@@ -142,6 +142,31 @@ def primary_is_not_stopped_by_a_secondary_that_is_gone(t):
             content.compare(client, "the primary")
         found = status(pair.primary.machine)
         check(found and "I/O error" in found, f"the primary tells {found}")
+    finally:
+        pair.close()
+
+
+@test(core=True)
+def secondary_that_has_failed_over_gets_nothing_from_the_old_primary(t):
+    """The secondary exports its disk again, and the primary's NBD client could connect again."""
+    content = Content("old primary")
+    pair = Pair(t, content.bytes, True)
+    try:
+        with pair.primary.client() as client:
+            pair.secondary.cut()
+            client.write(0, b"p" * 4096)
+            found = refused(pair.primary.machine.command, "xen-colo-do-checkpoint")
+            check("the secondary has missed writes" in found, found)
+            pair.secondary.fail_over()
+            pair.secondary.machine.raw("block-export-add", {"type": "nbd", "id": "again", "node-name": "top", "name": "disk", "writable": True})
+            stop(pair.primary.machine, True, True)
+            # A read of the node itself makes the client connect.
+            wait_for(lambda: "read 512/512" in pair.primary.machine.io("p", "read 0 512"), 60, "a new connection")
+            for at in range(20):
+                client.write(at * 4096, b"q" * 4096)
+            client.flush()
+        with Client(t.work, pair.secondary.socket, "top") as client:
+            content.compare(client, "the secondary")
     finally:
         pair.close()
 

@@ -4,6 +4,7 @@
 //! The list of children and their names.
 
 use super::error::Error;
+use super::member::Member;
 use crate::abi::{
     QBR_REQ_FUA, QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK, QBR_REQ_WRITE_UNCHANGED, QBR_REQ_ZERO_WRITE,
 };
@@ -14,15 +15,26 @@ use crate::host::Flags;
 #[derive(Debug, Default)]
 pub struct Children {
     list: Vec<Child>,
+    /// The state of each child of `list`, at the same index.
+    members: Vec<Member>,
     /// The number in the name of the next child.
     next_index: u32,
 }
+
+/// A child that has left the list, and is still attached.
+#[derive(Debug)]
+pub struct Removed(pub(super) Member);
 
 impl Children {
     /// All children.
     #[must_use]
     pub fn list(&self) -> &[Child] {
         &self.list
+    }
+
+    /// The state of all children.
+    pub(super) fn members(&self) -> &[Member] {
+        &self.members
     }
 
     /// The name for the next child.
@@ -39,15 +51,18 @@ impl Children {
     /// Adds a child that was attached under [`Children::next_name`].
     pub fn add(&mut self, child: Child) {
         self.list.push(child);
+        self.members.push(Member::new(child));
         self.next_index = self.next_index.saturating_add(1);
     }
 
     /// Removes the child called `name`. Its number is reused only if it was the highest.
-    pub fn remove(&mut self, child: Child, name: &str) {
-        self.list.retain(|other| *other != child);
+    pub fn remove(&mut self, child: Child, name: &str) -> Option<Removed> {
+        let index = self.list.iter().position(|other| *other == child)?;
+        self.list.remove(index);
         if Some(name) == self.next_index.checked_sub(1).map(|last| format!("children.{last}")).as_deref() {
             self.next_index = self.next_index.saturating_sub(1);
         }
+        Some(Removed(self.members.remove(index)))
     }
 
     /// The alignment at which every child can write a whole range as fast zeroes. Not cached, as a reopen of a child may change
@@ -83,7 +98,7 @@ mod tests {
 
     #[test]
     fn next_name_ends_with_the_numbers() {
-        let full = Children { list: Vec::new(), next_index: u32::MAX };
+        let full = Children { next_index: u32::MAX, ..Children::default() };
         assert!(matches!(full.next_name(), Err(Error::TooManyChildren)));
         assert_eq!(Children::default().next_name().unwrap(), "children.0");
     }

@@ -53,6 +53,15 @@ pub enum Error {
         /// The failed child's errno.
         errno: Errno,
     },
+    /// A start of COLO with a secondary that lacks writes; the text names the child.
+    #[error(
+        "Block replication can't start as primary: the secondary has missed writes: {0}; remove that child from the quorum, \
+         copy the disk to the secondary, and add the child again"
+    )]
+    StartWithMissedWrites(String),
+    /// A checkpoint of COLO with a secondary that lacks writes; the text names the child and the cause.
+    #[error("Block replication can't make a checkpoint, as the secondary has missed writes: {0}")]
+    CheckpointWithMissedWrites(String),
     /// A plain error number.
     #[error("{0}")]
     Errno(Errno),
@@ -74,6 +83,7 @@ impl ToErrno for Error {
             | Self::TooManyChildren
             | Self::TooFewChildren(_)
             | Self::NoSuchChild => Errno::EINVAL,
+            Self::StartWithMissedWrites(_) | Self::CheckpointWithMissedWrites(_) => Errno::EIO,
             Self::NoDirectory => Errno::ENOTSUP,
             Self::Resize { errno, .. } | Self::Errno(errno) => *errno,
         }

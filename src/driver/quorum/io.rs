@@ -10,7 +10,7 @@ use super::state::Quorum;
 use super::vote;
 use crate::abi::{QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK};
 use crate::errno::Errno;
-use crate::host::graph::{Child, ChildOperations, Op, QuorumEvent, QuorumOp};
+use crate::host::graph::{Child, ChildOperations, Job, Op, QuorumEvent, QuorumOp};
 use crate::host::qemu::Bs;
 use crate::host::Request;
 use crate::iov::GuestIov;
@@ -127,7 +127,8 @@ impl Quorum {
         let event = event_of(QuorumOp::Write, range);
         let children = self.list();
         let mut operations = self.pool.acquire_empty(children.len())?;
-        operations.run(rq, children, Op::WriteZeroes(flags), range, None, |_| true).await?;
+        self.run(rq, &mut operations, Job { op: Op::WriteZeroes(flags), range, event: None }, |_| true)
+            .await?;
         let unable: Vec<bool> =
             (0..children.len()).map(|index| operations.result(index) == Err(Errno::ENOTSUP)).collect();
         if (0..children.len()).any(|index| operations.result(index).is_ok()) {
@@ -136,17 +137,15 @@ impl Quorum {
             return Err(Errno::ENOTSUP.into());
         }
         // Some children may have zeroed all or a part of the range, so all children must.
-        let slow = Op::WriteZeroes(flags & !QBR_REQ_NO_FALLBACK);
-        operations.run(rq, children, slow, range, None, |index| unable.get(index) == Some(&true)).await?;
+        let slow = Job { op: Op::WriteZeroes(flags & !QBR_REQ_NO_FALLBACK), range, event: None };
+        self.run(rq, &mut operations, slow, |index| unable.get(index) == Some(&true)).await?;
         for (index, child) in children.iter().enumerate() {
             // A child that has refused is reported only if it has failed to write slow zeroes too.
             if let Err(errno) = operations.result(index) {
                 event.bad(*child, Some(errno));
             }
         }
-        self.check_threshold(&operations, children, bs, event)?;
-        self.note_missed(&operations, children, range);
-        Ok(())
+        self.end_change(bs, &operations, range, event)
     }
 
     /// Makes everything that was acknowledged durable.
@@ -160,7 +159,9 @@ impl Quorum {
         let children = self.list();
         let mut operations = self.pool.acquire_empty(children.len())?;
         let to_flush = self.missed.begin_flush();
-        operations.run(rq, children, Op::Flush, ByteRange::EMPTY, Some(event), |_| true).await?;
+        let job = Job { op: Op::Flush, range: ByteRange::EMPTY, event: Some(event) };
+        self.run(rq, &mut operations, job, |_| true).await?;
+        self.note_errors(&operations);
         // DIVERGES: a flush that fails sends QUORUM_FAILURE too; in the C driver it does not.
         self.check_threshold(&operations, children, bs, event)?;
         let Some(to_flush) = to_flush else { return Ok(()) };
@@ -176,22 +177,39 @@ impl Quorum {
     async fn change(&self, rq: &Request, bs: Bs, op: Op<'_>, range: ByteRange) -> Result<(), Error> {
         let event = event_of(QuorumOp::Write, range);
         let _write = self.begin_write(rq, bs, range).await?;
-        let children = self.list();
-        let mut operations = self.pool.acquire_empty(children.len())?;
-        operations.run(rq, children, op, range, Some(event), |_| true).await?;
-        self.check_threshold(&operations, children, bs, event)?;
-        self.note_missed(&operations, children, range);
-        Ok(())
+        let mut operations = self.pool.acquire_empty(self.list().len())?;
+        self.run(rq, &mut operations, Job { op, range, event: Some(event) }, |_| true).await?;
+        self.end_change(bs, &operations, range, event)
     }
 
-    /// Records which children have missed a successful change. After a failed change both the old and the new data are valid.
+    /// Decides whether a change has succeeded, and records which children have missed it. After a failed change both the old and
+    /// the new data are valid.
     // DIVERGES: what a child has where it has missed a change does not win a vote; the C driver counts such a child like any
     // other.
-    fn note_missed(&self, operations: &ChildOperations, children: &[Child], range: ByteRange) {
+    fn end_change(
+        &self,
+        bs: Bs,
+        operations: &ChildOperations,
+        range: ByteRange,
+        event: QuorumEvent,
+    ) -> Result<(), Error> {
+        let children = self.list();
         let outcomes =
             children.iter().enumerate().map(|(index, child)| (*child, operations.result(index).is_ok()));
         if self.missed.may_overlap(range) || outcomes.clone().any(|(_, has_it)| !has_it) {
+            self.note_errors(operations);
+            self.check_threshold(operations, children, bs, event)?;
             self.missed.note_write(children, range, outcomes);
+        }
+        Ok(())
+    }
+
+    /// Records the errors of the children that have failed a change or a flush.
+    fn note_errors(&self, operations: &ChildOperations) {
+        for (index, member) in self.members().iter().enumerate() {
+            if let Err(errno) = operations.result(index) {
+                member.set_error(Some(errno));
+            }
         }
     }
 

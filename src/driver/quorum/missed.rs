@@ -226,9 +226,10 @@ impl Missed {
         self.sections(&all, range).iter().any(|section| is_alone(&section.outdated))
     }
 
-    /// Whether a child lacks anything at or beyond `offset`.
-    pub(super) fn lacks_from(&self, child: Child, offset: i64) -> bool {
-        self.lock().missed.ranges(child).is_some_and(|ranges| ranges.overlaps(ByteRange::ALL.advance(offset)))
+    /// Whether a child lacks a part of the range.
+    pub(super) fn lacks(&self, child: Child, range: ByteRange) -> bool {
+        self.may_overlap(range)
+            && self.lock().missed.ranges(child).is_some_and(|ranges| ranges.overlaps(range))
     }
 
     /// Splits a range into sections, in each of which the same `children` are outdated.

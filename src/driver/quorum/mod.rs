@@ -9,8 +9,10 @@ pub mod options;
 pub mod vote;
 
 mod children;
+mod colo;
 mod error;
 mod io;
+mod member;
 mod missed;
 mod open;
 mod ranges;
@@ -22,7 +24,7 @@ mod slow_zeroes;
 mod state;
 mod status;
 
-pub use children::Children;
+pub use children::{Children, Removed};
 pub use error::Error;
 pub use open::permissions;
 pub use options::{Options, ReadPattern};

@@ -7,13 +7,14 @@ use std::sync::atomic::Ordering;
 
 use super::error::Error;
 use super::io::event_of;
+use super::member::Member;
 use super::options::ReadPattern;
 use super::record::Section;
 use super::repair::Tracked;
 use super::state::Quorum;
 use super::vote;
 use crate::errno::Errno;
-use crate::host::graph::{Child, ChildOperations, Op, QuorumEvent, QuorumOp};
+use crate::host::graph::{ChildOperations, Job, Op, QuorumEvent, QuorumOp};
 use crate::host::qemu::{exit_with, Bs};
 use crate::host::{PoolGuard, Request};
 use crate::iov::{GuestIov, GuestPart};
@@ -113,7 +114,7 @@ impl Quorum {
             Some(operations) => operations,
             None => self.pool.acquire(rq, children.len(), range.len()).await?,
         };
-        operations.run(rq, children, Op::Read, range, event, |_| true).await?;
+        self.run(rq, &mut operations, Job { op: Op::Read, range, event }, |_| true).await?;
         Ok(Answers { operations, reading, missed })
     }
 
@@ -156,16 +157,18 @@ impl Quorum {
     // the C driver writes the guest's buffer, which the guest may have changed by then.
     async fn repair(&self, rq: &Request, answers: &mut Answers<'_>, bad: &[usize], range: ByteRange) {
         let children = self.list();
-        let bad_children = || bad.iter().filter_map(|index| children.get(*index));
-        // While a node is inactive, and for a moment after that, it may not write to its children.
-        let may_repair = !bad.is_empty() && bad_children().all(|child| child.may_be_written());
+        // While a node is inactive, and for a moment after that, it may not write to its children. A secondary that differs may
+        // have failed over.
+        let may_write = |member: &Member| member.child.may_be_written() && !member.is_secondary();
+        let may_repair =
+            !bad.is_empty() && bad.iter().filter_map(|index| self.members().get(*index)).all(may_write);
         if !may_repair || !answers.reading.as_ref().is_some_and(Tracked::begin_repair) {
             return;
         }
         // Errors are ignored: the next read finds the difference again.
-        let repair = Op::Copy { from: WINNER };
+        let repair = Job { op: Op::Copy { from: WINNER }, range, event: None };
         let operations = &mut answers.operations;
-        let _attempt = operations.run(rq, children, repair, range, None, |index| bad.contains(&index)).await;
+        let _attempt = self.run(rq, operations, repair, |index| bad.contains(&index)).await;
         let repaired = bad.iter().filter(|index| operations.result(**index).is_ok());
         let repaired = repaired.filter_map(|index| Some((*children.get(*index)?, true)));
         if !self.missed.is_empty() {
@@ -217,14 +220,14 @@ impl Quorum {
         range: ByteRange,
         event: QuorumEvent,
     ) -> Result<(), Error> {
-        let children = self.list();
+        let members = self.members();
         if !self.missed.may_overlap(range) {
-            return first_answer(children.iter(), bs, iov.part(), range, event);
+            return first_answer(members.iter(), bs, iov.part(), range, event);
         }
         let mut part = iov.part();
-        for section in self.missed.sections(children, range) {
-            let current = |(index, child)| (!section.outdated.contains(&index)).then_some(child);
-            first_answer(children.iter().enumerate().filter_map(current), bs, part, section.range, event)?;
+        for section in self.missed.sections(self.list(), range) {
+            let current = |(index, member)| (!section.outdated.contains(&index)).then_some(member);
+            first_answer(members.iter().enumerate().filter_map(current), bs, part, section.range, event)?;
             part = part.after(section.range.len());
         }
         Ok(())
@@ -233,18 +236,18 @@ impl Quorum {
 
 /// Tries the children in order until one succeeds. Reads directly into guest memory, as nothing is compared.
 fn first_answer<'a>(
-    children: impl Iterator<Item = &'a Child>,
+    members: impl Iterator<Item = &'a Member>,
     bs: Bs,
     to: GuestPart<'_>,
     range: ByteRange,
     event: QuorumEvent,
 ) -> Result<(), Error> {
     let mut last = Errno::EIO;
-    for child in children {
-        match child.read(to, range) {
+    for member in members {
+        match member.refusal().map_or_else(|| member.child.read(to, range), Err) {
             Ok(()) => return Ok(()),
             Err(errno) => {
-                event.bad(*child, Some(errno));
+                event.bad(member.child, Some(errno));
                 last = errno;
             }
         }

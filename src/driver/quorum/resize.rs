@@ -5,6 +5,7 @@
 
 use super::error::Error;
 use super::io::event_of;
+use super::member::Member;
 use super::state::Quorum;
 use crate::errno::Errno;
 use crate::host::graph::{Child, NewLength, QuorumOp};
@@ -29,9 +30,9 @@ impl Quorum {
 
         // A shrink can't be undone. So check first that all children can be resized.
         let (mut children, mut lost) = (Vec::new(), Vec::new());
-        for child in self.list() {
-            match prepare(*child, old, is_shrink) {
-                Ok(()) => children.push(*child),
+        for member in self.members() {
+            match prepare(member, old, is_shrink) {
+                Ok(()) => children.push(member.child),
                 Err(failure) if failure.errno == Errno::ENOMEDIUM => lost.push(failure),
                 Err(failure) => return Err(failure.of(length, "no data was lost".to_owned())),
             }
@@ -73,7 +74,11 @@ fn exactly(bytes: i64) -> NewLength {
 
 /// Restores a child to the quorum's length `old`, if an earlier failure has left it with another. Before a shrink, tests whether
 /// the child is resizable by growing it briefly: a device, or an image on a server, accepts only its current length.
-fn prepare(child: Child, old: i64, is_shrink: bool) -> Result<(), Failure> {
+fn prepare(member: &Member, old: i64, is_shrink: bool) -> Result<(), Failure> {
+    let child = member.child;
+    if let Some(errno) = member.refusal() {
+        return Err(Failure { child, errno, reason: format!("{}: {errno}", member.label()) });
+    }
     if child.length() == Ok(old) {
         if !is_shrink {
             return Ok(());

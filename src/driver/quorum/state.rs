@@ -5,14 +5,15 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use super::children::Children;
+use super::children::{Children, Removed};
 use super::error::Error;
+use super::member::Member;
 use super::missed::Missed;
 use super::options::Options;
 use super::repair::{Repairs, Tracked};
 use super::slow_zeroes::SlowZeroes;
 use crate::errno::Errno;
-use crate::host::graph::{Child, ChildOperations, GraphLocked};
+use crate::host::graph::{Child, ChildOperations, GraphLocked, Job, QuorumNode, Target};
 use crate::host::qemu::{report_warning, Bs};
 use crate::host::{Pool, Request};
 use crate::range::ByteRange;
@@ -33,12 +34,18 @@ pub struct Quorum {
     pub(super) are_lengths_compared: AtomicBool,
     /// The budget of slow zeroes for discards.
     pub(super) slow_zeroes: SlowZeroes,
+    /// Whether COLO runs, with this node on the primary.
+    pub(super) is_replicating: AtomicBool,
+    /// Whether a secondary was removed since the start of COLO.
+    pub(super) has_lost_secondary: AtomicBool,
+    /// Keeps the node registered with QEMU's replication core.
+    _node: QuorumNode,
 }
 
 impl Quorum {
-    /// A node that has no children yet.
+    /// The state of the node `bs`, which has no children yet. Main loop.
     #[must_use]
-    pub fn new(options: Options) -> Self {
+    pub fn new(bs: Bs, options: Options) -> Self {
         Self {
             options,
             children: GraphLocked::default(),
@@ -48,6 +55,9 @@ impl Quorum {
             missed: Missed::new(options.threshold),
             are_lengths_compared: AtomicBool::new(false),
             slow_zeroes: SlowZeroes::new(),
+            is_replicating: AtomicBool::new(false),
+            has_lost_secondary: AtomicBool::new(false),
+            _node: QuorumNode::register(bs),
         }
     }
 
@@ -60,6 +70,29 @@ impl Quorum {
     /// The children.
     pub(super) fn list(&self) -> &[Child] {
         self.children.get().list()
+    }
+
+    /// The state of the children, in the order of [`Quorum::list`].
+    pub(super) fn members(&self) -> &[Member] {
+        self.children.get().members()
+    }
+
+    /// Runs a job on the children whose index is `wanted`, and waits for them. A child that gets no requests fails at once.
+    #[inline]
+    pub(super) async fn run(
+        &self,
+        rq: &Request,
+        operations: &mut ChildOperations,
+        job: Job<'_>,
+        wanted: impl Fn(usize) -> bool,
+    ) -> Result<(), Errno> {
+        let members = self.members();
+        let target = |index: usize| match members.get(index).filter(|_| wanted(index)).map(Member::refusal) {
+            None => Target::Skipped,
+            Some(Some(errno)) => Target::Refused(errno),
+            Some(None) => Target::Chosen,
+        };
+        operations.run(rq, self.list(), job, target).await
     }
 
     /// Makes the current request wait for overlapping reads that are waiting for exclusive access to their range.
@@ -95,15 +128,16 @@ impl Quorum {
     /// Forgets a child that has left the list and is about to be detached. Warns if the child has writes that all other children
     /// have missed.
     // DIVERGES: who removes the only child that has all writes is warned; the C driver does not track missed writes.
-    pub fn forget(&self, bs: Bs, child: Child) {
-        let range = ByteRange::ALL.truncate(bs.known_length());
+    pub fn forget(&self, bs: Bs, removed: &Removed) {
+        let Removed(member) = removed;
+        let (child, range) = (member.child, bs.whole());
+        self.has_lost_secondary.fetch_or(member.is_secondary(), Ordering::Relaxed);
         if self.missed.has_alone(child, self.list(), range) {
             report_warning(&format!(
-                "quorum node '{}': {} (node '{}') was removed, and all other children have missed writes that it has; reads \
-                 give the old data there now",
+                "quorum node '{}': {} was removed, and all other children have missed writes that it has; reads give the old \
+                 data there now",
                 bs.name(),
-                child.name(),
-                child.node_name()
+                member.label()
             ));
         }
         self.missed.forget(child, self.list(), range);
@@ -112,6 +146,9 @@ impl Quorum {
     /// Records a new child of the node `bs`. The child counts as in sync, except beyond the end of the node.
     pub fn child_added(&self, bs: Bs, child: Child) {
         self.note_other_length(child, bs.known_length());
+        if let Some(member) = self.members().last().filter(|_| self.is_replicating.load(Ordering::Relaxed)) {
+            member.become_secondary();
+        }
         // The new child may support fast zeroes.
         self.slow_zeroes.reset();
     }

@@ -53,8 +53,9 @@ impl Quorum {
             );
         }
         let end = bs.known_length();
-        let in_sync =
-            lengths.iter().filter(|(child, length)| !self.missed.lacks_from(*child, end.min(*length)));
+        let in_sync = lengths
+            .iter()
+            .filter(|(child, length)| !self.missed.lacks(*child, ByteRange::ALL.advance(end.min(*length))));
         let most = in_sync.map(|(_, length)| *length).max().unwrap_or(end);
         common_length(lengths.iter().map(|(_, length)| most.min(*length)).collect(), self.options.threshold)
     }
@@ -66,13 +67,13 @@ impl Quorum {
         let mut zeroes = range.bytes();
         let mut data = 0;
         let mut answered = Vec::new();
-        for (index, child) in self.list().iter().enumerate() {
-            match child.block_status(mode, range) {
+        for (index, member) in self.members().iter().enumerate() {
+            match member.refusal().map_or_else(|| member.child.block_status(mode, range), Err) {
                 Ok((status, bytes)) if status & QBR_BLOCK_ZERO != 0 => zeroes = zeroes.min(bytes),
                 // A child reports 0 bytes if the range is beyond its end.
                 Ok((_, bytes)) => data = bytes.max(data),
                 Err(errno) => {
-                    event_of(QuorumOp::Read, range).bad(*child, Some(errno));
+                    event_of(QuorumOp::Read, range).bad(member.child, Some(errno));
                     continue;
                 }
             }

@@ -131,6 +131,13 @@ impl Child {
         unsafe { raw::qbr_host_child_may_be_written(self.as_raw()) }
     }
 
+    /// Whether the child's node, or a node below it, is a replication node.
+    #[must_use]
+    pub fn is_replication(self) -> bool {
+        // SAFETY: valid by the constructor's contract.
+        unsafe { raw::qbr_host_child_is_replication(self.as_raw()) }
+    }
+
     /// Whether write-zeroes with `QBR_REQ_MAY_UNMAP` deallocates space.
     #[must_use]
     pub fn unmaps(self) -> bool {

@@ -9,6 +9,7 @@ mod event;
 mod locked;
 mod operation_count;
 mod operations;
+mod quorum_node;
 
 pub mod replication;
 
@@ -16,4 +17,5 @@ pub use attach::gather_children_options;
 pub use child::{Child, ImageId, NewLength, Permissions};
 pub use event::{QuorumEvent, QuorumOp};
 pub use locked::GraphLocked;
-pub use operations::{ChildOperations, Op};
+pub use operations::{ChildOperations, Job, Op, Target};
+pub use quorum_node::QuorumNode;

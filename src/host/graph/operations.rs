@@ -47,6 +47,28 @@ pub enum Op<'rq> {
     Flush,
 }
 
+/// One operation, to be run on several children.
+#[derive(Debug, Clone, Copy)]
+pub struct Job<'rq> {
+    /// What to do.
+    pub op: Op<'rq>,
+    /// The range on each child.
+    pub range: ByteRange,
+    /// If set, each failure of a child is reported at once.
+    pub event: Option<QuorumEvent>,
+}
+
+/// How a child takes part in a [`Job`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Target {
+    /// The child's slot keeps its last result.
+    Skipped,
+    /// The operation fails with this error, without reaching the child.
+    Refused(Errno),
+    /// The child runs the operation.
+    Chosen,
+}
+
 /// One child's operation.
 #[derive(Debug, Default)]
 #[repr(C)]
@@ -99,8 +121,7 @@ unsafe impl Send for ChildOperations {}
 unsafe impl Sync for ChildOperations {}
 
 impl ChildOperations {
-    /// Runs `op` on each child whose index `wanted` accepts, and waits for all of them. With an `event`, each failure of a child
-    /// is reported at once.
+    /// Runs a job on the children, and waits for all of them. `target` is called once with each child's index.
     ///
     /// # Errors
     /// `EINVAL` if there are more children than slots, or the range exceeds a slot's buffer. [`ChildOperations::result`] has the
@@ -109,11 +130,10 @@ impl ChildOperations {
         &mut self,
         rq: &Request,
         children: &[Child],
-        op: Op<'_>,
-        range: ByteRange,
-        event: Option<QuorumEvent>,
-        wanted: impl Fn(usize) -> bool,
+        job: Job<'_>,
+        target: impl Fn(usize) -> Target,
     ) -> Result<(), Errno> {
+        let Job { op, range, event } = job;
         // The slots must stay untouched until all operations have completed, even if this future is dropped.
         let guard = LeakOnDrop(self);
         let Some(inner) = guard.0 .0.as_deref() else { return Err(Errno::EINVAL) };
@@ -124,13 +144,11 @@ impl ChildOperations {
         }
         // SAFETY: no operation is in flight, so this function has exclusive access.
         unsafe { inner.group.event.get().write(event) }
-        let chosen = (0..children.len()).filter(|index| wanted(*index));
-        if let Some(last) = chosen.clone().next_back() {
+        if let Some((last, queued)) = inner.queue(children, job, target) {
             inner.group.request.store(ptr::from_ref(rq).cast_mut(), Ordering::Relaxed);
-            inner.group.pending.begin(chosen.count().saturating_sub(1));
-            inner.queue(children, op, range, |index| index < last && wanted(index));
+            inner.group.pending.begin(queued);
             inner.group.start();
-            inner.run_here(children, op, range, last);
+            inner.group.run_here(last);
             inner.group.all_ended(rq).await;
         }
         guard.disarm();
@@ -203,43 +221,37 @@ impl Pooled for ChildOperations {
 }
 
 impl Inner {
-    /// Fills in the descriptor of a slot, which must have no operation in flight.
-    fn describe(
+    /// Fills in the descriptors of the chosen slots, and queues all but the last one. Returns that slot and the length of the queue.
+    /// No operation may be in flight.
+    fn queue(
         &self,
         children: &[Child],
-        op: Op<'_>,
-        range: ByteRange,
-        index: usize,
-    ) -> Option<(&Slot, *mut QbrChildIo)> {
-        let (slot, child) = self.slots.get(index).zip(children.get(index))?;
-        let from = if let Op::Copy { from } = op { from } else { index };
-        let buffer = self.memory.base().as_ptr().wrapping_add(from.saturating_mul(self.capacity));
-        slot.group.store(ptr::from_ref(&self.group).cast_mut(), Ordering::Relaxed);
-        let io = slot.io.get();
-        // SAFETY: no operation is in flight, so this function has exclusive access to the descriptor.
-        unsafe { io.write(describe(op, *child, range, buffer.cast())) }
-        Some((slot, io))
-    }
-
-    /// Fills in the descriptors of the wanted slots, and queues the slots.
-    fn queue(&self, children: &[Child], op: Op<'_>, range: ByteRange, wanted: impl Fn(usize) -> bool) {
-        let mut first = ptr::null_mut();
-        for index in (0..children.len()).rev().filter(|index| wanted(*index)) {
-            if let Some((slot, _)) = self.describe(children, op, range, index) {
-                slot.next.store(first, Ordering::Relaxed);
-                first = ptr::from_ref(slot).cast_mut();
+        job: Job<'_>,
+        target: impl Fn(usize) -> Target,
+    ) -> Option<(&Slot, usize)> {
+        let (mut last, mut link, mut queued) = (None, &self.group.queued, 0_usize);
+        for (index, (slot, child)) in self.slots.iter().zip(children).enumerate() {
+            let refusal = match target(index) {
+                Target::Skipped => continue,
+                Target::Refused(errno) => Some(errno),
+                Target::Chosen => None,
+            };
+            let from = if let Op::Copy { from } = job.op { from } else { index };
+            let buffer = self.memory.base().as_ptr().wrapping_add(from.saturating_mul(self.capacity));
+            // SAFETY: no operation is in flight, so this function has exclusive access to the descriptor.
+            unsafe { slot.io.get().write(describe(job.op, *child, job.range, buffer.cast())) }
+            if let Some(errno) = refusal {
+                self.group.end(slot, errno.to_ret().into());
+                continue;
+            }
+            slot.group.store(ptr::from_ref(&self.group).cast_mut(), Ordering::Relaxed);
+            if let Some(previous) = last.replace(slot) {
+                link.store(ptr::from_ref(previous).cast_mut(), Ordering::Relaxed);
+                (link, queued) = (&previous.next, queued.saturating_add(1));
             }
         }
-        self.group.queued.store(first, Ordering::Release);
-    }
-
-    /// Runs one operation in the calling coroutine.
-    fn run_here(&self, children: &[Child], op: Op<'_>, range: ByteRange, index: usize) {
-        if let Some((slot, io)) = self.describe(children, op, range, index) {
-            // SAFETY: the slot is valid and unchanged until the call returns.
-            let result = unsafe { qbr_host_child_run(io) };
-            self.group.end(slot, result);
-        }
+        link.store(ptr::null_mut(), Ordering::Release);
+        last.map(|last| (last, queued))
     }
 }
 
@@ -252,6 +264,13 @@ impl Group {
             unsafe { qbr_host_child_start(slot.cast()) }
         }
         self.starting.store(ptr::null_mut(), Ordering::Relaxed);
+    }
+
+    /// Runs a slot's operation in the calling coroutine.
+    fn run_here(&self, slot: &Slot) {
+        // SAFETY: the slot is valid and unchanged until the call returns.
+        let result = unsafe { qbr_host_child_run(slot.io.get()) };
+        self.end(slot, result);
     }
 
     /// Pops the next slot from the queue. Each slot is popped once, by `start` or by `completed`.

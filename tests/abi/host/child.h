@@ -39,6 +39,8 @@ struct disk {
     QbrFlags flags;
     /* Whether its parent has no permission to write to it. */
     bool may_not_be_written;
+    /* Whether it is a replication node. */
+    bool is_replication;
     /* Whether it gives space back for zeroes. */
     bool unmaps;
     /*

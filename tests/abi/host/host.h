@@ -80,6 +80,8 @@ struct BlockDriverState {
     /* Children in the order in which they were attached. */
     BdrvChild *children[8];
     unsigned child_count;
+    /* Whether it is a quorum node between qbr_host_quorum_register() and the reverse. */
+    bool is_registered;
     /* If it can be a child. */
     struct disk *disk;
 };

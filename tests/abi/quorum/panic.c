@@ -81,6 +81,24 @@ static int64_t call_recurse_can_replace(struct scene *scene)
     return quorum.recurse_can_replace(&scene->voters.bs, &scene->voters.disk[0]->bs);
 }
 
+static int64_t call_start_replication(struct scene *scene)
+{
+    qbr_quorum_start_replication(&scene->voters.bs, QBR_REPLICATION_PRIMARY, &scene->error);
+    return 0;
+}
+
+static int64_t call_check_replication(struct scene *scene)
+{
+    qbr_quorum_check_replication(&scene->voters.bs, &scene->error);
+    return 0;
+}
+
+static int64_t call_stop_replication(struct scene *scene)
+{
+    qbr_quorum_stop_replication(&scene->voters.bs);
+    return 0;
+}
+
 REQUEST(co_truncate, Q_TRUNCATE)
 REQUEST(getlength, Q_LENGTH)
 REQUEST(co_preadv, Q_READ)
@@ -107,6 +125,9 @@ static const struct export known[] = {
     { "qbr_quorum_del_child", call_del_child, 0, true, POISONED },
     { "qbr_quorum_child_perm", call_child_perm, 0, false, POISONED },
     { "qbr_quorum_recurse_can_replace", call_recurse_can_replace, 0, false, POISONED },
+    { "qbr_quorum_start_replication", call_start_replication, 0, true, POISONED },
+    { "qbr_quorum_check_replication", call_check_replication, 0, true, POISONED },
+    { "qbr_quorum_stop_replication", call_stop_replication, 0, false, POISONED },
 };
 
 static unsigned calls(const struct scene *scene)

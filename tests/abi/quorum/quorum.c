@@ -79,6 +79,15 @@ int64_t quorum_flush(BlockDriverState *bs)
     return quorum_run((struct quorum_request) { .op = Q_FLUSH, .bs = bs });
 }
 
+int64_t quorum_write_news(BlockDriverState *bs, int64_t offset, size_t bytes)
+{
+    QEMUIOVector *qiov = qiov_of_news(bytes);
+    int64_t ret = quorum_write(bs, offset, qiov);
+
+    qiov_free(qiov);
+    return ret;
+}
+
 int quorum_open(BlockDriverState *bs, const char *options, Error **errp)
 {
     struct options *dict = options_new(options);
@@ -123,10 +132,18 @@ void voters_close(struct voters *voters)
 
     quorum.close(&voters->bs);
     CHECK(!voters->bs.state);
+    CHECK(!voters->bs.is_registered);
     CHECK_INT(voters->bs.child_count, 0);
     for (i = 0; i < voters->count; i++) {
         disk_free(voters->disk[i]);
     }
+}
+
+void voters_miss(struct voters *voters, unsigned bad, int64_t offset, size_t bytes)
+{
+    disk_fail_some(voters->disk[bad], QBR_CHILD_WRITE, 0, 1, EIO);
+    CHECK_INT(quorum_write_news(&voters->bs, offset, bytes), 0);
+    CHECK_CONTAINS(events_take(), "bad(write");
 }
 
 unsigned voters_calls(const struct voters *voters, QbrChildOp op)

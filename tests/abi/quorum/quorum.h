@@ -42,6 +42,9 @@ int64_t quorum_read(BlockDriverState *bs, int64_t offset, QEMUIOVector *qiov);
 int64_t quorum_write(BlockDriverState *bs, int64_t offset, QEMUIOVector *qiov);
 int64_t quorum_flush(BlockDriverState *bs);
 
+/* Writes qiov_of_news(); the result. */
+int64_t quorum_write_news(BlockDriverState *bs, int64_t offset, size_t bytes);
+
 #define MAX_VOTERS 5
 
 /* A node named "q" and its disks "disk0" and so on. */
@@ -55,6 +58,8 @@ struct voters {
 void voters_open(struct voters *voters, unsigned count, int64_t length, const char *options);
 /* Closes it, and frees the disks. */
 void voters_close(struct voters *voters);
+/* Writes news, which succeeds although child @bad fails it. The events are dropped. */
+void voters_miss(struct voters *voters, unsigned bad, int64_t offset, size_t bytes);
 /* Operations of a kind that have begun, on all disks. */
 unsigned voters_calls(const struct voters *voters, QbrChildOp op);
 void voters_mode(struct voters *voters, QbrChildOp op, enum disk_mode mode);
