@@ -79,6 +79,8 @@
 #if !QBR_QEMU_AT_LEAST(10, 0)
 #define bdrv_graph_rdlock_main_loop() ((void)0)
 #define bdrv_graph_rdunlock_main_loop() ((void)0)
+#define bdrv_graph_co_rdlock() ((void)0)
+#define bdrv_graph_co_rdunlock() ((void)0)
 #endif
 
 /* The children of @bs change, with no request in flight: its flush goes through their list, and sleeps in between. */

@@ -34,7 +34,7 @@ typedef struct QemuOpts QemuOpts;
 typedef struct ReplicationState ReplicationState;
 
 /* Raised whenever a declaration below changes; an adapter and an archive with different numbers do not register. */
-#define QBR_HOST_VERSION 19u
+#define QBR_HOST_VERSION 20u
 
 /* Modules and built-in drivers alike keep these services to themselves. */
 #ifndef QBR_HOST_API
@@ -263,8 +263,25 @@ typedef struct QbrQuorumNode QbrQuorumNode;
  */
 QBR_HOST_API QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs);
 QBR_HOST_API void qbr_host_quorum_unregister(QbrQuorumNode *node);
+/* Has the main loop call qbr_quorum_watch() once, in @delay_ms milliseconds at the latest, also during a drain. Any thread. */
+QBR_HOST_API void qbr_host_quorum_schedule_watch(QbrQuorumNode *node, uint32_t delay_ms);
+/* Whether a drain of the node itself has begun and not ended. Any thread. */
+QBR_HOST_API bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node);
+/*
+ * From a hold to its release, drains of the node and changes of the block graph wait as for a request in flight. Hold in a request
+ * of the node, and release in the main loop.
+ */
+QBR_HOST_API void qbr_host_quorum_hold(QbrQuorumNode *node);
+QBR_HOST_API void qbr_host_quorum_release(QbrQuorumNode *node);
 /* Whether the child's node, or a node below it, is a replication node. With the graph locked. */
 QBR_HOST_API bool qbr_host_child_is_replication(BdrvChild *child);
+/* Whether the child's data is reached through anything but files and devices of this host. Main loop. */
+QBR_HOST_API bool qbr_host_child_is_remote(BdrvChild *child);
+/*
+ * Ends the connection of the NBD node that has the child's image for good, so that its requests fail. False if there is no such node.
+ * Main loop, outside of coroutines.
+ */
+QBR_HOST_API bool qbr_host_child_yank(BdrvChild *child);
 
 /* --- Events --------------------------------------------------------------------------------------------------------------- */
 

@@ -7,6 +7,10 @@
 #include "block/block_int.h"
 #include "block/replication.h"
 #include "qapi/error.h"
+#include "qapi/qapi-commands-yank.h"
+#include "qemu/coroutine.h"
+#include "qemu/main-loop.h"
+#include "qemu/timer.h"
 
 #include "qbr-compat.h"
 #include "qbr-host.h"
@@ -15,6 +19,8 @@
 struct QbrQuorumNode {
     BlockDriverState *bs;
     ReplicationState *replication;
+    /* Timers run in the main loop, so they don't race with a close or with a move to another event loop. */
+    QEMUTimer *watch_timer;
 };
 
 /* --- The replication core ------------------------------------------------------------------------------------------------- */
@@ -47,6 +53,55 @@ static ReplicationOps qbr_colo_ops = {
 #define replication_remove(rs) ((void)(rs))
 #endif
 
+/* --- Timers --------------------------------------------------------------------------------------------------------------- */
+
+static QEMUTimer *qbr_timer_new(QEMUTimerCB *callback, QbrQuorumNode *node)
+{
+    return aio_timer_new(qemu_get_aio_context(), QEMU_CLOCK_REALTIME, SCALE_NS, callback, node);
+}
+
+static void qbr_timer_schedule(QEMUTimer *timer, uint32_t delay_ms)
+{
+    timer_mod_anticipate_ns(timer, qemu_clock_get_ns(QEMU_CLOCK_REALTIME) + (int64_t) delay_ms * SCALE_MS);
+}
+
+static void qbr_watch_timer_cb(void *opaque)
+{
+    QbrQuorumNode *node = opaque;
+
+    qbr_quorum_watch(node->bs);
+}
+
+void qbr_host_quorum_schedule_watch(QbrQuorumNode *node, uint32_t delay_ms)
+{
+    qbr_timer_schedule(node->watch_timer, delay_ms);
+}
+
+/* --- Operations that outlive their request -------------------------------------------------------------------------------- */
+
+bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node)
+{
+    return qatomic_read(&node->bs->quiesce_counter) > 0;
+}
+
+void coroutine_fn qbr_host_quorum_hold(QbrQuorumNode *node)
+{
+    bdrv_inc_in_flight(node->bs);
+    /* The request has held the lock for a while, so no writer is about to take it, and this doesn't wait. */
+    bdrv_graph_co_rdlock();
+}
+
+static void coroutine_fn qbr_release_entry(void *opaque)
+{
+    bdrv_graph_co_rdunlock();
+    bdrv_dec_in_flight(opaque);
+}
+
+void qbr_host_quorum_release(QbrQuorumNode *node)
+{
+    qemu_coroutine_enter(qemu_coroutine_create(qbr_release_entry, node->bs));
+}
+
 /* --- The node ------------------------------------------------------------------------------------------------------------- */
 
 QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs)
@@ -55,12 +110,14 @@ QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs)
 
     node->bs = bs;
     node->replication = replication_new(bs, &qbr_colo_ops);
+    node->watch_timer = qbr_timer_new(qbr_watch_timer_cb, node);
     return node;
 }
 
 void qbr_host_quorum_unregister(QbrQuorumNode *node)
 {
     replication_remove(node->replication);
+    timer_free(node->watch_timer);
     g_free(node);
 }
 
@@ -81,4 +138,44 @@ bool qbr_host_child_is_replication(BdrvChild *child)
         }
     }
     return false;
+}
+
+/* The node at the bottom of the child's image; backing files don't count. */
+static BlockDriverState *qbr_protocol_node(BdrvChild *child)
+{
+    BlockDriverState *bs = child->bs;
+
+    while (bdrv_primary_bs(bs)) {
+        bs = bdrv_primary_bs(bs);
+    }
+    return bs;
+}
+
+bool qbr_host_child_is_remote(BdrvChild *child)
+{
+    static const char *const local[] = { "file", "host_device", "nvme", "null-co", "null-aio", NULL };
+    BlockDriverState *bs = child->bs;
+    BdrvChild *below;
+
+    QLIST_FOREACH(below, &bs->children, next) {
+        if (qbr_host_child_is_remote(below)) {
+            return true;
+        }
+    }
+    return QLIST_EMPTY(&bs->children) && bs->drv && !g_strv_contains(local, bs->drv->format_name);
+}
+
+bool qbr_host_child_yank(BdrvChild *child)
+{
+    BlockDriverState *bs = qbr_protocol_node(child);
+    YankInstance instance = { .type = YANK_INSTANCE_TYPE_BLOCK_NODE, .u.block_node.node_name = bs->node_name };
+    YankInstanceList instances = { .value = &instance };
+
+    if (!qbr_has_driver(bs, "nbd")) {
+        return false;
+    }
+    qmp_yank(&instances, NULL);
+    /* Requests that wait for a new connection (reconnect-delay) have none that could be ended. */
+    bdrv_cancel_in_flight(bs);
+    return true;
 }

@@ -517,6 +517,41 @@ bool qbr_quorum_recurse_can_replace(BlockDriverState *bs,
                                     BlockDriverState *node);
 
 /*
+ COLO starts in @mode, a `ReplicationMode`. On a primary, all children but the first become secondaries if vote-threshold is 1.
+ Main loop. On failure @errp is set.
+
+ # Safety
+ Pointers as the replication core passes them.
+ */
+void qbr_quorum_start_replication(BlockDriverState *bs,
+                                  unsigned int mode,
+                                  Error **errp);
+
+/*
+ COLO makes a checkpoint, or asks for errors. Main loop. @errp is set if a secondary lacks a write.
+
+ # Safety
+ Pointers as the replication core passes them.
+ */
+void qbr_quorum_check_replication(BlockDriverState *bs, Error **errp);
+
+/*
+ COLO stops, or fails over. Main loop.
+
+ # Safety
+ Pointers as the replication core passes them.
+ */
+void qbr_quorum_stop_replication(BlockDriverState *bs);
+
+/*
+ The timer of `qbr_host_quorum_schedule_watch()` has expired. Main loop, outside of coroutines; also during a drain.
+
+ # Safety
+ `bs` is NULL or a quorum node.
+ */
+void qbr_quorum_watch(BlockDriverState *bs);
+
+/*
  `.bdrv_parse_filename`. Parses @filename into @options. On failure @options are unchanged and @errp is set. Main loop.
 
  # Safety

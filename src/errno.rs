@@ -47,6 +47,8 @@ impl Errno {
     pub const ENOLCK: Self = Self(libc::ENOLCK);
     /// Operation canceled.
     pub const ECANCELED: Self = Self(libc::ECANCELED);
+    /// No answer has come in time.
+    pub const ETIMEDOUT: Self = Self(libc::ETIMEDOUT);
 
     /// The error of a library call; a library that fails without a code gives `EIO`.
     #[must_use]

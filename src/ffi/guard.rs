@@ -80,7 +80,7 @@ pub(super) unsafe fn take<T>(slot: *mut *mut c_void) -> Option<Box<Node<T>>> {
     Some(unsafe { Box::from_raw(raw.cast::<Node<T>>().as_ptr()) })
 }
 
-/// The state of a node that is being closed, poisoned or not.
+/// The state of a node, poisoned or not, for its close and for what that waits for.
 ///
 /// # Safety
 /// As for `Node::borrow`.

@@ -11,8 +11,8 @@ use super::arg;
 use super::guard::{self, Explain};
 use super::out;
 use crate::abi::{BlockReopenQueue, QBR_BLOCK_DATA, QBR_BLOCK_ZERO};
-use crate::driver::quorum::{permissions, Error as QuorumError, Options, Quorum};
-use crate::errno::{Errno, ToErrno};
+use crate::driver::quorum::{permissions, Error as QuorumError, Options, Quorum, Settings};
+use crate::errno::ToErrno;
 use crate::host::graph::{gather_children_options, Child, NewLength, Permissions};
 use crate::host::options::{array_entries, take_from_qdict};
 use crate::host::qemu::Bs;
@@ -50,7 +50,7 @@ pub unsafe extern "C" fn qbr_quorum_open(
         let count = unsafe { array_entries(dict, c"children.") };
         // SAFETY: as above.
         let mut map = unsafe { take_from_qdict(dict, &RUNTIME_OPTIONS) };
-        let quorum = Quorum::new(bs, Options::parse(&mut map, count)?);
+        let quorum = Quorum::new(bs, Options::parse(&mut map, count)?, Settings::from_environment()?);
         // The block layer calls `child_perm` while it attaches the children, so the state must be stored first.
         // SAFETY: the slot belongs to the node, and is NULL before open.
         unsafe { guard::store(bs.state(), quorum) };
@@ -289,22 +289,16 @@ pub unsafe extern "C" fn qbr_quorum_co_block_status(
     _map: *mut i64,
     _file: *mut *mut BlockDriverState,
 ) -> c_int {
-    let body = |bs: Bs, quorum: &Quorum| {
-        let range = match ByteRange::new(offset, bytes) {
-            Ok(range) => range,
-            Err(errno) => return errno.to_ret(),
-        };
-        let status = quorum.block_status(bs, mode, range);
+    let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, QuorumError> {
+        // SAFETY: the block layer passes a valid node.
+        let bs = unsafe { arg::bs(bs) }?;
+        let status = quorum.block_status(rq, bs, mode, ByteRange::new(offset, bytes)?).await?;
         // SAFETY: the block layer passes a valid out-parameter.
         unsafe { out::set(pnum, status.bytes) }
-        if status.zero {
-            QBR_BLOCK_ZERO
-        } else {
-            QBR_BLOCK_DATA
-        }
+        Ok(if status.zero { QBR_BLOCK_ZERO } else { QBR_BLOCK_DATA })
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::query(c"qbr_quorum_co_block_status", bs, Errno::to_ret, body) }
+    unsafe { guard::request(c"qbr_quorum_co_block_status", bs, body) }
 }
 
 /// `.bdrv_add_child`. Attaches @node as another child. Main loop; no request is in flight. On failure @errp is set.
@@ -476,4 +470,21 @@ pub unsafe extern "C" fn qbr_quorum_stop_replication(bs: *mut BlockDriverState) 
     let body = |_: Bs, quorum: &Quorum| quorum.stop_replication();
     // SAFETY: the replication core passes a valid node.
     unsafe { guard::query(c"qbr_quorum_stop_replication", bs, drop, body) }
+}
+
+/// The timer of `qbr_host_quorum_schedule_watch()` has expired. Main loop, outside of coroutines; also during a drain.
+///
+/// # Safety
+/// `bs` is NULL or a quorum node.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_quorum_watch(bs: *mut BlockDriverState) {
+    let body = |bs: Bs| {
+        // A poisoned node needs its timer too: its close waits for the abandoned operations.
+        // SAFETY: open stored a node of this type, and a close can't run meanwhile.
+        if let Some(quorum) = unsafe { guard::closing::<Quorum>(bs.state()) } {
+            quorum.watch(bs);
+        }
+    };
+    // SAFETY: the caller's promise.
+    unsafe { guard::call_with_bs::<Quorum>(c"qbr_quorum_watch", bs, body) }
 }

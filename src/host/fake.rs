@@ -80,6 +80,12 @@ absent! {
     qbr_host_quorum_register(bs: *mut BlockDriverState) -> *mut QbrQuorumNode;
     qbr_host_quorum_unregister(node: *mut QbrQuorumNode);
     qbr_host_child_is_replication(child: *mut BdrvChild) -> bool;
+    qbr_host_quorum_schedule_watch(node: *mut QbrQuorumNode, delay_ms: u32);
+    qbr_host_quorum_is_quiesced(node: *mut QbrQuorumNode) -> bool;
+    qbr_host_quorum_hold(node: *mut QbrQuorumNode);
+    qbr_host_quorum_release(node: *mut QbrQuorumNode);
+    qbr_host_child_is_remote(child: *mut BdrvChild) -> bool;
+    qbr_host_child_yank(child: *mut BdrvChild) -> bool;
     qbr_host_bs_is_writable(bs: *mut BlockDriverState) -> bool;
     qbr_host_filtered_open(bs: *mut BlockDriverState, options: *mut QDict, errp: *mut *mut Error) -> *mut BdrvChild;
     qbr_host_replication_new(bs: *mut BlockDriverState) -> *mut ReplicationState;

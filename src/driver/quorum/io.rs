@@ -45,7 +45,16 @@ impl Quorum {
         flags: u32,
     ) -> Result<(), Error> {
         range.check_memory(iov.bytes())?;
-        self.change(rq, bs, Op::Write(iov, flags), range).await
+        if !self.members().iter().any(|member| self.bounces(member)) {
+            return self.change(rq, bs, Op::Write(iov, flags), range).await;
+        }
+        let event = event_of(QuorumOp::Write, range);
+        let _write = self.begin_write(rq, bs, range).await?;
+        let mut operations = self.buffers(rq, range.len()).await?;
+        operations.fill(0, iov);
+        let job = Job { op: Op::Copy { from: 0, flags }, range, event: Some(event) };
+        self.run(rq, &mut operations, job, self.options.threshold, |_| true).await?;
+        self.end_change(bs, &operations, range, event)
     }
 
     /// Writes zeroes.
@@ -127,8 +136,9 @@ impl Quorum {
         let event = event_of(QuorumOp::Write, range);
         let children = self.list();
         let mut operations = self.pool.acquire_empty(children.len())?;
-        self.run(rq, &mut operations, Job { op: Op::WriteZeroes(flags), range, event: None }, |_| true)
-            .await?;
+        let threshold = self.options.threshold;
+        let fast = Job { op: Op::WriteZeroes(flags), range, event: None };
+        self.run(rq, &mut operations, fast, threshold, |_| true).await?;
         let unable: Vec<bool> =
             (0..children.len()).map(|index| operations.result(index) == Err(Errno::ENOTSUP)).collect();
         if (0..children.len()).any(|index| operations.result(index).is_ok()) {
@@ -138,7 +148,7 @@ impl Quorum {
         }
         // Some children may have zeroed all or a part of the range, so all children must.
         let slow = Job { op: Op::WriteZeroes(flags & !QBR_REQ_NO_FALLBACK), range, event: None };
-        self.run(rq, &mut operations, slow, |index| unable.get(index) == Some(&true)).await?;
+        self.run(rq, &mut operations, slow, threshold, |index| unable.get(index) == Some(&true)).await?;
         for (index, child) in children.iter().enumerate() {
             // A child that has refused is reported only if it has failed to write slow zeroes too.
             if let Err(errno) = operations.result(index) {
@@ -160,7 +170,7 @@ impl Quorum {
         let mut operations = self.pool.acquire_empty(children.len())?;
         let to_flush = self.missed.begin_flush();
         let job = Job { op: Op::Flush, range: ByteRange::EMPTY, event: Some(event) };
-        self.run(rq, &mut operations, job, |_| true).await?;
+        self.run(rq, &mut operations, job, self.options.threshold, |_| true).await?;
         self.note_errors(&operations);
         // DIVERGES: a flush that fails sends QUORUM_FAILURE too; in the C driver it does not.
         self.check_threshold(&operations, children, bs, event)?;
@@ -178,7 +188,8 @@ impl Quorum {
         let event = event_of(QuorumOp::Write, range);
         let _write = self.begin_write(rq, bs, range).await?;
         let mut operations = self.pool.acquire_empty(self.list().len())?;
-        self.run(rq, &mut operations, Job { op, range, event: Some(event) }, |_| true).await?;
+        let job = Job { op, range, event: Some(event) };
+        self.run(rq, &mut operations, job, self.options.threshold, |_| true).await?;
         self.end_change(bs, &operations, range, event)
     }
 

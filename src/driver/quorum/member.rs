@@ -3,7 +3,8 @@
 
 //! What a node knows about the health and the role of one child. The ranges that a child lacks are in `missed.rs`.
 
-use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicUsize, Ordering};
+use std::sync::Arc;
 
 use crate::errno::Errno;
 use crate::host::graph::Child;
@@ -16,12 +17,35 @@ pub(super) struct Member {
     error: AtomicI32,
     /// Whether COLO has started with this child as a secondary's disk. It stays set after a stop.
     is_secondary: AtomicBool,
+    /// The number of the child's operations that have timed out, and are still in flight.
+    overdue: Arc<AtomicUsize>,
+    /// The last answer of [`Child::is_remote`], which requests can't ask themselves.
+    is_remote: AtomicBool,
+    /// Whether the driver has ended the child's NBD connection.
+    pub(super) is_yanked: AtomicBool,
+}
+
+/// An operation that has timed out. Its child is silent until this is dropped, which must not happen before the operation ends.
+#[derive(Debug)]
+pub(super) struct Overdue(Arc<AtomicUsize>);
+
+impl Drop for Overdue {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Release);
+    }
 }
 
 impl Member {
-    /// A child that works.
+    /// A child that works. Main loop.
     pub(super) fn new(child: Child) -> Self {
-        Self { child, error: AtomicI32::new(0), is_secondary: AtomicBool::new(false) }
+        Self {
+            child,
+            error: AtomicI32::new(0),
+            is_secondary: AtomicBool::new(false),
+            overdue: Arc::default(),
+            is_remote: AtomicBool::new(child.is_remote()),
+            is_yanked: AtomicBool::new(false),
+        }
     }
 
     /// How messages name the child.
@@ -50,11 +74,42 @@ impl Member {
         self.is_secondary.store(true, Ordering::Release);
     }
 
+    /// Whether the child's data is on another host.
+    pub(super) fn is_remote(&self) -> bool {
+        self.is_remote.load(Ordering::Relaxed)
+    }
+
+    /// Updates [`Member::is_remote`], as a block job may have replaced the child's node. Main loop.
+    pub(super) fn refresh_location(&self) {
+        self.is_remote.store(self.child.is_remote(), Ordering::Relaxed);
+    }
+
+    /// Records that an operation has timed out.
+    pub(super) fn time_out(&self) -> Overdue {
+        self.overdue.fetch_add(1, Ordering::AcqRel);
+        Overdue(Arc::clone(&self.overdue))
+    }
+
+    /// Whether an operation that has timed out is still in flight. A silent child gets no new operations, so a late write can't
+    /// overwrite a newer one.
+    #[inline]
+    pub(super) fn is_silent(&self) -> bool {
+        self.overdue.load(Ordering::Acquire) > 0
+    }
+
+    /// Whether the child has failed, or is silent.
+    pub(super) fn is_faulty(&self) -> bool {
+        self.is_silent() || self.error().is_some()
+    }
+
     /// The error with which operations fail without reaching the child; `None` if they reach it.
     // DIVERGES: a secondary that has failed once gets no further request; the C driver goes on writing when the connection is back,
     // although the secondary may have failed over meanwhile.
     #[inline]
     pub(super) fn refusal(&self) -> Option<Errno> {
+        if self.is_silent() {
+            return Some(Errno::ETIMEDOUT);
+        }
         self.is_secondary().then(|| self.error()).flatten()
     }
 }

@@ -20,13 +20,17 @@ mod read;
 mod record;
 mod repair;
 mod resize;
+mod run;
+mod settings;
 mod slow_zeroes;
 mod state;
 mod status;
+mod watch;
 
 pub use children::{Children, Removed};
 pub use error::Error;
 pub use open::permissions;
 pub use options::{Options, ReadPattern};
+pub use settings::Settings;
 pub use state::Quorum;
 pub use status::BlockStatus;

@@ -17,7 +17,7 @@ use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, Job, Op, QuorumEvent, QuorumOp};
 use crate::host::qemu::{exit_with, Bs};
 use crate::host::{PoolGuard, Request};
-use crate::iov::{GuestIov, GuestPart};
+use crate::iov::GuestIov;
 use crate::range::ByteRange;
 
 /// Buffers are compared and copied in pieces of this size, so that the pieces of all children fit in the L1 cache.
@@ -60,7 +60,7 @@ impl Quorum {
         let event = event_of(QuorumOp::Read, range);
         match self.options.pattern {
             ReadPattern::Quorum => self.read_all(rq, bs, iov, range, event).await,
-            ReadPattern::Fifo => self.read_first(bs, iov, range, event),
+            ReadPattern::Fifo => self.read_first(rq, bs, iov, range, event).await,
         }
     }
 
@@ -110,11 +110,9 @@ impl Quorum {
         let children = self.list();
         // Look this up before reading: a write that reaches a child during the read may be missing from the child's result.
         let missed = self.missed.may_overlap(range).then(|| self.missed.sections(children, range));
-        let mut operations = match self.pool.try_acquire(children.len(), range.len())? {
-            Some(operations) => operations,
-            None => self.pool.acquire(rq, children.len(), range.len()).await?,
-        };
-        self.run(rq, &mut operations, Job { op: Op::Read, range, event }, |_| true).await?;
+        let mut operations = self.buffers(rq, range.len()).await?;
+        self.run(rq, &mut operations, Job { op: Op::Read, range, event }, self.options.threshold, |_| true)
+            .await?;
         Ok(Answers { operations, reading, missed })
     }
 
@@ -166,9 +164,9 @@ impl Quorum {
             return;
         }
         // Errors are ignored: the next read finds the difference again.
-        let repair = Job { op: Op::Copy { from: WINNER }, range, event: None };
+        let repair = Job { op: Op::Copy { from: WINNER, flags: 0 }, range, event: None };
         let operations = &mut answers.operations;
-        let _attempt = self.run(rq, operations, repair, |index| bad.contains(&index)).await;
+        let _attempt = self.run(rq, operations, repair, 0, |index| bad.contains(&index)).await;
         let repaired = bad.iter().filter(|index| operations.result(**index).is_ok());
         let repaired = repaired.filter_map(|index| Some((*children.get(*index)?, true)));
         if !self.missed.is_empty() {
@@ -213,48 +211,65 @@ impl Quorum {
     }
 
     /// Reads each section from the first child that is in sync there and succeeds.
-    fn read_first(
+    async fn read_first(
         &self,
+        rq: &Request,
         bs: Bs,
         iov: &GuestIov<'_>,
         range: ByteRange,
         event: QuorumEvent,
     ) -> Result<(), Error> {
-        let members = self.members();
-        if !self.missed.may_overlap(range) {
-            return first_answer(members.iter(), bs, iov.part(), range, event);
+        let mut result = Ok(());
+        if self.missed.may_overlap(range) {
+            let mut at: usize = 0;
+            for section in self.missed.sections(self.list(), range) {
+                result = self.first_answer(rq, iov, at, &section, event).await;
+                if result.is_err() {
+                    break;
+                }
+                at = at.saturating_add(section.range.len());
+            }
+        } else {
+            result = self.first_answer(rq, iov, 0, &Section { range, outdated: Vec::new() }, event).await;
         }
-        let mut part = iov.part();
-        for section in self.missed.sections(self.list(), range) {
-            let current = |(index, member)| (!section.outdated.contains(&index)).then_some(member);
-            first_answer(members.iter().enumerate().filter_map(current), bs, part, section.range, event)?;
-            part = part.after(section.range.len());
-        }
-        Ok(())
+        // DIVERGES: that no child could be read is a QUORUM_FAILURE too; the C driver does not send one in fifo mode.
+        Ok(result.inspect_err(|_| event.failure(bs))?)
     }
-}
 
-/// Tries the children in order until one succeeds. Reads directly into guest memory, as nothing is compared.
-fn first_answer<'a>(
-    members: impl Iterator<Item = &'a Member>,
-    bs: Bs,
-    to: GuestPart<'_>,
-    range: ByteRange,
-    event: QuorumEvent,
-) -> Result<(), Error> {
-    let mut last = Errno::EIO;
-    for member in members {
-        match member.refusal().map_or_else(|| member.child.read(to, range), Err) {
-            Ok(()) => return Ok(()),
-            Err(errno) => {
-                event.bad(member.child, Some(errno));
-                last = errno;
+    /// Tries the children that are in sync in a section until one succeeds, and stores the data from byte `at` of `iov` on. A child
+    /// reads directly into guest memory, unless the request has to be able to go on without it.
+    #[inline]
+    async fn first_answer(
+        &self,
+        rq: &Request,
+        iov: &GuestIov<'_>,
+        at: usize,
+        section: &Section,
+        event: QuorumEvent,
+    ) -> Result<(), Errno> {
+        let Section { range, outdated } = section;
+        let mut current = self.members().iter().enumerate().filter(|(index, _)| !outdated.contains(index));
+        let mut result = Err(Errno::EIO);
+        while let Some((index, member)) = current.next() {
+            if self.bounces(member) && current.clone().any(|(_, other)| !other.is_faulty()) {
+                let mut operations = self.buffers(rq, range.len()).await?;
+                let job = Job { op: Op::Read, range: *range, event: Some(event) };
+                self.run(rq, &mut operations, job, 0, |other| other == index).await?;
+                let copy = |_| iov.copy_in(at, operations.bytes(index, range.len()), range.len());
+                result = operations.result(index).map(copy);
+            } else {
+                result =
+                    member.refusal().map_or_else(|| member.child.read(iov.part().after(at), *range), Err);
+                if let Err(errno) = result {
+                    event.bad(member.child, Some(errno));
+                }
+            }
+            if result.is_ok() {
+                break;
             }
         }
+        result
     }
-    // DIVERGES: that no child could be read is a QUORUM_FAILURE too; the C driver does not send one in fifo mode.
-    event.failure(bs);
-    Err(last.into())
 }
 
 /// The indices of the children whose read succeeded.

@@ -11,9 +11,11 @@ use super::member::Member;
 use super::missed::Missed;
 use super::options::Options;
 use super::repair::{Repairs, Tracked};
+use super::settings::Settings;
 use super::slow_zeroes::SlowZeroes;
+use super::watch::Watch;
 use crate::errno::Errno;
-use crate::host::graph::{Child, ChildOperations, GraphLocked, Job, QuorumNode, Target};
+use crate::host::graph::{Child, ChildOperations, GraphLocked, QuorumNode};
 use crate::host::qemu::{report_warning, Bs};
 use crate::host::{Pool, Request};
 use crate::range::ByteRange;
@@ -22,6 +24,7 @@ use crate::range::ByteRange;
 #[derive(Debug)]
 pub struct Quorum {
     pub(super) options: Options,
+    pub(super) settings: Settings,
     pub(super) children: GraphLocked<Children>,
     pub(super) pool: Pool<ChildOperations>,
     /// With `rewrite-corrupted` only.
@@ -38,16 +41,19 @@ pub struct Quorum {
     pub(super) is_replicating: AtomicBool,
     /// Whether a secondary was removed since the start of COLO.
     pub(super) has_lost_secondary: AtomicBool,
-    /// Keeps the node registered with QEMU's replication core.
-    _node: QuorumNode,
+    /// The search for silent children.
+    pub(super) watch: Watch,
+    /// The node's timers, and its registration with QEMU's replication core.
+    pub(super) node: QuorumNode,
 }
 
 impl Quorum {
     /// The state of the node `bs`, which has no children yet. Main loop.
     #[must_use]
-    pub fn new(bs: Bs, options: Options) -> Self {
+    pub fn new(bs: Bs, options: Options, settings: Settings) -> Self {
         Self {
             options,
+            settings,
             children: GraphLocked::default(),
             pool: Pool::new(),
             repairs: options.rewrite_corrupted.then(Repairs::default),
@@ -57,7 +63,8 @@ impl Quorum {
             slow_zeroes: SlowZeroes::new(),
             is_replicating: AtomicBool::new(false),
             has_lost_secondary: AtomicBool::new(false),
-            _node: QuorumNode::register(bs),
+            watch: Watch::default(),
+            node: QuorumNode::register(bs),
         }
     }
 
@@ -75,24 +82,6 @@ impl Quorum {
     /// The state of the children, in the order of [`Quorum::list`].
     pub(super) fn members(&self) -> &[Member] {
         self.children.get().members()
-    }
-
-    /// Runs a job on the children whose index is `wanted`, and waits for them. A child that gets no requests fails at once.
-    #[inline]
-    pub(super) async fn run(
-        &self,
-        rq: &Request,
-        operations: &mut ChildOperations,
-        job: Job<'_>,
-        wanted: impl Fn(usize) -> bool,
-    ) -> Result<(), Errno> {
-        let members = self.members();
-        let target = |index: usize| match members.get(index).filter(|_| wanted(index)).map(Member::refusal) {
-            None => Target::Skipped,
-            Some(Some(errno)) => Target::Refused(errno),
-            Some(None) => Target::Chosen,
-        };
-        operations.run(rq, self.list(), job, target).await
     }
 
     /// Makes the current request wait for overlapping reads that are waiting for exclusive access to their range.

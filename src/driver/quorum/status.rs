@@ -11,8 +11,9 @@ use super::state::Quorum;
 use super::vote;
 use crate::abi::QBR_BLOCK_ZERO;
 use crate::errno::Errno;
-use crate::host::graph::{Child, QuorumOp};
+use crate::host::graph::{Child, Job, Op, QuorumOp};
 use crate::host::qemu::Bs;
+use crate::host::Request;
 use crate::range::ByteRange;
 
 /// The block status at the start of a range.
@@ -61,21 +62,32 @@ impl Quorum {
     }
 
     /// The block status of a range. It is zero only if all children that answer report zeroes, and a read would return zeroes.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
     // DIVERGES: a child that can't tell is left out if it can't win a vote; the C driver reports data then, so a copy of the
     // image is fully allocated.
-    pub fn block_status(&self, bs: Bs, mode: u32, range: ByteRange) -> BlockStatus {
+    pub async fn block_status(
+        &self,
+        rq: &Request,
+        bs: Bs,
+        mode: u32,
+        range: ByteRange,
+    ) -> Result<BlockStatus, Error> {
+        let mut operations = self.pool.acquire_empty(self.list().len())?;
+        let job = Job { op: Op::BlockStatus(mode), range, event: Some(event_of(QuorumOp::Read, range)) };
+        self.run(rq, &mut operations, job, self.options.threshold, |_| true).await?;
         let mut zeroes = range.bytes();
         let mut data = 0;
         let mut answered = Vec::new();
-        for (index, member) in self.members().iter().enumerate() {
-            match member.refusal().map_or_else(|| member.child.block_status(mode, range), Err) {
-                Ok((status, bytes)) if status & QBR_BLOCK_ZERO != 0 => zeroes = zeroes.min(bytes),
-                // A child reports 0 bytes if the range is beyond its end.
-                Ok((_, bytes)) => data = bytes.max(data),
-                Err(errno) => {
-                    event_of(QuorumOp::Read, range).bad(member.child, Some(errno));
-                    continue;
+        for index in 0..self.list().len() {
+            match operations.result(index) {
+                Ok(status) if status & i64::from(QBR_BLOCK_ZERO) != 0 => {
+                    zeroes = zeroes.min(operations.reach(index))
                 }
+                // A child reports 0 bytes if the range is beyond its end.
+                Ok(_) => data = operations.reach(index).max(data),
+                Err(_) => continue,
             }
             answered.push(index);
         }
@@ -91,10 +103,10 @@ impl Quorum {
         let block = i64::from(bs.alignment());
         let whole = zeroes.saturating_sub(zeroes.rem_euclid(block));
         if data == 0 && whole > 0 {
-            return BlockStatus { bytes: whole, zero: true };
+            return Ok(BlockStatus { bytes: whole, zero: true });
         }
         let data = data.max(1).saturating_add(block.saturating_sub(1));
-        BlockStatus { bytes: data.saturating_sub(data.rem_euclid(block)).min(range.bytes()), zero: false }
+        Ok(BlockStatus { bytes: data.saturating_sub(data.rem_euclid(block)).min(range.bytes()), zero: false })
     }
 
     /// Whether the `answered` children determine the result of a read of the section, provided that they agree. Some of them may

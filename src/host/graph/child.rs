@@ -138,6 +138,21 @@ impl Child {
         unsafe { raw::qbr_host_child_is_replication(self.as_raw()) }
     }
 
+    /// Whether the child's data is reached through anything but files and devices of this host. Main loop.
+    #[must_use]
+    pub fn is_remote(self) -> bool {
+        // SAFETY: valid by the constructor's contract.
+        unsafe { raw::qbr_host_child_is_remote(self.as_raw()) }
+    }
+
+    /// Ends the child's NBD connection for good, so that its operations in flight fail. Returns false if the child has no such
+    /// connection. Main loop, outside of coroutines.
+    #[must_use]
+    pub fn yank(self) -> bool {
+        // SAFETY: valid by the constructor's contract.
+        unsafe { raw::qbr_host_child_yank(self.as_raw()) }
+    }
+
     /// Whether write-zeroes with `QBR_REQ_MAY_UNMAP` deallocates space.
     #[must_use]
     pub fn unmaps(self) -> bool {
@@ -233,24 +248,6 @@ impl Child {
     /// The child's.
     pub fn length(self) -> Result<i64, Errno> {
         self.run(&mut QbrChildIo { op: raw::QBR_CHILD_LENGTH, ..QbrChildIo::default() })
-    }
-
-    /// The `BDRV_BLOCK_*` flags at the start of a range, and for how many bytes they hold. The coroutine may sleep.
-    ///
-    /// # Errors
-    /// The child's.
-    pub fn block_status(self, mode: u32, range: ByteRange) -> Result<(i32, i64), Errno> {
-        let mut pnum = 0;
-        let mut io = QbrChildIo {
-            op: raw::QBR_CHILD_BLOCK_STATUS,
-            flags: mode,
-            offset: range.offset(),
-            bytes: range.bytes(),
-            pnum: &raw mut pnum,
-            ..QbrChildIo::default()
-        };
-        let status = self.run(&mut io)?;
-        Ok((i32::try_from(status).unwrap_or(0), pnum))
     }
 
     /// Sets the child's length. The coroutine may sleep.

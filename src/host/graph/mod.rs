@@ -10,6 +10,7 @@ mod locked;
 mod operation_count;
 mod operations;
 mod quorum_node;
+mod watchlist;
 
 pub mod replication;
 
@@ -17,5 +18,6 @@ pub use attach::gather_children_options;
 pub use child::{Child, ImageId, NewLength, Permissions};
 pub use event::{QuorumEvent, QuorumOp};
 pub use locked::GraphLocked;
-pub use operations::{ChildOperations, Job, Op, Target};
-pub use quorum_node::QuorumNode;
+pub use operations::{Abandoned, ChildOperations, Job, Op, Running, Target};
+pub use quorum_node::{NodeHold, QuorumNode};
+pub use watchlist::Watchlist;

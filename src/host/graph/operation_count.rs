@@ -9,6 +9,9 @@ use loom::sync::atomic::{AtomicUsize, Ordering};
 #[cfg(not(loom))]
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+/// Set in the count while the starter sleeps, and [`OperationCount::interrupt`] may wake it.
+const INTERRUPTIBLE: usize = 1 << (usize::BITS - 1);
+
 /// The number of pending operations, plus one for the *starter*: the coroutine that starts them.
 #[derive(Debug)]
 pub(crate) struct OperationCount {
@@ -35,12 +38,24 @@ impl OperationCount {
     /// Releases the count of an operation or of the starter. Returns true to the last caller, which has to wake the request. Any
     /// other caller must not access the group afterwards.
     pub(crate) fn end(&self) -> bool {
-        self.remaining.fetch_sub(1, Ordering::AcqRel) == 1
+        self.remaining.fetch_sub(1, Ordering::AcqRel) & !INTERRUPTIBLE == 1
+    }
+
+    /// Like [`OperationCount::end`] for the starter, which [`OperationCount::interrupt`] may wake from now on.
+    pub(crate) fn end_interruptibly(&self) -> bool {
+        self.remaining.fetch_add(INTERRUPTIBLE - 1, Ordering::SeqCst) == 1
+    }
+
+    /// Gives a sleeping starter its count back while operations are pending. Returns true if it did; the caller then has to wake
+    /// the request. Any thread, at any time.
+    pub(crate) fn interrupt(&self) -> bool {
+        let resume = |word: usize| (word > INTERRUPTIBLE).then(|| (word & !INTERRUPTIBLE).saturating_add(1));
+        self.remaining.fetch_update(Ordering::SeqCst, Ordering::SeqCst, resume).is_ok()
     }
 
     /// Whether all operations have completed. The starter calls this after it has released its count.
     pub(crate) fn all_ended(&self) -> bool {
-        self.remaining.load(Ordering::Acquire) == 0
+        self.remaining.load(Ordering::Acquire) & !INTERRUPTIBLE == 0
     }
 }
 
@@ -133,6 +148,20 @@ mod models {
             }
             assert!(parks <= 1);
             assert_eq!(model.wakes.load(Ordering::Relaxed), parks);
+        });
+    }
+
+    #[test]
+    fn interrupt_and_last_operation_wake_the_starter_once_for_each_sleep() {
+        loom::model(|| {
+            let count = Arc::new(OperationCount::new());
+            count.begin(1);
+            let (for_operation, for_timer) = (Arc::clone(&count), Arc::clone(&count));
+            let operation = thread::spawn(move || for_operation.end());
+            let timer = thread::spawn(move || for_timer.interrupt());
+            let wakes = [count.end_interruptibly(), operation.join().unwrap(), timer.join().unwrap()];
+            assert_eq!(wakes.iter().filter(|has_woken| **has_woken).count(), 1);
+            assert!(if wakes[2] { count.only_starter_left() } else { count.all_ended() });
         });
     }
 

@@ -3,19 +3,19 @@
 
 //! Runs one operation on several children concurrently. Each child has a slot, with a private buffer and the result.
 //!
-//! The last child's operation runs in the request's coroutine, the others in new coroutines. If an operation completes without
-//! yielding, the next operation reuses its coroutine. The request is woken once, when all operations have completed.
+//! Each operation runs in a new coroutine. If one completes without yielding, the next operation reuses its coroutine. The last
+//! operation may run in the request's own coroutine instead, which is cheaper, but can't be abandoned. The request is woken once,
+//! when all operations have completed, unless a [`Watchlist`] wakes it earlier.
 
 use std::cell::UnsafeCell;
-use std::future::poll_fn;
 use std::mem::{self, ManuallyDrop};
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicI64, AtomicPtr, Ordering};
-use std::task::Poll;
+use std::sync::Arc;
 
 use super::child::Child;
 use super::event::QuorumEvent;
-use super::operation_count::OperationCount;
+use super::watchlist::{Latch, Watchlist};
 use crate::errno::Errno;
 use crate::host::memory::Memory;
 use crate::host::pool::Pooled;
@@ -23,9 +23,12 @@ use crate::host::request::Request;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::host::{
-    qbr_host_child_run, qbr_host_child_start, QEMUIOVector, QbrChildIo, QbrChildOp, QBR_CHILD_DISCARD,
-    QBR_CHILD_FLUSH, QBR_CHILD_READ, QBR_CHILD_WRITE, QBR_CHILD_WRITE_ZEROES,
+    qbr_host_child_run, qbr_host_child_start, QEMUIOVector, QbrChildIo, QbrChildOp, QBR_CHILD_BLOCK_STATUS,
+    QBR_CHILD_DISCARD, QBR_CHILD_FLUSH, QBR_CHILD_READ, QBR_CHILD_WRITE, QBR_CHILD_WRITE_ZEROES,
 };
+
+/// The result of an operation that has not completed.
+const PENDING: i64 = i64::MIN;
 
 /// The operation to run on the children.
 #[derive(Debug, Clone, Copy)]
@@ -34,10 +37,12 @@ pub enum Op<'rq> {
     Read,
     /// Write guest memory, with request flags.
     Write(&'rq GuestIov<'rq>, u32),
-    /// Write what another slot has read.
+    /// Write the content of one slot's buffer.
     Copy {
         /// The index of the source slot.
         from: usize,
+        /// Request flags.
+        flags: u32,
     },
     /// Write zeroes, with request flags.
     WriteZeroes(u32),
@@ -45,6 +50,8 @@ pub enum Op<'rq> {
     Discard,
     /// Make what was written durable.
     Flush,
+    /// Query the block status, with `BDRV_WANT_*` flags. The result is `BDRV_BLOCK_*`; see also [`ChildOperations::reach`].
+    BlockStatus(u32),
 }
 
 /// One operation, to be run on several children.
@@ -76,18 +83,18 @@ struct Slot {
     /// The descriptor for C. It is the first field, so its address is the slot's. Written only while no operation is in flight.
     io: UnsafeCell<QbrChildIo>,
     result: AtomicI64,
+    /// For how many bytes a block status holds.
+    reach: AtomicI64,
     /// Valid while the operation is in flight.
     group: AtomicPtr<Group>,
     /// The next slot in the queue of operations that have not started.
     next: AtomicPtr<Slot>,
 }
 
-/// The state that the operations of one [`ChildOperations::run`] share.
+/// The state that the operations of one [`ChildOperations::start`] share.
 #[derive(Debug)]
 struct Group {
-    pending: OperationCount,
-    /// Valid while operations are in flight: `host::block_on` waits for them.
-    request: AtomicPtr<Request>,
+    latch: Arc<Latch>,
     /// The event to send if a child fails. Written only while no operation is in flight.
     event: UnsafeCell<Option<QuorumEvent>>,
     /// The head of the queue of operations to be started.
@@ -104,8 +111,8 @@ pub struct ChildOperations(Option<Box<Inner>>);
 /// The heap allocation that operations in flight point to.
 ///
 /// # Invariants
-/// While operations are in flight, [`ChildOperations::run`] borrows this value or has leaked it. So it neither moves nor is
-/// freed.
+/// While operations are in flight, a [`Running`] borrows this value, an [`Abandoned`] owns it, or one of them has leaked it. So it
+/// neither moves nor is freed.
 #[derive(Debug)]
 struct Inner {
     group: Group,
@@ -121,38 +128,42 @@ unsafe impl Send for ChildOperations {}
 unsafe impl Sync for ChildOperations {}
 
 impl ChildOperations {
-    /// Runs a job on the children, and waits for all of them. `target` is called once with each child's index.
+    /// Starts a job on the children. `target` is called once with each child's index. With `runs_last_here` the last operation
+    /// runs in the caller's coroutine, and has completed when this returns.
     ///
     /// # Errors
     /// `EINVAL` if there are more children than slots, or the range exceeds a slot's buffer. [`ChildOperations::result`] has the
     /// results of the children.
-    pub async fn run(
-        &mut self,
-        rq: &Request,
+    #[inline]
+    pub fn start<'a>(
+        &'a mut self,
+        rq: &'a Request,
         children: &[Child],
-        job: Job<'_>,
+        job: Job<'a>,
+        runs_last_here: bool,
         target: impl Fn(usize) -> Target,
-    ) -> Result<(), Errno> {
-        let Job { op, range, event } = job;
-        // The slots must stay untouched until all operations have completed, even if this future is dropped.
-        let guard = LeakOnDrop(self);
-        let Some(inner) = guard.0 .0.as_deref() else { return Err(Errno::EINVAL) };
-        let private = matches!(op, Op::Read | Op::Copy { .. });
-        if children.len() > inner.slots.len() || (private && range.len() > inner.capacity) {
-            guard.disarm();
+    ) -> Result<Running<'a>, Errno> {
+        let private = matches!(job.op, Op::Read | Op::Copy { .. });
+        let fits = |inner: &Inner| {
+            children.len() <= inner.slots.len() && (!private || job.range.len() <= inner.capacity)
+        };
+        if !self.0.as_deref().is_some_and(fits) {
             return Err(Errno::EINVAL);
         }
-        // SAFETY: no operation is in flight, so this function has exclusive access.
-        unsafe { inner.group.event.get().write(event) }
-        if let Some((last, queued)) = inner.queue(children, job, target) {
-            inner.group.request.store(ptr::from_ref(rq).cast_mut(), Ordering::Relaxed);
-            inner.group.pending.begin(queued);
+        let mut running = Running { operations: self, rq, job, stage: Stage::Ended };
+        if let Some(inner) = running.operations.0.as_deref() {
+            // SAFETY: no operation is in flight, so this function has exclusive access.
+            unsafe { inner.group.event.get().write(job.event) }
+            let (own, queued) = inner.queue(children, job, runs_last_here, target);
+            inner.group.latch.request.store(ptr::from_ref(rq).cast_mut(), Ordering::Relaxed);
+            inner.group.latch.pending.begin(queued);
+            running.stage = Stage::Awake;
             inner.group.start();
-            inner.group.run_here(last);
-            inner.group.all_ended(rq).await;
+            if let Some(own) = own {
+                inner.group.run_here(own);
+            }
         }
-        guard.disarm();
-        Ok(())
+        Ok(running)
     }
 
     /// The result of a slot's last operation.
@@ -164,6 +175,22 @@ impl ChildOperations {
         Errno::check(slot.map_or(0, |slot| slot.result.load(Ordering::Relaxed)))
     }
 
+    /// For how many bytes the block status of a slot holds.
+    #[must_use]
+    pub fn reach(&self, slot: usize) -> i64 {
+        let slot = self.0.as_ref().and_then(|inner| inner.slots.get(slot));
+        slot.map_or(0, |slot| slot.reach.load(Ordering::Relaxed))
+    }
+
+    /// Copies guest memory to a slot's buffer. Does nothing if the buffer is shorter.
+    pub fn fill(&mut self, slot: usize, iov: &GuestIov<'_>) {
+        let Some(inner) = &mut self.0 else { return };
+        if slot < inner.slots.len() && iov.bytes() <= inner.capacity {
+            // SAFETY: the bytes are within the slot's buffer. The mutable borrow excludes all other access.
+            unsafe { iov.copy_out(0, inner.buffer(slot), iov.bytes()) }
+        }
+    }
+
     /// The first `bytes` bytes of a slot's buffer; empty if the buffer is shorter.
     #[must_use]
     pub fn bytes(&self, slot: usize, bytes: usize) -> &[u8] {
@@ -171,7 +198,7 @@ impl ChildOperations {
         if slot >= inner.slots.len() || bytes > inner.capacity {
             return &[];
         }
-        let start = inner.memory.base().as_ptr().wrapping_add(slot.saturating_mul(inner.capacity));
+        let start = inner.buffer(slot);
         // Neither the guest nor a child can write here: the memory is private, and no operation is in flight during this borrow.
         #[expect(clippy::disallowed_methods, reason = "private memory")]
         // SAFETY: within the mapping of `count * capacity` bytes, which was initialised by the system; see above.
@@ -187,9 +214,7 @@ impl ChildOperations {
         if from == to || from.max(to) >= inner.slots.len() || !fits {
             return;
         }
-        let place = |slot: usize| {
-            inner.memory.base().as_ptr().wrapping_add(slot.saturating_mul(inner.capacity).saturating_add(at))
-        };
+        let place = |slot: usize| inner.buffer(slot).wrapping_add(at);
         // SAFETY: both ranges are within the mapping, and in different slots. The mutable borrow excludes all other access.
         unsafe { place(to).copy_from_nonoverlapping(place(from), bytes) }
     }
@@ -201,8 +226,7 @@ impl Pooled for ChildOperations {
         slots.try_reserve_exact(count).map_err(|_| Errno::ENOMEM)?;
         let memory = Memory::new(count.checked_mul(capacity).ok_or(Errno::ENOMEM)?)?;
         let group = Group {
-            pending: OperationCount::new(),
-            request: AtomicPtr::default(),
+            latch: Latch::new(),
             event: UnsafeCell::new(None),
             queued: AtomicPtr::default(),
             starting: AtomicPtr::default(),
@@ -221,14 +245,26 @@ impl Pooled for ChildOperations {
 }
 
 impl Inner {
-    /// Fills in the descriptors of the chosen slots, and queues all but the last one. Returns that slot and the length of the queue.
-    /// No operation may be in flight.
+    /// The start of a slot's buffer.
+    fn buffer(&self, slot: usize) -> *mut u8 {
+        self.memory.base().as_ptr().wrapping_add(slot.saturating_mul(self.capacity))
+    }
+
+    /// The result of a slot's operation; `None` while it is in flight.
+    fn outcome(&self, slot: usize) -> Option<Result<i64, Errno>> {
+        let result = self.slots.get(slot).map_or(0, |slot| slot.result.load(Ordering::Acquire));
+        (result != PENDING).then(|| Errno::check(result))
+    }
+
+    /// Fills in the descriptors of the chosen slots, and queues them. With `keeps_last` the last one is returned instead. Also
+    /// returns the length of the queue. No operation may be in flight.
     fn queue(
         &self,
         children: &[Child],
         job: Job<'_>,
+        keeps_last: bool,
         target: impl Fn(usize) -> Target,
-    ) -> Option<(&Slot, usize)> {
+    ) -> (Option<&Slot>, usize) {
         let (mut last, mut link, mut queued) = (None, &self.group.queued, 0_usize);
         for (index, (slot, child)) in self.slots.iter().zip(children).enumerate() {
             let refusal = match target(index) {
@@ -236,22 +272,23 @@ impl Inner {
                 Target::Refused(errno) => Some(errno),
                 Target::Chosen => None,
             };
-            let from = if let Op::Copy { from } = job.op { from } else { index };
-            let buffer = self.memory.base().as_ptr().wrapping_add(from.saturating_mul(self.capacity));
+            let from = if let Op::Copy { from, .. } = job.op { from } else { index };
+            let io = describe(job.op, *child, job.range, self.buffer(from).cast(), slot.reach.as_ptr());
             // SAFETY: no operation is in flight, so this function has exclusive access to the descriptor.
-            unsafe { slot.io.get().write(describe(job.op, *child, job.range, buffer.cast())) }
+            unsafe { slot.io.get().write(io) }
             if let Some(errno) = refusal {
                 self.group.end(slot, errno.to_ret().into());
                 continue;
             }
             slot.group.store(ptr::from_ref(&self.group).cast_mut(), Ordering::Relaxed);
-            if let Some(previous) = last.replace(slot) {
-                link.store(ptr::from_ref(previous).cast_mut(), Ordering::Relaxed);
-                (link, queued) = (&previous.next, queued.saturating_add(1));
+            slot.result.store(PENDING, Ordering::Relaxed);
+            if let Some(next) = if keeps_last { last.replace(slot) } else { Some(slot) } {
+                link.store(ptr::from_ref(next).cast_mut(), Ordering::Relaxed);
+                (link, queued) = (&next.next, queued.saturating_add(1));
             }
         }
         link.store(ptr::null_mut(), Ordering::Release);
-        last.map(|last| (last, queued))
+        (last, queued)
     }
 }
 
@@ -260,7 +297,7 @@ impl Group {
     fn start(&self) {
         while let Some(slot) = self.next_slot() {
             self.starting.store(slot, Ordering::Relaxed);
-            // SAFETY: the slot is valid and unchanged until `completed` is called, or is leaked (`LeakOnDrop`).
+            // SAFETY: the slot is valid and unchanged until `completed` is called, or is leaked (invariant of `Inner`).
             unsafe { qbr_host_child_start(slot.cast()) }
         }
         self.starting.store(ptr::null_mut(), Ordering::Relaxed);
@@ -291,7 +328,7 @@ impl Group {
 
     /// Stores the result of a slot's operation, and reports a failure.
     fn end(&self, slot: &Slot, result: i64) {
-        slot.result.store(result, Ordering::Relaxed);
+        slot.result.store(result, Ordering::Release);
         let Err(errno) = Errno::check(result) else { return };
         // SAFETY: written before the first operation began.
         let event = unsafe { *self.event.get() };
@@ -302,46 +339,159 @@ impl Group {
             event.bad(unsafe { Child::from_raw(child) }, Some(errno));
         }
     }
+}
 
-    /// Waits until all started operations have completed.
-    async fn all_ended(&self, rq: &Request) {
-        // Children that answer at once, from a cache for example, are done by now.
-        if self.pending.only_starter_left() {
-            return;
+/// Where the request of a [`Running`] is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// It holds the starter's count, so no operation wakes it.
+    Awake,
+    /// It has released the starter's count.
+    Asleep,
+    /// Its slots have no operation in flight.
+    Ended,
+}
+
+/// A job whose operations may be in flight. If it is dropped early, as in a panic, the slots are leaked, and `host::block_on` still
+/// waits for the operations.
+#[derive(Debug)]
+pub struct Running<'a> {
+    operations: &'a mut ChildOperations,
+    rq: &'a Request,
+    job: Job<'a>,
+    stage: Stage,
+}
+
+impl Running<'_> {
+    /// Whether all operations have completed. Never waits.
+    #[inline]
+    pub fn has_ended(&mut self) -> bool {
+        if self.latch().is_none_or(|latch| latch.pending.only_starter_left()) {
+            self.stage = Stage::Ended;
         }
-        rq.begin_operation();
-        if self.pending.end() {
-            rq.complete_operation();
+        self.stage == Stage::Ended
+    }
+
+    /// Waits until all operations have completed, or the `watchlist` wakes the request. Calls `asleep` once the latter is possible.
+    /// The request must have no other operation in flight.
+    #[inline]
+    pub async fn wait(&mut self, watchlist: &Watchlist, asleep: impl FnOnce()) {
+        let Some(inner) = self.operations.0.as_deref().filter(|_| self.stage == Stage::Awake) else { return };
+        let latch = &inner.group.latch;
+        watchlist.add(latch);
+        self.rq.begin_operation();
+        self.stage = Stage::Asleep;
+        if latch.pending.end_interruptibly() {
+            self.rq.complete_operation();
+        } else {
+            asleep();
         }
-        poll_fn(|_| if self.pending.all_ended() { Poll::Ready(()) } else { Poll::Pending }).await;
+        self.rq.wait_all().await;
+        self.stage = if latch.pending.all_ended() { Stage::Ended } else { Stage::Awake };
+    }
+
+    /// The result of a slot's operation; `None` while it is in flight.
+    #[must_use]
+    pub fn outcome(&self, slot: usize) -> Option<Result<i64, Errno>> {
+        self.operations.0.as_deref()?.outcome(slot)
+    }
+
+    /// Ends the job without the operations in flight, whose result becomes `errno`. They keep their slots and buffers, and the
+    /// caller's [`ChildOperations`] get new ones with the results and the data of the completed reads.
+    ///
+    /// Returns `None` and changes nothing if the operations use guest memory, or if memory is short.
+    pub fn abandon(&mut self, errno: Errno) -> Option<Abandoned> {
+        let old = self.operations.0.as_deref()?;
+        if self.stage != Stage::Awake || matches!(self.job.op, Op::Write(..)) {
+            return None;
+        }
+        let replacement = ChildOperations::new(old.slots.len(), old.capacity).ok()?;
+        let new = replacement.0.as_deref()?;
+        for (index, (from, to)) in old.slots.iter().zip(&new.slots).enumerate() {
+            let outcome = old.outcome(index).unwrap_or(Err(errno));
+            to.result.store(outcome.unwrap_or_else(|errno| errno.to_ret().into()), Ordering::Relaxed);
+            if outcome.is_err() {
+                continue;
+            }
+            to.reach.store(from.reach.load(Ordering::Relaxed), Ordering::Relaxed);
+            if matches!(self.job.op, Op::Read) {
+                // SAFETY: `start` has checked that the range fits in a buffer, and this slot's read has completed.
+                unsafe { new.buffer(index).copy_from_nonoverlapping(old.buffer(index), self.job.range.len()) }
+            }
+        }
+        self.stage = Stage::Ended;
+        // INVARIANT: the starter's count is never released, so no operation wakes the request, which may be gone by then.
+        Some(Abandoned(mem::replace(self.operations, replacement)))
+    }
+
+    fn latch(&self) -> Option<&Latch> {
+        self.operations.0.as_deref().map(|inner| &*inner.group.latch)
+    }
+
+    /// Makes `host::block_on` wait for the operations in flight, and leaks their slots.
+    #[cold]
+    fn leak(&mut self) {
+        if self.stage == Stage::Awake {
+            self.rq.begin_operation();
+            if self.latch().is_none_or(|latch| latch.pending.end()) {
+                self.rq.complete_operation();
+            }
+        }
+        let _leaked = ManuallyDrop::new(mem::take(self.operations));
     }
 }
 
-/// Leaks the slots if the future is dropped early: the children may still access them.
-struct LeakOnDrop<'a>(&'a mut ChildOperations);
-
-impl LeakOnDrop<'_> {
-    /// Prevents the leak. Call it when no operation is in flight.
-    fn disarm(self) {
-        let _nothing_to_leak = ManuallyDrop::new(self);
-    }
-}
-
-impl Drop for LeakOnDrop<'_> {
+impl Drop for Running<'_> {
+    #[inline]
     fn drop(&mut self) {
-        let _leaked = ManuallyDrop::new(mem::take(self.0));
+        if self.stage != Stage::Ended {
+            self.leak();
+        }
+    }
+}
+
+/// Operations that no request waits for. They use private memory only, which is leaked if this is dropped before they end.
+#[derive(Debug)]
+pub struct Abandoned(ChildOperations);
+
+impl Abandoned {
+    /// Whether a slot's operation is still in flight.
+    #[must_use]
+    pub fn is_pending(&self, slot: usize) -> bool {
+        self.0 .0.as_deref().is_some_and(|inner| inner.outcome(slot).is_none())
+    }
+
+    /// Whether all operations have completed.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.0 .0.as_deref().is_none_or(|inner| inner.group.latch.pending.only_starter_left())
+    }
+}
+
+impl Drop for Abandoned {
+    fn drop(&mut self) {
+        if !self.has_ended() {
+            let _leaked = ManuallyDrop::new(mem::take(&mut self.0));
+        }
     }
 }
 
 /// Builds the C descriptor of an operation.
-fn describe(op: Op<'_>, child: Child, range: ByteRange, buffer: *mut std::ffi::c_void) -> QbrChildIo {
+fn describe(
+    op: Op<'_>,
+    child: Child,
+    range: ByteRange,
+    buffer: *mut std::ffi::c_void,
+    pnum: *mut i64,
+) -> QbrChildIo {
     let (op, flags, qiov): (QbrChildOp, u32, *mut QEMUIOVector) = match op {
         Op::Read => (QBR_CHILD_READ, 0, ptr::null_mut()),
         Op::Write(iov, flags) => (QBR_CHILD_WRITE, flags, iov.as_raw()),
-        Op::Copy { .. } => (QBR_CHILD_WRITE, 0, ptr::null_mut()),
+        Op::Copy { flags, .. } => (QBR_CHILD_WRITE, flags, ptr::null_mut()),
         Op::WriteZeroes(flags) => (QBR_CHILD_WRITE_ZEROES, flags, ptr::null_mut()),
         Op::Discard => (QBR_CHILD_DISCARD, 0, ptr::null_mut()),
         Op::Flush => (QBR_CHILD_FLUSH, 0, ptr::null_mut()),
+        Op::BlockStatus(mode) => (QBR_CHILD_BLOCK_STATUS, mode, ptr::null_mut()),
     };
     QbrChildIo {
         op,
@@ -351,6 +501,7 @@ fn describe(op: Op<'_>, child: Child, range: ByteRange, buffer: *mut std::ffi::c
         bytes: range.bytes(),
         qiov,
         buffer,
+        pnum,
         done: Some(completed),
         ..QbrChildIo::default()
     }
@@ -365,7 +516,7 @@ unsafe extern "C" fn completed(io: *mut QbrChildIo, result: i64) -> *mut QbrChil
     // SAFETY: the pointer is valid until this operation decrements the count below.
     let group = unsafe { &*slot.group.load(Ordering::Relaxed) };
     group.end(slot, result);
-    let request = group.request.load(Ordering::Relaxed);
+    let request = group.latch.request.load(Ordering::Relaxed);
     let mut next = ptr::null_mut();
     if group.starting.load(Ordering::Relaxed) == raw {
         // The operation has not yielded, so `start` is still waiting for it. This coroutine can run the next operation, which
@@ -376,7 +527,7 @@ unsafe extern "C" fn completed(io: *mut QbrChildIo, result: i64) -> *mut QbrChil
         }
     }
     // Unless this was the last operation, the slot and the request may be freed after the decrement.
-    if group.pending.end() {
+    if group.latch.pending.end() {
         // SAFETY: the request still counts the group as one operation in flight, so `block_on` keeps the request alive.
         unsafe { (*request).complete_operation() }
     }

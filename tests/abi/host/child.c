@@ -225,6 +225,24 @@ void disk_release(struct disk *disk, QbrChildOp op)
     pthread_mutex_unlock(&lock);
 }
 
+void disk_hang(struct disk *disk)
+{
+    QbrChildOp op;
+
+    for (op = 0; op < CHILD_OPS; op++) {
+        disk_mode(disk, op, DISK_WHEN_RELEASED);
+    }
+}
+
+void disk_resume(struct disk *disk)
+{
+    QbrChildOp op;
+
+    for (op = 0; op < CHILD_OPS; op++) {
+        disk_release(disk, op);
+    }
+}
+
 /* Wakes those who want to be woken on a thread, in an order of its own. */
 static void *wake_some(void *opaque)
 {
@@ -596,6 +614,7 @@ int64_t qbr_host_child_run(QbrChildIo *io)
         delay(disk, io->op);
     }
     pthread_mutex_unlock(&lock);
+    error = disk->is_yanked ? EIO : error;
     ret = error ? -error : carry_out(io);
     if (error && io->op != QBR_CHILD_READ && !disk->is_device && disk->fails_one_in && chaos_one_in(3)) {
         /* It was done, and its answer got lost. */

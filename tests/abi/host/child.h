@@ -41,6 +41,8 @@ struct disk {
     bool may_not_be_written;
     /* Whether it is a replication node. */
     bool is_replication;
+    /* Whether it is on another host; whether it is an NBD node, and was yanked: then all operations fail, also those that wait. */
+    bool is_remote, is_nbd, is_yanked;
     /* Whether it gives space back for zeroes. */
     bool unmaps;
     /*
@@ -118,6 +120,9 @@ void disk_wait_held(struct disk *disk, QbrChildOp op, unsigned count);
 void disk_wait_ended(struct disk *disk, QbrChildOp op, unsigned count);
 /* Lets all operations of a kind that wait go on, and those to come. Any thread. */
 void disk_release(struct disk *disk, QbrChildOp op);
+/* The same two for all kinds of operations: they wait to be released from now on, or go on. */
+void disk_hang(struct disk *disk);
+void disk_resume(struct disk *disk);
 /* Children that are attached, and operations that have not ended, of all disks. */
 unsigned disks_attached(void);
 unsigned disks_busy(void);

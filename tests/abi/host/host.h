@@ -82,6 +82,9 @@ struct BlockDriverState {
     unsigned child_count;
     /* Whether it is a quorum node between qbr_host_quorum_register() and the reverse. */
     bool is_registered;
+    /* Whether its watch is scheduled, and how many holds it has. */
+    _Atomic bool is_watched;
+    _Atomic unsigned holds;
     /* If it can be a child. */
     struct disk *disk;
 };

@@ -57,8 +57,7 @@ TEST(children_that_answer_in_any_order_wake_the_reader_once)
             disk_release(voters.disk[orders[i][j]], QBR_CHILD_READ);
             disk_wait_ended(voters.disk[orders[i][j]], QBR_CHILD_READ, 1);
         }
-        /* Once in the last child's operation, which is done here, and once for the others if these are later. */
-        CHECK_INT(finish_read(rq), orders[i][2] == 2 ? 1 : 2);
+        CHECK_INT(finish_read(rq), 1);
         CHECK_CONTAINS(events_take(), ",-,0+8) ");
         voters_close(&voters);
     }

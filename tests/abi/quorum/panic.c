@@ -99,6 +99,12 @@ static int64_t call_stop_replication(struct scene *scene)
     return 0;
 }
 
+static int64_t call_watch(struct scene *scene)
+{
+    qbr_quorum_watch(&scene->voters.bs);
+    return 0;
+}
+
 REQUEST(co_truncate, Q_TRUNCATE)
 REQUEST(getlength, Q_LENGTH)
 REQUEST(co_preadv, Q_READ)
@@ -128,6 +134,7 @@ static const struct export known[] = {
     { "qbr_quorum_start_replication", call_start_replication, 0, true, POISONED },
     { "qbr_quorum_check_replication", call_check_replication, 0, true, POISONED },
     { "qbr_quorum_stop_replication", call_stop_replication, 0, false, POISONED },
+    { "qbr_quorum_watch", call_watch, 0, false, POISONED },
 };
 
 static unsigned calls(const struct scene *scene)

@@ -36,6 +36,7 @@ static void entry(void *opaque)
     if (rq->op == Q_TRUNCATE && rq->ret == 0) {
         rq->bs->length = (rq->offset + 511) / 512 * 512;
     }
+    rq->has_ended = true;
 }
 
 struct quorum_request *quorum_start(struct loop *loop, struct quorum_request request)
@@ -88,6 +89,16 @@ int64_t quorum_write_news(BlockDriverState *bs, int64_t offset, size_t bytes)
     return ret;
 }
 
+void quorum_tick(BlockDriverState *bs, unsigned ticks)
+{
+    loop_main_turn();
+    for (; ticks && bs->is_watched; ticks--) {
+        bs->is_watched = false;
+        qbr_quorum_watch(bs);
+        loop_main_turn();
+    }
+}
+
 int quorum_open(BlockDriverState *bs, const char *options, Error **errp)
 {
     struct options *dict = options_new(options);
@@ -104,7 +115,7 @@ int quorum_open(BlockDriverState *bs, const char *options, Error **errp)
     return ret;
 }
 
-void voters_open(struct voters *voters, unsigned count, int64_t length, const char *options)
+static void open_disks(struct voters *voters, unsigned count, int64_t length, bool is_nbd, const char *options)
 {
     static const char *const names[MAX_VOTERS] = { "disk0", "disk1", "disk2", "disk3", "disk4" };
     Error *error = NULL;
@@ -116,6 +127,7 @@ void voters_open(struct voters *voters, unsigned count, int64_t length, const ch
     *voters = (struct voters) { .bs = { .name = "q" }, .count = count };
     for (i = 0; i < count; i++) {
         voters->disk[i] = disk_new(names[i], length);
+        voters->disk[i]->is_remote = voters->disk[i]->is_nbd = is_nbd;
         snprintf(text + strlen(text), sizeof(text) - strlen(text), "children.%u=%s,", i, names[i]);
     }
     snprintf(text + strlen(text), sizeof(text) - strlen(text), "%s", options);
@@ -124,6 +136,16 @@ void voters_open(struct voters *voters, unsigned count, int64_t length, const ch
         test_fail(__FILE__, __LINE__, "open fails with %d: %s", ret, error ? error->message : "no error set");
     }
     CHECK(!error);
+}
+
+void voters_open(struct voters *voters, unsigned count, int64_t length, const char *options)
+{
+    open_disks(voters, count, length, false, options);
+}
+
+void voters_open_nbd(struct voters *voters, unsigned count, int64_t length, const char *options)
+{
+    open_disks(voters, count, length, true, options);
 }
 
 void voters_close(struct voters *voters)

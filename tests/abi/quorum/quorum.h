@@ -31,6 +31,7 @@ struct quorum_request {
     Error **errp;
     /* Out. */
     int64_t ret;
+    _Atomic bool has_ended;
     struct co *co;
 };
 
@@ -45,6 +46,9 @@ int64_t quorum_flush(BlockDriverState *bs);
 /* Writes qiov_of_news(); the result. */
 int64_t quorum_write_news(BlockDriverState *bs, int64_t offset, size_t bytes);
 
+/* Lets @ticks tenths of a second pass for the node's watch, and runs what the main loop has to do before and after each. */
+void quorum_tick(BlockDriverState *bs, unsigned ticks);
+
 #define MAX_VOTERS 5
 
 /* A node named "q" and its disks "disk0" and so on. */
@@ -56,6 +60,8 @@ struct voters {
 
 /* Opens a node over new disks of @length bytes; @options follow those that name the children. */
 void voters_open(struct voters *voters, unsigned count, int64_t length, const char *options);
+/* The same over disks that are NBD nodes. */
+void voters_open_nbd(struct voters *voters, unsigned count, int64_t length, const char *options);
 /* Closes it, and frees the disks. */
 void voters_close(struct voters *voters);
 /* Writes news, which succeeds although child @bad fails it. The events are dropped. */

@@ -1,0 +1,74 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The timer that looks for silent children, and the operations that requests have left to them.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::member::Overdue;
+use crate::host::graph::{Abandoned, NodeHold, QuorumNode, Watchlist};
+
+/// The interval of the timer. It runs only while requests wait for children, or abandoned operations are in flight. Timeouts count
+/// ticks instead of time, so they don't expire while the process is suspended.
+pub(super) const TICK: Duration = Duration::from_millis(100);
+
+/// The operations that one request has abandoned.
+#[derive(Debug)]
+struct Orphan {
+    operations: Abandoned,
+    /// The operations in flight, by the index of their child.
+    overdue: Vec<(usize, Overdue)>,
+    /// Keeps the children attached, and their indices valid.
+    _hold: NodeHold,
+}
+
+/// The state of a node's timer.
+#[derive(Debug, Default)]
+pub(super) struct Watch {
+    /// The requests that a tick wakes.
+    pub(super) waiting: Watchlist,
+    is_scheduled: AtomicBool,
+    /// Bounded, as a silent child gets no new operations.
+    orphans: Mutex<Vec<Orphan>>,
+}
+
+impl Watch {
+    /// Makes sure that a tick comes. Any thread.
+    #[inline]
+    pub(super) fn schedule(&self, node: &QuorumNode) {
+        if !self.is_scheduled.load(Ordering::SeqCst) && !self.is_scheduled.swap(true, Ordering::SeqCst) {
+            node.schedule_watch(TICK);
+        }
+    }
+
+    /// Keeps abandoned operations until they end. Only in the request that has abandoned them.
+    pub(super) fn adopt(&self, node: &QuorumNode, operations: Abandoned, overdue: Vec<(usize, Overdue)>) {
+        let orphan = Orphan { operations, overdue, _hold: node.hold() };
+        self.lock().push(orphan);
+        self.schedule(node);
+    }
+
+    /// Wakes the waiting requests, and frees the abandoned operations that have ended. Returns whether operations were in flight,
+    /// in which case no change of the block graph is under way. Main loop.
+    pub(super) fn tick(&self, node: &QuorumNode) -> bool {
+        // A request that falls asleep after this either is woken below, or schedules the next tick.
+        self.is_scheduled.store(false, Ordering::SeqCst);
+        let has_woken = self.waiting.interrupt_all();
+        let mut orphans = self.lock();
+        let had_orphans = !orphans.is_empty();
+        orphans.retain_mut(|orphan| {
+            orphan.overdue.retain(|(index, _)| orphan.operations.is_pending(*index));
+            !orphan.operations.has_ended()
+        });
+        if !orphans.is_empty() {
+            self.schedule(node);
+        }
+        has_woken || had_orphans
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<Orphan>> {
+        self.orphans.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
