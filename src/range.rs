@@ -35,6 +35,14 @@ impl ByteRange {
         Ok(Self { offset, bytes })
     }
 
+    /// The range from `start` to `end`. Negative numbers count as 0, and the range is empty if `end` is not above `start`.
+    #[must_use]
+    pub fn between(start: i64, end: i64) -> Self {
+        let offset = start.max(0);
+        // INVARIANT: the length is not negative, and the range ends at `offset` or at `end`.
+        Self { offset, bytes: end.max(offset).saturating_sub(offset) }
+    }
+
     /// First byte.
     #[must_use]
     pub fn offset(self) -> i64 {

@@ -6,6 +6,7 @@
 //! Runs in coroutines, on any thread.
 
 use super::error::Error;
+use super::missed::Epoch;
 use super::state::Quorum;
 use super::vote;
 use crate::abi::{QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK};
@@ -52,9 +53,10 @@ impl Quorum {
         let _write = self.begin_write(rq, bs, range).await?;
         let mut operations = self.buffers(rq, range.len()).await?;
         operations.fill(0, iov);
-        let job = Job { op: Op::Copy { from: 0, flags }, range, event: Some(event) };
+        let (job, began) =
+            (Job { op: Op::Copy { from: 0, flags }, range, event: Some(event) }, self.missed.epoch());
         self.run(rq, &mut operations, job, self.options.threshold, |_| true).await?;
-        self.end_change(bs, &operations, range, event)
+        self.end_change(bs, &operations, range, began)
     }
 
     /// Writes zeroes.
@@ -136,7 +138,7 @@ impl Quorum {
         let event = event_of(QuorumOp::Write, range);
         let children = self.list();
         let mut operations = self.pool.acquire_empty(children.len())?;
-        let threshold = self.options.threshold;
+        let (threshold, began) = (self.options.threshold, self.missed.epoch());
         let fast = Job { op: Op::WriteZeroes(flags), range, event: None };
         self.run(rq, &mut operations, fast, threshold, |_| true).await?;
         let unable: Vec<bool> =
@@ -155,7 +157,7 @@ impl Quorum {
                 event.bad(*child, Some(errno));
             }
         }
-        self.end_change(bs, &operations, range, event)
+        self.end_change(bs, &operations, range, began)
     }
 
     /// Makes everything that was acknowledged durable.
@@ -172,14 +174,11 @@ impl Quorum {
         let job = Job { op: Op::Flush, range: ByteRange::EMPTY, event: Some(event) };
         self.run(rq, &mut operations, job, self.options.threshold, |_| true).await?;
         self.note_errors(&operations);
-        // DIVERGES: a flush that fails sends QUORUM_FAILURE too; in the C driver it does not.
-        self.check_threshold(&operations, children, bs, event)?;
-        let Some(to_flush) = to_flush else { return Ok(()) };
-        let flushed: Vec<usize> =
-            (0..children.len()).filter(|index| operations.result(*index).is_ok()).collect();
-        if self.missed.end_flush(&to_flush, children, &flushed, self.options.threshold) {
+        let has_flushed = |index| operations.result(index).is_ok();
+        if self.missed.end_flush(&to_flush, children, has_flushed, self.options.threshold) {
             return Ok(());
         }
+        // DIVERGES: a flush that fails sends QUORUM_FAILURE too; in the C driver it does not.
         Err(failed(&operations, children, bs, event))
     }
 
@@ -188,30 +187,30 @@ impl Quorum {
         let event = event_of(QuorumOp::Write, range);
         let _write = self.begin_write(rq, bs, range).await?;
         let mut operations = self.pool.acquire_empty(self.list().len())?;
-        let job = Job { op, range, event: Some(event) };
+        let (job, began) = (Job { op, range, event: Some(event) }, self.missed.epoch());
         self.run(rq, &mut operations, job, self.options.threshold, |_| true).await?;
-        self.end_change(bs, &operations, range, event)
+        self.end_change(bs, &operations, range, began)
     }
 
     /// Decides whether a change has succeeded, and records which children have missed it. After a failed change both the old and
     /// the new data are valid.
     // DIVERGES: what a child has where it has missed a change does not win a vote; the C driver counts such a child like any
     // other.
+    #[inline]
     fn end_change(
         &self,
         bs: Bs,
         operations: &ChildOperations,
         range: ByteRange,
-        event: QuorumEvent,
+        began: Epoch,
     ) -> Result<(), Error> {
         let children = self.list();
-        let outcomes =
-            children.iter().enumerate().map(|(index, child)| (*child, operations.result(index).is_ok()));
-        if self.missed.may_overlap(range) || outcomes.clone().any(|(_, has_it)| !has_it) {
+        let has_written = |index| operations.result(index).is_ok();
+        if !(0..children.len()).all(has_written) {
             self.note_errors(operations);
-            self.check_threshold(operations, children, bs, event)?;
-            self.missed.note_write(children, range, outcomes);
+            self.check_threshold(operations, children, bs, event_of(QuorumOp::Write, range))?;
         }
+        self.missed.note_write(children, range, began, has_written);
         Ok(())
     }
 

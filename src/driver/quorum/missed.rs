@@ -5,12 +5,15 @@
 //!
 //! A change succeeds when enough children have applied it. The other children still hold the old data. With a low threshold, or
 //! with the read pattern `fifo`, a read would return that data to the guest unless it knows which children are outdated.
+//!
+//! A child whose flush fails may have lost what it had acknowledged. So that counts as missed too, back to its last good flush.
 
 use std::mem;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::record::{Limits, Record, Section};
+use super::written::Written;
 use crate::host::graph::{Child, ImageId};
 use crate::range::ByteRange;
 
@@ -25,7 +28,23 @@ const UNFLUSHED_RANGES: usize = 1 << 16;
 pub(super) struct Missed {
     /// No child lacks anything before this offset; `i64::MAX` if all are in sync. Requests that end there need not lock the mutex.
     first: AtomicI64,
+    /// The current [`Epoch`]. Changed only under the mutex.
+    epoch: AtomicU64,
     state: Mutex<State>,
+}
+
+/// The number of failed flushes of children so far. A write that is in flight during such a failure may be lost on that child.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Epoch(u64);
+
+/// The last failed flush of a child.
+#[derive(Debug)]
+struct Loss {
+    child: Child,
+    /// The epoch that the failure began.
+    epoch: Epoch,
+    /// Whether all that the child may have lost is recorded as missed, and the child has written nothing since.
+    is_recorded: bool,
 }
 
 #[derive(Debug)]
@@ -40,6 +59,11 @@ struct State {
     last_flush: u64,
     /// The images of the children that are in `missed`.
     images: Vec<ChildImage>,
+    /// The writes that completed after the last flush began.
+    written: Written,
+    /// The earlier writes that no successful flush has covered.
+    flushing: Written,
+    losses: Vec<Loss>,
 }
 
 /// The image to which the ranges of a child apply.
@@ -86,6 +110,35 @@ impl State {
             self.since_flush.add(child, range);
         }
     }
+
+    /// Like [`State::add`], for the parts of the range in which one of the `good` children is in sync. So the child stays the
+    /// source of data that no good child has. `good` has indices of `children`.
+    fn add_where_redundant(
+        &mut self,
+        children: &[Child],
+        child: Child,
+        good: &[usize],
+        range: ByteRange,
+        is_write: bool,
+    ) {
+        let is_redundant = |section: &Section| good.iter().any(|index| !section.outdated.contains(index));
+        let sections: Vec<Section> = self.missed.sections(children, range).filter(is_redundant).collect();
+        for section in sections {
+            self.add(child, section.range, is_write);
+        }
+    }
+
+    /// Whether a flush of the child has failed after the epoch `began`.
+    fn has_lost(&self, child: Child, began: Epoch) -> bool {
+        self.losses.iter().any(|loss| loss.child == child && loss.epoch > began)
+    }
+
+    /// Records that the child has written something that it may lose.
+    fn note_unflushed(&mut self, child: Child) {
+        for loss in self.losses.iter_mut().filter(|loss| loss.child == child) {
+            loss.is_recorded = false;
+        }
+    }
 }
 
 /// The writes that a flush has to make durable, and that some children have missed.
@@ -105,8 +158,17 @@ impl Missed {
         let missed = Record::new(Limits { ranges: MISSED_RANGES, in_sync: 1 });
         let unflushed = Record::new(Limits { ranges: UNFLUSHED_RANGES, in_sync: threshold });
         let since_flush = unflushed.clone();
-        let state = State { missed, unflushed, since_flush, last_flush: 0, images: Vec::new() };
-        Self { first: AtomicI64::new(i64::MAX), state: Mutex::new(state) }
+        let (written, flushing) = (Written::new(), Written::new());
+        let (images, losses) = (Vec::new(), Vec::new());
+        let state =
+            State { missed, unflushed, since_flush, last_flush: 0, images, written, flushing, losses };
+        Self { first: AtomicI64::new(i64::MAX), epoch: AtomicU64::new(0), state: Mutex::new(state) }
+    }
+
+    /// The current epoch. Take it before a write starts.
+    #[inline]
+    pub(super) fn epoch(&self) -> Epoch {
+        Epoch(self.epoch.load(Ordering::Acquire))
     }
 
     /// Whether no child has missed anything.
@@ -129,27 +191,6 @@ impl Missed {
         range: ByteRange,
         outcomes: impl Iterator<Item = (Child, bool)>,
     ) {
-        self.note_as(children, range, false, outcomes);
-    }
-
-    /// Like [`Missed::note`], for a write that the next flush has to make durable. All children have completed the write, so a
-    /// flush that begins from now on covers it.
-    pub(super) fn note_write(
-        &self,
-        children: &[Child],
-        range: ByteRange,
-        outcomes: impl Iterator<Item = (Child, bool)>,
-    ) {
-        self.note_as(children, range, true, outcomes);
-    }
-
-    fn note_as(
-        &self,
-        children: &[Child],
-        range: ByteRange,
-        is_write: bool,
-        outcomes: impl Iterator<Item = (Child, bool)>,
-    ) {
         if range.is_empty() {
             return;
         }
@@ -158,46 +199,138 @@ impl Missed {
             if has_it {
                 state.remove(child, range);
             } else {
-                state.add(child, range, is_write);
+                state.add(child, range, false);
             }
         }
-        state.missed.limit_memory(children.len());
-        state.unflushed.limit_memory(children.len());
-        state.since_flush.limit_memory(children.len());
-        self.publish(&state);
+        self.settle(&mut state, children.len());
     }
 
-    /// Begins a flush. Returns `None` if no child has missed an unflushed write.
-    pub(super) fn begin_flush(&self) -> Option<ToFlush> {
-        if self.is_empty() {
-            return None;
+    /// Records a successful write, which the next flush has to make durable. All children have completed the write or are silent,
+    /// so a flush that begins from now on covers it. `has_written` gets an index of `children`.
+    #[inline]
+    pub(super) fn note_write(
+        &self,
+        children: &[Child],
+        range: ByteRange,
+        began: Epoch,
+        has_written: impl Fn(usize) -> bool,
+    ) {
+        if range.is_empty() {
+            return;
         }
         let mut state = self.lock();
-        state.since_flush.clear();
-        state.last_flush = state.last_flush.wrapping_add(1);
-        (!state.unflushed.is_empty())
-            .then(|| ToFlush { number: state.last_flush, unflushed: state.unflushed.clone() })
+        state.written.add(range);
+        let has_no_loss = began == self.epoch() && !state.losses.iter().any(|loss| loss.is_recorded);
+        if has_no_loss && !self.may_overlap(range) && (0..children.len()).all(&has_written) {
+            return;
+        }
+        let keeps_it =
+            |state: &State, index: usize, child: Child| has_written(index) && !state.has_lost(child, began);
+        let is_kept = children.iter().enumerate().any(|(index, child)| keeps_it(&state, index, *child));
+        for (index, child) in children.iter().enumerate() {
+            if keeps_it(&state, index, *child) || (!is_kept && has_written(index)) {
+                state.remove(*child, range);
+                state.note_unflushed(*child);
+            } else {
+                state.add(*child, range, true);
+            }
+        }
+        self.settle(&mut state, children.len());
     }
 
-    /// Ends a flush; `flushed` has the indices of the children that succeeded. Returns whether each write of `flush` is now
-    /// durable on `threshold` children, or on all children that have it.
+    /// Records that `child` was given a copy of the range, from data that was read from the `sources` after the epoch `began`. No
+    /// write has overlapped the copy. Returns false and records nothing if the child or a source may have lost the data meanwhile.
+    pub(super) fn note_copy(
+        &self,
+        children: &[Child],
+        child: Child,
+        range: ByteRange,
+        began: Epoch,
+        sources: &[usize],
+    ) -> bool {
+        let mut state = self.lock();
+        let is_source_outdated =
+            |section: Section| section.outdated.iter().any(|index| sources.contains(index));
+        if state.has_lost(child, began) || state.missed.sections(children, range).any(is_source_outdated) {
+            return false;
+        }
+        state.written.add(range);
+        state.remove(child, range);
+        state.note_unflushed(child);
+        self.settle(&mut state, children.len());
+        true
+    }
+
+    /// Records that the node was resized to `length` bytes.
+    pub(super) fn note_resize(&self, length: i64) {
+        let mut state = self.lock();
+        state.written.truncate(length);
+        state.flushing.truncate(length);
+    }
+
+    /// Begins a flush of all children.
+    pub(super) fn begin_flush(&self) -> ToFlush {
+        let mut state = self.lock();
+        let State { written, flushing, .. } = &mut *state;
+        if flushing.is_empty() {
+            mem::swap(written, flushing);
+        } else {
+            written.ranges().for_each(|range| flushing.add(range));
+        }
+        written.clear();
+        state.since_flush.clear();
+        state.last_flush = state.last_flush.wrapping_add(1);
+        ToFlush { number: state.last_flush, unflushed: state.unflushed.clone() }
+    }
+
+    /// Ends a flush; `has_flushed` gets an index of `children`. Returns whether `threshold` children have succeeded, and each write
+    /// of `flush` is now durable on as many, or on all children that have it.
     pub(super) fn end_flush(
         &self,
         flush: &ToFlush,
         children: &[Child],
-        flushed: &[usize],
+        has_flushed: impl Fn(usize) -> bool,
         threshold: usize,
     ) -> bool {
-        if !is_durable(&flush.unflushed, children, flushed, threshold) {
-            return false;
+        if !flush.unflushed.is_empty() || !(0..children.len()).all(&has_flushed) {
+            let flushed: Vec<usize> = (0..children.len()).filter(|index| has_flushed(*index)).collect();
+            for (_, child) in children.iter().enumerate().filter(|(index, _)| !has_flushed(*index)) {
+                self.note_loss(children, *child, &flushed, true);
+            }
+            if flushed.len() < threshold || !is_durable(&flush.unflushed, children, &flushed, threshold) {
+                return false;
+            }
         }
         let mut state = self.lock();
         // The block layer runs one flush of a node at a time. If a later flush has begun nevertheless, leave the record to that
         // flush.
         if state.last_flush == flush.number {
             state.unflushed = state.since_flush.clone();
+            state.flushing.clear();
         }
         true
+    }
+
+    /// Records that a flush of `child` has failed: it lacks all unflushed writes that one of the `good` children has. `are_flushed`
+    /// tells whether these children have just completed the flush that [`Missed::begin_flush`] began.
+    // DIVERGES: a child whose flush has failed counts as having missed all writes since its last good flush; the C driver goes on
+    // reading from it.
+    pub(super) fn note_loss(&self, children: &[Child], child: Child, good: &[usize], are_flushed: bool) {
+        let mut state = self.lock();
+        let epoch = Epoch(self.epoch.fetch_add(1, Ordering::AcqRel).saturating_add(1));
+        let was_recorded = state.losses.iter().any(|loss| loss.child == child && loss.is_recorded);
+        state.losses.retain(|loss| loss.child != child);
+        state.losses.push(Loss { child, epoch, is_recorded: was_recorded || !good.is_empty() });
+        if was_recorded {
+            return;
+        }
+        let earlier = state.flushing.ranges().map(|range| (range, !are_flushed));
+        let lost: Vec<(ByteRange, bool)> =
+            earlier.chain(state.written.ranges().map(|range| (range, true))).collect();
+        for (range, needs_flush) in lost {
+            state.add_where_redundant(children, child, good, range, needs_flush);
+        }
+        self.settle(&mut state, children.len());
     }
 
     /// Records that a new image of this child is a copy of the whole node, if the child gets it before the next request.
@@ -211,6 +344,7 @@ impl Missed {
     pub(super) fn forget(&self, child: Child, others: &[Child], range: ByteRange) {
         let mut state = self.lock();
         state.remove(child, ByteRange::ALL);
+        state.losses.retain(|loss| loss.child != child);
         // The data of a single remaining child defines the node's data. A child that is added later is a copy of that data.
         if let [only] = others {
             state.remove(*only, range.truncate(only.known_length()));
@@ -245,12 +379,23 @@ impl Missed {
     /// Locks the state, and marks children as in sync whose image was replaced by a copy of the node.
     fn lock(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if state.images.is_empty() {
+            return state;
+        }
         let copy = |image: &mut ChildImage| image.was_replaced_by_copy().then_some(image.child);
         let copies: Vec<Child> = state.images.iter_mut().filter_map(copy).collect();
         for child in copies {
             state.remove(child, ByteRange::ALL);
         }
         state
+    }
+
+    /// Ends a change of the records of a node with `count` children.
+    fn settle(&self, state: &mut State, count: usize) {
+        state.missed.limit_memory(count);
+        state.unflushed.limit_memory(count);
+        state.since_flush.limit_memory(count);
+        self.publish(state);
     }
 
     /// Updates `first`, which requests read without the mutex. The caller holds the mutex.

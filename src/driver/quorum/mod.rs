@@ -26,6 +26,7 @@ mod slow_zeroes;
 mod state;
 mod status;
 mod watch;
+mod written;
 
 pub use children::{Children, Removed};
 pub use error::Error;

@@ -166,11 +166,11 @@ impl Quorum {
         // Errors are ignored: the next read finds the difference again.
         let repair = Job { op: Op::Copy { from: WINNER, flags: 0 }, range, event: None };
         let operations = &mut answers.operations;
+        let began = self.missed.epoch();
         let _attempt = self.run(rq, operations, repair, 0, |index| bad.contains(&index)).await;
         let repaired = bad.iter().filter(|index| operations.result(**index).is_ok());
-        let repaired = repaired.filter_map(|index| Some((*children.get(*index)?, true)));
-        if !self.missed.is_empty() {
-            self.missed.note(children, range, repaired);
+        for child in repaired.filter_map(|index| children.get(*index)) {
+            self.missed.note_copy(children, *child, range, began, &[]);
         }
     }
 

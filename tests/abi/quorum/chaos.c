@@ -332,7 +332,7 @@ static void fall_ill(void)
             disk_fail(member->disk, kinds[j].op, member->fails[kinds[j].op] ? kinds[j].error : 0);
         }
         disk_fail(member->disk, QBR_CHILD_WRITE_ZEROES, member->fails[QBR_CHILD_WRITE] ? ENOSPC : 0);
-        member->is_whole &= !member->fails[QBR_CHILD_WRITE];
+        member->is_whole &= !member->fails[QBR_CHILD_WRITE] && !member->fails[QBR_CHILD_FLUSH];
     }
 }
 
@@ -395,7 +395,7 @@ static void add_one(void)
         member->disk->length = t.length * SECTOR;
         member->disk->image++;
     }
-    member->is_whole = !member->is_lost && !member->fails[QBR_CHILD_WRITE];
+    member->is_whole = !member->is_lost && !member->fails[QBR_CHILD_WRITE] && !member->fails[QBR_CHILD_FLUSH];
     qiov_copy_out(qiov, member->disk->content);
     qiov_free(qiov);
 }

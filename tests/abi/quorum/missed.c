@@ -460,6 +460,74 @@ TEST(flush_covers_earlier_writes_although_another_is_missed_meanwhile)
     qiov_free(news);
 }
 
+/* The first child loses all that was written to it. */
+static void lose_writes(struct voters *voters)
+{
+    int64_t at;
+
+    for (at = 0; at < LENGTH; at++) {
+        voters->disk[0]->content[at] = disk_byte(at);
+    }
+}
+
+TEST(child_whose_flush_has_failed_is_not_read_where_it_may_have_lost_data)
+{
+    QEMUIOVector *qiov = qiov_flat(BYTES);
+    struct voters voters;
+
+    voters_open(&voters, 2, LENGTH, "vote-threshold=#1,read-pattern=fifo");
+    CHECK_INT(quorum_write_news(&voters.bs, 4 * BYTES, BYTES), 0);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    CHECK_INT(quorum_write_news(&voters.bs, BYTES, BYTES), 0);
+    lose_writes(&voters);
+    disk_fail_some(voters.disk[0], QBR_CHILD_FLUSH, 0, 1, EIO);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    check_news(&voters);
+    /* What its last good flush has covered is read there. */
+    disk_lose(voters.disk[1]);
+    CHECK_INT(quorum_read(&voters.bs, 4 * BYTES, qiov), 0);
+    end(&voters);
+    qiov_free(qiov);
+}
+
+TEST(writes_stay_unflushed_while_the_flushes_of_all_children_fail)
+{
+    struct voters voters;
+
+    voters_open(&voters, 2, LENGTH, "vote-threshold=#1,read-pattern=fifo");
+    CHECK_INT(quorum_write_news(&voters.bs, BYTES, BYTES), 0);
+    disk_fail_some(voters.disk[0], QBR_CHILD_FLUSH, 0, 2, EIO);
+    disk_fail_some(voters.disk[1], QBR_CHILD_FLUSH, 0, 1, EIO);
+    CHECK_INT(quorum_flush(&voters.bs), -EIO);
+    check_news(&voters);
+    lose_writes(&voters);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    check_news(&voters);
+    end(&voters);
+}
+
+TEST(write_in_flight_during_a_failed_flush_counts_as_missed)
+{
+    QEMUIOVector *news = qiov_of_news(BYTES);
+    struct quorum_request *write;
+    struct voters voters;
+
+    voters_open(&voters, 2, LENGTH, "vote-threshold=#1,read-pattern=fifo");
+    disk_mode(voters.disk[1], QBR_CHILD_WRITE, DISK_WHEN_RELEASED);
+    write = quorum_start(loop_default(), (struct quorum_request) {
+        .op = Q_WRITE, .bs = &voters.bs, .offset = BYTES, .bytes = BYTES, .qiov = news });
+    disk_wait_held(voters.disk[1], QBR_CHILD_WRITE, 1);
+    disk_wait_ended(voters.disk[0], QBR_CHILD_WRITE, 1);
+    lose_writes(&voters);
+    disk_fail_some(voters.disk[0], QBR_CHILD_FLUSH, 0, 1, EIO);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    disk_release(voters.disk[1], QBR_CHILD_WRITE);
+    CHECK_INT(quorum_finish(write), 0);
+    check_news(&voters);
+    end(&voters);
+    qiov_free(news);
+}
+
 /* --- Votes on each sector ------------------------------------------------------------------------------------------------- */
 
 TEST(children_that_are_wrong_in_different_sectors_spoil_no_read)
