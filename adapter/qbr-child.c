@@ -101,6 +101,11 @@ bool qbr_host_bs_is_inactive(BlockDriverState *bs)
     return bs->open_flags & BDRV_O_INACTIVE;
 }
 
+bool qbr_host_bs_is_writable(BlockDriverState *bs)
+{
+    return (bs->open_flags & (BDRV_O_INACTIVE | BDRV_O_RDWR)) == BDRV_O_RDWR;
+}
+
 const char *qbr_host_child_name(BdrvChild *child)
 {
     return child->name;
@@ -131,6 +136,11 @@ void qbr_host_child_flags(BdrvChild *child, QbrFlags *flags)
 bool qbr_host_child_may_be_written(BdrvChild *child)
 {
     return child->perm & BLK_PERM_WRITE;
+}
+
+bool qbr_host_child_may_grow(BdrvChild *child)
+{
+    return child->perm & BLK_PERM_RESIZE;
 }
 
 bool qbr_host_child_unmaps(BdrvChild *child)

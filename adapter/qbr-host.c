@@ -95,6 +95,19 @@ bool qbr_host_bs_is_draining(BlockDriverState *bs)
     return qatomic_read(&bs->quiesce_counter) > 0;
 }
 
+void qbr_host_bs_drained_begin(BlockDriverState *bs)
+{
+    /* The event loop may take the node's last parent away. */
+    bdrv_ref(bs);
+    bdrv_drained_begin(bs);
+}
+
+void qbr_host_bs_drained_end(BlockDriverState *bs)
+{
+    bdrv_drained_end(bs);
+    bdrv_unref(bs);
+}
+
 void **qbr_host_reopen_state(BDRVReopenState *state)
 {
     return &state->opaque;

@@ -34,7 +34,7 @@ typedef struct QemuOpts QemuOpts;
 typedef struct ReplicationState ReplicationState;
 
 /* Raised whenever a declaration below changes; an adapter and an archive with different numbers do not register. */
-#define QBR_HOST_VERSION 20u
+#define QBR_HOST_VERSION 21u
 
 /* Modules and built-in drivers alike keep these services to themselves. */
 #ifndef QBR_HOST_API
@@ -84,6 +84,8 @@ QBR_HOST_API uint32_t qbr_host_bs_alignment(BlockDriverState *bs);
 
 /* Whether a node leaves its image to somebody else, as the source of a migration does when that is over. It may not write then. */
 QBR_HOST_API bool qbr_host_bs_is_inactive(BlockDriverState *bs);
+/* Whether the node is open for writing, and active. */
+QBR_HOST_API bool qbr_host_bs_is_writable(BlockDriverState *bs);
 
 /* Whether a drain of the node, or of a node above it, has begun and not ended. Only in a request of the node. */
 QBR_HOST_API bool qbr_host_bs_is_draining(BlockDriverState *bs);
@@ -168,6 +170,8 @@ QBR_HOST_API const void *qbr_host_child_image(BdrvChild *child);
 QBR_HOST_API void qbr_host_child_flags(BdrvChild *child, QbrFlags *flags);
 /* Whether the node has permission to write to the child now. Any thread. */
 QBR_HOST_API bool qbr_host_child_may_be_written(BdrvChild *child);
+/* Whether the node has permission to resize the child now, and so to write beyond its end. Any thread. */
+QBR_HOST_API bool qbr_host_child_may_grow(BdrvChild *child);
 /* Whether zeroes written with BDRV_REQ_MAY_UNMAP give space back all the way down (discard=unmap). With the graph locked. */
 QBR_HOST_API bool qbr_host_child_unmaps(BdrvChild *child);
 /* What ranges have to be multiples of, in bytes and at least 1, so that the child's node writes zeroes there quickly if it can. */
@@ -259,12 +263,20 @@ typedef struct QbrQuorumNode QbrQuorumNode;
 
 /*
  * Registers a quorum node that is being opened; never NULL. Until qbr_host_quorum_unregister(), QEMU's replication core calls
- * qbr_quorum_start_replication() and its relatives. Main loop.
+ * qbr_quorum_start_replication() and its relatives, and the QOM object /quorum/NODE calls qbr_quorum_query() and
+ * qbr_quorum_request_resync(). Main loop.
  */
 QBR_HOST_API QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs);
 QBR_HOST_API void qbr_host_quorum_unregister(QbrQuorumNode *node);
 /* Has the main loop call qbr_quorum_watch() once, in @delay_ms milliseconds at the latest, also during a drain. Any thread. */
 QBR_HOST_API void qbr_host_quorum_schedule_watch(QbrQuorumNode *node, uint32_t delay_ms);
+/*
+ * Has the main loop call qbr_quorum_co_prepare_resync() once, in @delay_ms milliseconds, or after a drain that is under way then. Any
+ * thread.
+ */
+QBR_HOST_API void qbr_host_quorum_schedule_resync(QbrQuorumNode *node, uint32_t delay_ms);
+/* Asks .bdrv_child_perm for each child again. 0, or -errno with *errp set. Only in qbr_quorum_co_prepare_resync(). */
+QBR_HOST_API int qbr_host_quorum_refresh_perms(QbrQuorumNode *node, Error **errp);
 /* Whether a drain of the node itself has begun and not ended. Any thread. */
 QBR_HOST_API bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node);
 /*
@@ -273,6 +285,20 @@ QBR_HOST_API bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node);
  */
 QBR_HOST_API void qbr_host_quorum_hold(QbrQuorumNode *node);
 QBR_HOST_API void qbr_host_quorum_release(QbrQuorumNode *node);
+
+/* What the monitor shows of one child. */
+typedef struct QbrChildReport {
+    const char *name;
+    const char *node;
+    const char *state;
+    int64_t missing_bytes;
+    int64_t copied_bytes;
+    /* -errno if the child has failed, else 0. */
+    int error;
+} QbrChildReport;
+/* Appends a report to the @list that qbr_quorum_query() has got. */
+QBR_HOST_API void qbr_host_quorum_report_child(void *list, const QbrChildReport *report);
+
 /* Whether the child's node, or a node below it, is a replication node. With the graph locked. */
 QBR_HOST_API bool qbr_host_child_is_replication(BdrvChild *child);
 /* Whether the child's data is reached through anything but files and devices of this host. Main loop. */
@@ -301,8 +327,6 @@ QBR_HOST_API void qbr_host_quorum_failure(BlockDriverState *bs, int64_t sector, 
 #define QBR_REPLICATION_PRIMARY 0u
 #define QBR_REPLICATION_SECONDARY 1u
 
-/* Whether the node is open for writing, and active. */
-QBR_HOST_API bool qbr_host_bs_is_writable(BlockDriverState *bs);
 /* Opens the node that @options describe under "file" as the one that @bs filters. NULL with *errp set. Main loop. */
 QBR_HOST_API BdrvChild *qbr_host_filtered_open(BlockDriverState *bs, QDict *options, Error **errp);
 

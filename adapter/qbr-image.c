@@ -35,19 +35,6 @@ ImageInfoSpecific *qbr_host_rbd_info(uint32_t encryption)
     return info;
 }
 
-void qbr_host_bs_drained_begin(BlockDriverState *bs)
-{
-    /* The event loop may take the node's last parent away. */
-    bdrv_ref(bs);
-    bdrv_drained_begin(bs);
-}
-
-void qbr_host_bs_drained_end(BlockDriverState *bs)
-{
-    bdrv_drained_end(bs);
-    bdrv_unref(bs);
-}
-
 const char *qbr_host_snapshot_name(const QEMUSnapshotInfo *info)
 {
     return info->name;

@@ -8,19 +8,30 @@
 #include "block/replication.h"
 #include "qapi/error.h"
 #include "qapi/qapi-commands-yank.h"
+#include "qapi/visitor.h"
 #include "qemu/coroutine.h"
+#include "qemu/error-report.h"
 #include "qemu/main-loop.h"
 #include "qemu/timer.h"
+#include "qom/object.h"
 
 #include "qbr-compat.h"
 #include "qbr-host.h"
 #include "qemu-block-rs.h"
 
+/* How often a resync looks whether a drain has ended. */
+#define QBR_DRAIN_POLL_MS 100
+
 struct QbrQuorumNode {
+    /* NULL once the node is unregistered. */
     BlockDriverState *bs;
+    Object *object;
+    /* The registration, and a resync that waits for the lock of the graph. Main loop only. */
+    unsigned references;
     ReplicationState *replication;
     /* Timers run in the main loop, so they don't race with a close or with a move to another event loop. */
     QEMUTimer *watch_timer;
+    QEMUTimer *resync_timer;
 };
 
 /* --- The replication core ------------------------------------------------------------------------------------------------- */
@@ -77,6 +88,149 @@ void qbr_host_quorum_schedule_watch(QbrQuorumNode *node, uint32_t delay_ms)
     qbr_timer_schedule(node->watch_timer, delay_ms);
 }
 
+/* --- Resync --------------------------------------------------------------------------------------------------------------- */
+
+static void qbr_node_unref(QbrQuorumNode *node)
+{
+    if (--node->references == 0) {
+        g_free(node);
+    }
+}
+
+static void coroutine_fn qbr_resync_entry(void *opaque)
+{
+    QbrQuorumNode *node = opaque;
+    BlockDriverState *bs;
+
+    /* The lock comes first: whoever holds it for writing may drain or close the node, and would wait for a request in flight. */
+    bdrv_graph_co_rdlock();
+    bs = node->bs;
+    if (bs && qbr_host_quorum_is_quiesced(node)) {
+        qbr_timer_schedule(node->resync_timer, QBR_DRAIN_POLL_MS);
+        bs = NULL;
+    }
+    qbr_node_unref(node);
+    if (!bs) {
+        bdrv_graph_co_rdunlock();
+        return;
+    }
+    bdrv_inc_in_flight(bs);
+    if (qbr_quorum_co_prepare_resync(bs)) {
+        aio_co_reschedule_self(bdrv_get_aio_context(bs));
+        qbr_quorum_co_resync(bs);
+    }
+    bdrv_graph_co_rdunlock();
+    bdrv_dec_in_flight(bs);
+}
+
+static void qbr_resync_timer_cb(void *opaque)
+{
+    QbrQuorumNode *node = opaque;
+
+    node->references++;
+    qemu_aio_coroutine_enter(qemu_get_aio_context(), qemu_coroutine_create(qbr_resync_entry, node));
+}
+
+void qbr_host_quorum_schedule_resync(QbrQuorumNode *node, uint32_t delay_ms)
+{
+    qbr_timer_schedule(node->resync_timer, delay_ms);
+}
+
+typedef struct QbrRefresh {
+    BlockDriverState *bs;
+    Coroutine *co;
+    Error **errp;
+    int ret;
+} QbrRefresh;
+
+static void qbr_refresh_perms_bh(void *opaque)
+{
+    QbrRefresh *refresh = opaque;
+    BdrvChild *child;
+
+    bdrv_graph_rdlock_main_loop();
+    QLIST_FOREACH(child, &refresh->bs->children, next) {
+        int ret = bdrv_child_refresh_perms(refresh->bs, child, refresh->ret ? NULL : refresh->errp);
+
+        refresh->ret = refresh->ret ?: ret;
+    }
+    bdrv_graph_rdunlock_main_loop();
+    aio_co_wake(refresh->co);
+}
+
+int coroutine_fn qbr_host_quorum_refresh_perms(QbrQuorumNode *node, Error **errp)
+{
+    QbrRefresh refresh = { .bs = node->bs, .co = qemu_coroutine_self(), .errp = errp };
+
+    /* Permissions don't change in coroutines. */
+    aio_bh_schedule_oneshot(qemu_get_aio_context(), qbr_refresh_perms_bh, &refresh);
+    qemu_coroutine_yield();
+    return refresh.ret;
+}
+
+/* --- The QOM object ------------------------------------------------------------------------------------------------------- */
+
+void qbr_host_quorum_report_child(void *list, const QbrChildReport *report)
+{
+    QDict *entry = qdict_new();
+
+    qdict_put_str(entry, "child", report->name);
+    qdict_put_str(entry, "node-name", report->node);
+    qdict_put_str(entry, "state", report->state);
+    qdict_put_int(entry, "missing-bytes", report->missing_bytes);
+    qdict_put_int(entry, "copied-bytes", report->copied_bytes);
+    if (report->error) {
+        qdict_put_str(entry, "error", strerror(-report->error));
+    }
+    qlist_append((QList *) list, entry);
+}
+
+static void qbr_get_children(Object *object, Visitor *visitor, const char *name, void *opaque, Error **errp)
+{
+    ERRP_GUARD();
+    QList *list = qlist_new();
+    QObject *value = QOBJECT(list);
+
+    bdrv_graph_rdlock_main_loop();
+    qbr_quorum_query(opaque, list, errp);
+    bdrv_graph_rdunlock_main_loop();
+    if (!*errp) {
+        visit_type_any(visitor, name, &value, errp);
+    }
+    qobject_unref(list);
+}
+
+static void qbr_set_resync(Object *object, Visitor *visitor, const char *name, void *opaque, Error **errp)
+{
+    g_autofree char *child = NULL;
+
+    if (visit_type_str(visitor, name, &child, errp)) {
+        bdrv_graph_rdlock_main_loop();
+        qbr_quorum_request_resync(opaque, child, errp);
+        bdrv_graph_rdunlock_main_loop();
+    }
+}
+
+/* Creates /quorum/NODE. The caller owns a reference. */
+static Object *qbr_object_new(BlockDriverState *bs)
+{
+    Object *folder = object_resolve_path_component(object_get_root(), "quorum");
+    Object *object = object_new("container");
+
+    if (!folder) {
+        folder = object_new("container");
+        object_property_add_child(object_get_root(), "quorum", folder);
+        object_unref(folder);
+    }
+    object_property_add(object, "children", "any", qbr_get_children, NULL, NULL, bs);
+    object_property_add(object, "resync", "str", NULL, qbr_set_resync, NULL, bs);
+    /* That fails for a node called "type", which every object has as a property. Such a node works without its object. */
+    if (!object_property_try_add_child(folder, bs->node_name, object, NULL)) {
+        warn_report("quorum node '%s' has no object in /quorum, as that name is taken there", bs->node_name);
+    }
+    return object;
+}
+
 /* --- Operations that outlive their request -------------------------------------------------------------------------------- */
 
 bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node)
@@ -109,8 +263,11 @@ QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs)
     QbrQuorumNode *node = g_new0(QbrQuorumNode, 1);
 
     node->bs = bs;
+    node->references = 1;
+    node->object = qbr_object_new(bs);
     node->replication = replication_new(bs, &qbr_colo_ops);
     node->watch_timer = qbr_timer_new(qbr_watch_timer_cb, node);
+    node->resync_timer = qbr_timer_new(qbr_resync_timer_cb, node);
     return node;
 }
 
@@ -118,7 +275,11 @@ void qbr_host_quorum_unregister(QbrQuorumNode *node)
 {
     replication_remove(node->replication);
     timer_free(node->watch_timer);
-    g_free(node);
+    timer_free(node->resync_timer);
+    object_unparent(node->object);
+    object_unref(node->object);
+    node->bs = NULL;
+    qbr_node_unref(node);
 }
 
 /* --- What is below a child ------------------------------------------------------------------------------------------------ */

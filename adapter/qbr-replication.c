@@ -76,11 +76,6 @@ void qbr_host_replication_remove(ReplicationState *state)
 
 /* --- The node ------------------------------------------------------------------------------------------------------------- */
 
-bool qbr_host_bs_is_writable(BlockDriverState *bs)
-{
-    return (bs->open_flags & (BDRV_O_INACTIVE | BDRV_O_RDWR)) == BDRV_O_RDWR;
-}
-
 BdrvChild *qbr_host_filtered_open(BlockDriverState *bs, QDict *options, Error **errp)
 {
     return bdrv_open_file_child(NULL, options, "file", bs, errp) < 0 ? NULL : bs->file;

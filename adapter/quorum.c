@@ -38,6 +38,7 @@ static BlockDriver qbr_quorum = {
     .bdrv_co_pdiscard = qbr_quorum_co_pdiscard,
     .bdrv_co_flush = qbr_quorum_co_flush,
     .bdrv_co_block_status = QBR_CO_BLOCK_STATUS(quorum),
+    .bdrv_inactivate = qbr_quorum_inactivate,
     .bdrv_add_child = QBR_ADD_CHILD(quorum),
     .bdrv_del_child = QBR_DEL_CHILD(quorum),
     .bdrv_child_perm = qbr_quorum_child_perm,

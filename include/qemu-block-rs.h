@@ -474,6 +474,15 @@ int qbr_quorum_co_block_status(BlockDriverState *bs,
                                BlockDriverState **_file);
 
 /*
+ `.bdrv_inactivate`. Waits for the driver's own operations before another process takes the children over. Main loop, outside of
+ coroutines. 0 or -errno.
+
+ # Safety
+ Pointers as the block layer passes them.
+ */
+int qbr_quorum_inactivate(BlockDriverState *bs);
+
+/*
  `.bdrv_add_child`. Attaches @node as another child. Main loop; no request is in flight. On failure @errp is set.
 
  # Safety
@@ -498,7 +507,7 @@ void qbr_quorum_del_child(BlockDriverState *bs, BdrvChild *child, Error **errp);
  Pointers as the block layer passes them.
  */
 void qbr_quorum_child_perm(BlockDriverState *bs,
-                           BdrvChild *_child,
+                           BdrvChild *child,
                            unsigned int _role,
                            BlockReopenQueue *_queue,
                            uint64_t perm,
@@ -550,6 +559,43 @@ void qbr_quorum_stop_replication(BlockDriverState *bs);
  `bs` is NULL or a quorum node.
  */
 void qbr_quorum_watch(BlockDriverState *bs);
+
+/*
+ The timer of `qbr_host_quorum_schedule_resync()` has expired, and the node is not drained. In a coroutine of the main loop that
+ counts as a request of the node. Returns whether `qbr_quorum_co_resync()` has to follow in the same request.
+
+ # Safety
+ `bs` is NULL or a quorum node.
+ */
+bool qbr_quorum_co_prepare_resync(BlockDriverState *bs);
+
+/*
+ Copies data to stale children for a moment, or until a drain begins. In a coroutine of the node's event loop.
+
+ # Safety
+ `bs` is NULL or a quorum node.
+ */
+void qbr_quorum_co_resync(BlockDriverState *bs);
+
+/*
+ Calls `qbr_host_quorum_report_child()` with @list for each child. Main loop. On failure @errp is set.
+
+ # Safety
+ `bs` is NULL or a quorum node, and `errp` is NULL or points to an error that is not set.
+ */
+void qbr_quorum_query(BlockDriverState *bs,
+                      void *list,
+                      Error **errp);
+
+/*
+ Has the resync overwrite all of the child, or the child's node, called @name. Main loop. On failure @errp is set.
+
+ # Safety
+ `bs` is NULL or a quorum node, `name` is NULL or a string, and `errp` is NULL or points to an error that is not set.
+ */
+void qbr_quorum_request_resync(BlockDriverState *bs,
+                               const char *name,
+                               Error **errp);
 
 /*
  `.bdrv_parse_filename`. Parses @filename into @options. On failure @options are unchanged and @errp is set. Main loop.

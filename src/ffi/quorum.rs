@@ -4,7 +4,7 @@
 //! Exports of the quorum driver: the callbacks of `struct BlockDriver`, in their order there, and then those of
 //! `qbr_host_quorum_register()`.
 
-use std::ffi::{c_char, c_int, c_uint, CStr};
+use std::ffi::{c_char, c_int, c_uint, c_void, CStr};
 use std::ptr::NonNull;
 
 use super::arg;
@@ -12,7 +12,7 @@ use super::guard::{self, Explain};
 use super::out;
 use crate::abi::{BlockReopenQueue, QBR_BLOCK_DATA, QBR_BLOCK_ZERO};
 use crate::driver::quorum::{permissions, Error as QuorumError, Options, Quorum, Settings};
-use crate::errno::ToErrno;
+use crate::errno::{Errno, ToErrno};
 use crate::host::graph::{gather_children_options, Child, NewLength, Permissions};
 use crate::host::options::{array_entries, take_from_qdict};
 use crate::host::qemu::Bs;
@@ -301,6 +301,21 @@ pub unsafe extern "C" fn qbr_quorum_co_block_status(
     unsafe { guard::request(c"qbr_quorum_co_block_status", bs, body) }
 }
 
+/// `.bdrv_inactivate`. Waits for the driver's own operations before another process takes the children over. Main loop, outside of
+/// coroutines. 0 or -errno.
+///
+/// # Safety
+/// Pointers as the block layer passes them.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_quorum_inactivate(bs: *mut BlockDriverState) -> c_int {
+    let body = |bs: Bs, quorum: &Quorum| {
+        quorum.inactivate(bs);
+        0
+    };
+    // SAFETY: the block layer passes a valid node.
+    unsafe { guard::query(c"qbr_quorum_inactivate", bs, Errno::to_ret, body) }
+}
+
 /// `.bdrv_add_child`. Attaches @node as another child. Main loop; no request is in flight. On failure @errp is set.
 ///
 /// # Safety
@@ -369,7 +384,7 @@ pub unsafe extern "C" fn qbr_quorum_del_child(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_quorum_child_perm(
     bs: *mut BlockDriverState,
-    _child: *mut BdrvChild,
+    child: *mut BdrvChild,
     _role: c_uint,
     _queue: *mut BlockReopenQueue,
     perm: u64,
@@ -378,7 +393,9 @@ pub unsafe extern "C" fn qbr_quorum_child_perm(
     nshared: *mut u64,
 ) {
     let parents = Permissions { wanted: perm, shared };
-    let body = |bs: Bs, quorum: &Quorum| quorum.permissions(bs, parents);
+    // SAFETY: the block layer passes a child of the node, or NULL for one that it is about to attach.
+    let child = NonNull::new(child).map(|child| unsafe { Child::from_raw(child) });
+    let body = |bs: Bs, quorum: &Quorum| quorum.permissions(bs, child, parents);
     // The fallback, for a node that has panicked: it repairs nothing, so it needs no write permission beyond that of its parents.
     // SAFETY: the block layer passes a valid node.
     let own = unsafe { guard::query(c"qbr_quorum_child_perm", bs, |_| permissions(false, parents), body) };
@@ -487,4 +504,70 @@ pub unsafe extern "C" fn qbr_quorum_watch(bs: *mut BlockDriverState) {
     };
     // SAFETY: the caller's promise.
     unsafe { guard::call_with_bs::<Quorum>(c"qbr_quorum_watch", bs, body) }
+}
+
+/// The timer of `qbr_host_quorum_schedule_resync()` has expired, and the node is not drained. In a coroutine of the main loop that
+/// counts as a request of the node. Returns whether `qbr_quorum_co_resync()` has to follow in the same request.
+///
+/// # Safety
+/// `bs` is NULL or a quorum node.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_quorum_co_prepare_resync(bs: *mut BlockDriverState) -> bool {
+    let body = |bs: Bs, quorum: &Quorum| quorum.prepare_resync(bs);
+    // SAFETY: the caller's promise.
+    unsafe { guard::query(c"qbr_quorum_co_prepare_resync", bs, |_| false, body) }
+}
+
+/// Copies data to stale children for a moment, or until a drain begins. In a coroutine of the node's event loop.
+///
+/// # Safety
+/// `bs` is NULL or a quorum node.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_quorum_co_resync(bs: *mut BlockDriverState) {
+    let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, Errno> {
+        // SAFETY: the caller's promise.
+        quorum.resync(rq, unsafe { arg::bs(bs) }?).await;
+        Ok(0)
+    };
+    // SAFETY: the caller's promise.
+    unsafe { guard::request(c"qbr_quorum_co_resync", bs, body) };
+}
+
+/// Calls `qbr_host_quorum_report_child()` with @list for each child. Main loop. On failure @errp is set.
+///
+/// # Safety
+/// `bs` is NULL or a quorum node, and `errp` is NULL or points to an error that is not set.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_quorum_query(
+    bs: *mut BlockDriverState,
+    list: *mut c_void,
+    errp: *mut *mut Error,
+) {
+    let body = |bs: Bs, quorum: &Quorum| {
+        let list = arg::not_null(list)?;
+        for report in quorum.report(bs) {
+            // SAFETY: this is the query that has received the list.
+            unsafe { report.append_to(list) }
+        }
+        Ok(())
+    };
+    // SAFETY: the caller's promise.
+    unsafe { operation(c"qbr_quorum_query", bs, errp, body) }
+}
+
+/// Has the resync overwrite all of the child, or the child's node, called @name. Main loop. On failure @errp is set.
+///
+/// # Safety
+/// `bs` is NULL or a quorum node, `name` is NULL or a string, and `errp` is NULL or points to an error that is not set.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_quorum_request_resync(
+    bs: *mut BlockDriverState,
+    name: *const c_char,
+    errp: *mut *mut Error,
+) {
+    // SAFETY: the caller's promise.
+    let name = unsafe { arg::text(name) };
+    let body = |bs: Bs, quorum: &Quorum| quorum.request_resync(bs, &name?.to_string_lossy());
+    // SAFETY: the caller's promise.
+    unsafe { operation(c"qbr_quorum_request_resync", bs, errp, body) }
 }

@@ -9,8 +9,9 @@ use libc::iovec;
 
 use crate::sys::host::{
     BDRVReopenState, BdrvChild, BlockDriverInfo, BlockDriverState, BlockJob, BlockdevCreateOptions, Error,
-    ImageInfoSpecific, QDict, QEMUIOVector, QEMUSnapshotInfo, QbrBlocker, QbrChildIo, QbrDisks, QbrFlags,
-    QbrLimits, QbrOptionFn, QbrQuorumNode, QbrTask, QbrTurnFn, QemuOpts, ReplicationState,
+    ImageInfoSpecific, QDict, QEMUIOVector, QEMUSnapshotInfo, QbrBlocker, QbrChildIo, QbrChildReport,
+    QbrDisks, QbrFlags, QbrLimits, QbrOptionFn, QbrQuorumNode, QbrTask, QbrTurnFn, QemuOpts,
+    ReplicationState,
 };
 
 macro_rules! absent {
@@ -86,6 +87,10 @@ absent! {
     qbr_host_quorum_release(node: *mut QbrQuorumNode);
     qbr_host_child_is_remote(child: *mut BdrvChild) -> bool;
     qbr_host_child_yank(child: *mut BdrvChild) -> bool;
+    qbr_host_quorum_schedule_resync(node: *mut QbrQuorumNode, delay_ms: u32);
+    qbr_host_quorum_refresh_perms(node: *mut QbrQuorumNode, errp: *mut *mut Error) -> c_int;
+    qbr_host_quorum_report_child(list: *mut c_void, report: *const QbrChildReport);
+    qbr_host_child_may_grow(child: *mut BdrvChild) -> bool;
     qbr_host_bs_is_writable(bs: *mut BlockDriverState) -> bool;
     qbr_host_filtered_open(bs: *mut BlockDriverState, options: *mut QDict, errp: *mut *mut Error) -> *mut BdrvChild;
     qbr_host_replication_new(bs: *mut BlockDriverState) -> *mut ReplicationState;

@@ -107,6 +107,13 @@ impl Bs {
         unsafe { raw::qbr_host_bs_is_inactive(self.0.as_ptr()) }
     }
 
+    /// Whether the node is open for writing, and active.
+    #[must_use]
+    pub fn is_writable(self) -> bool {
+        // SAFETY: valid by the constructor's contract.
+        unsafe { raw::qbr_host_bs_is_writable(self.as_raw()) }
+    }
+
     /// Whether a drain of the node, or of a node above it, waits for the node's requests. Only in a request.
     #[must_use]
     pub fn is_draining(self) -> bool {

@@ -55,13 +55,21 @@ pub enum Error {
     },
     /// A start of COLO with a secondary that lacks writes; the text names the child.
     #[error(
-        "Block replication can't start as primary: the secondary has missed writes: {0}; remove that child from the quorum, \
-         copy the disk to the secondary, and add the child again"
+        "Block replication can't start as primary: the secondary has missed writes: {0}; wait for its resync, or remove that child from \
+         the quorum, copy the disk to the secondary, and add the child again"
     )]
     StartWithMissedWrites(String),
     /// A checkpoint of COLO with a secondary that lacks writes; the text names the child and the cause.
     #[error("Block replication can't make a checkpoint, as the secondary has missed writes: {0}")]
     CheckpointWithMissedWrites(String),
+    /// The operator asks for a resync that is not possible.
+    #[error("Cannot resync '{child}': {reason}")]
+    Resync {
+        /// The name that the operator has given.
+        child: String,
+        /// Why not.
+        reason: &'static str,
+    },
     /// A plain error number.
     #[error("{0}")]
     Errno(Errno),
@@ -82,6 +90,7 @@ impl ToErrno for Error {
             | Self::TooShort { .. }
             | Self::TooManyChildren
             | Self::TooFewChildren(_)
+            | Self::Resync { .. }
             | Self::NoSuchChild => Errno::EINVAL,
             Self::StartWithMissedWrites(_) | Self::CheckpointWithMissedWrites(_) => Errno::EIO,
             Self::NoDirectory => Errno::ENOTSUP,

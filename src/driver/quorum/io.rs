@@ -219,6 +219,7 @@ impl Quorum {
         for (index, member) in self.members().iter().enumerate() {
             if let Err(errno) = operations.result(index) {
                 member.set_error(Some(errno));
+                self.wake_resync();
             }
         }
     }

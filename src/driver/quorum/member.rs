@@ -3,8 +3,8 @@
 
 //! What a node knows about the health and the role of one child. The ranges that a child lacks are in `missed.rs`.
 
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicUsize, Ordering};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::errno::Errno;
 use crate::host::graph::Child;
@@ -13,8 +13,7 @@ use crate::host::graph::Child;
 #[derive(Debug)]
 pub(super) struct Member {
     pub(super) child: Child,
-    /// The errno of the child's last failed change or flush; 0 if the child has worked since.
-    error: AtomicI32,
+    history: Mutex<History>,
     /// Whether COLO has started with this child as a secondary's disk. It stays set after a stop.
     is_secondary: AtomicBool,
     /// The number of the child's operations that have timed out, and are still in flight.
@@ -24,6 +23,29 @@ pub(super) struct Member {
     /// Whether the driver has ended the child's NBD connection.
     pub(super) is_yanked: AtomicBool,
 }
+
+/// A child's failures, and the progress of its resync.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    /// The errno of the last failed change or flush; `None` if the resync has found the child working since.
+    error: Option<Errno>,
+    /// The number of failures so far.
+    failures: u64,
+    /// The offset at which the resync goes on.
+    pub(super) cursor: i64,
+    /// How many bytes all resyncs have written to the child.
+    pub(super) copied: i64,
+    /// Whether the resync has written to the child since it last flushed the child.
+    pub(super) needs_flush: bool,
+    /// Whether a warning has said that the child is not in sync.
+    pub(super) is_reported: bool,
+    /// Whether a warning has said that this resync finds no data to copy.
+    pub(super) is_stall_reported: bool,
+}
+
+/// Identifies one failure of a child.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Failure(u64);
 
 /// An operation that has timed out. Its child is silent until this is dropped, which must not happen before the operation ends.
 #[derive(Debug)]
@@ -40,7 +62,7 @@ impl Member {
     pub(super) fn new(child: Child) -> Self {
         Self {
             child,
-            error: AtomicI32::new(0),
+            history: Mutex::default(),
             is_secondary: AtomicBool::new(false),
             overdue: Arc::default(),
             is_remote: AtomicBool::new(child.is_remote()),
@@ -55,13 +77,32 @@ impl Member {
 
     /// Why the child counts as failed; `None` if it works.
     pub(super) fn error(&self) -> Option<Errno> {
-        let code = self.error.load(Ordering::Acquire);
-        (code != 0).then(|| Errno::from_code(code))
+        self.history().error
     }
 
     /// Records that a change or a flush has failed, or with `None` that the child works again.
     pub(super) fn set_error(&self, error: Option<Errno>) {
-        self.error.store(error.map_or(0, Errno::code), Ordering::Release);
+        let mut history = self.history();
+        (history.error, history.failures) = (error, history.failures.wrapping_add(1));
+    }
+
+    /// The failure that [`Member::error`] tells of.
+    pub(super) fn failure(&self) -> Option<Failure> {
+        let history = self.history();
+        history.error.map(|_| Failure(history.failures))
+    }
+
+    /// Records that the child works again, unless it has failed again since `failure`.
+    pub(super) fn recover(&self, failure: Option<Failure>) {
+        let mut history = self.history();
+        if failure.is_some_and(|failure| failure.0 == history.failures) {
+            history.error = None;
+        }
+    }
+
+    /// Locks the history. No other lock is taken meanwhile.
+    pub(super) fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether COLO has started with this child as a secondary's disk.

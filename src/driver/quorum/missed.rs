@@ -366,6 +366,39 @@ impl Missed {
             && self.lock().missed.ranges(child).is_some_and(|ranges| ranges.overlaps(range))
     }
 
+    /// How many bytes of the range a child lacks.
+    pub(super) fn lacking_bytes(&self, child: Child, range: ByteRange) -> i64 {
+        self.lock().missed.ranges(child).map_or(0, |ranges| ranges.within(range).map(ByteRange::bytes).sum())
+    }
+
+    /// The first part of the range that `child` lacks, and in which the same `children` are outdated.
+    pub(super) fn first_lacking(
+        &self,
+        children: &[Child],
+        child: Child,
+        range: ByteRange,
+    ) -> Option<ByteRange> {
+        let state = self.lock();
+        let lacking = state.missed.ranges(child)?.within(range).next()?;
+        Some(state.missed.first_section(children, lacking).range)
+    }
+
+    /// Records that `child` lacks the parts of `ranges` in which one of the `good` children is in sync. `good` has indices of
+    /// `children`.
+    pub(super) fn distrust(
+        &self,
+        children: &[Child],
+        child: Child,
+        good: &[usize],
+        ranges: impl Iterator<Item = ByteRange>,
+    ) {
+        let mut state = self.lock();
+        for range in ranges {
+            state.add_where_redundant(children, child, good, range, false);
+        }
+        self.settle(&mut state, children.len());
+    }
+
     /// Splits a range into sections, in each of which the same `children` are outdated.
     pub(super) fn sections(&self, children: &[Child], range: ByteRange) -> Vec<Section> {
         self.lock().missed.sections(children, range).collect()

@@ -1,13 +1,14 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The node's permissions on its children, and the first check of their lengths.
+//! The node's permissions on its children, its inactivation, and the first check of their lengths.
 
 use std::sync::atomic::Ordering;
 
+use super::member::Member;
 use super::state::Quorum;
 use crate::abi::{QBR_PERM_CONSISTENT_READ, QBR_PERM_RESIZE, QBR_PERM_WRITE, QBR_PERM_WRITE_UNCHANGED};
-use crate::host::graph::Permissions;
+use crate::host::graph::{Child, Permissions};
 use crate::host::qemu::{report_warning, Bs};
 
 impl Quorum {
@@ -23,6 +24,7 @@ impl Quorum {
             if !self.note_other_length(*child, length) {
                 continue;
             }
+            self.wake_resync();
             let own = child.known_length();
             report_warning(&format!(
                 "quorum node '{}': {} (node '{}') has {own} bytes, and the quorum has {length}; to make them equal, resize the \
@@ -38,8 +40,58 @@ impl Quorum {
     // DIVERGES: a node that is inactive does not ask for the write permission for repairs; the C driver does, so its children
     // can't become inactive, and a migration fails.
     #[must_use]
-    pub fn permissions(&self, bs: Bs, parents: Permissions) -> Permissions {
-        permissions(self.options.rewrite_corrupted && !bs.is_inactive(), parents)
+    pub fn permissions(&self, bs: Bs, child: Option<Child>, parents: Permissions) -> Permissions {
+        if bs.is_inactive() {
+            return permissions(false, parents);
+        }
+        // QEMU aborts if a permission goes while a write is in flight, and the parents know nothing of these writes.
+        let is_writing =
+            self.is_resyncing.load(Ordering::Relaxed) || self.members().iter().any(Member::is_silent);
+        let kept = child.filter(|_| is_writing).map_or(0, |child| {
+            let write = if child.may_be_written() { QBR_PERM_WRITE } else { 0 };
+            write | if child.may_grow() { QBR_PERM_RESIZE } else { 0 }
+        });
+        if kept & !parents.wanted & QBR_PERM_WRITE != 0 {
+            self.wants_to_write.store(true, Ordering::Relaxed);
+        }
+        if !self.missed.is_empty() {
+            // The node may have become active, or a short child may grow now.
+            self.wake_resync();
+        }
+        let writes = self.options.rewrite_corrupted || self.wants_to_write.load(Ordering::Relaxed);
+        permissions(writes, Permissions { wanted: parents.wanted | kept, ..parents })
+    }
+
+    /// Makes sure that the node may write to its children, also if it has no parent that writes. Returns whether it may. In a
+    /// coroutine of the main loop.
+    pub(super) fn take_write_permission(&self, bs: Bs) -> bool {
+        if self.list().iter().all(|child| child.may_be_written()) {
+            return true;
+        }
+        self.wants_to_write.store(true, Ordering::Relaxed);
+        let Err(error) = self.node.refresh_permissions() else { return true };
+        self.drop_write_permission();
+        if !self.is_refusal_reported.swap(true, Ordering::Relaxed) {
+            report_warning(&format!(
+                "quorum node '{}': the resync can't write; it goes on trying: {error}",
+                bs.name()
+            ));
+        }
+        false
+    }
+
+    /// Gives up the permissions that only the resync has needed. In a coroutine of the main loop.
+    pub(super) fn drop_write_permission(&self) {
+        if self.wants_to_write.swap(false, Ordering::Relaxed) {
+            // Asking for less can't conflict with another user.
+            let _loosened = self.node.refresh_permissions();
+        }
+    }
+
+    /// Waits for the round of the resync and for the abandoned operations in flight, before another process takes over the
+    /// children. Main loop, outside of coroutines.
+    pub fn inactivate(&self, bs: Bs) {
+        let _drained = bs.drain();
     }
 }
 

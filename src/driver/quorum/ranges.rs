@@ -32,6 +32,15 @@ impl Ranges {
         ends_and_starts.filter_map(|(end, start)| ByteRange::new(*end, start.saturating_sub(*end)).ok())
     }
 
+    /// The parts of the set that lie within `range`, in ascending order.
+    pub(super) fn within(&self, range: ByteRange) -> impl Iterator<Item = ByteRange> + '_ {
+        let first = self.last_before(range.offset()).map_or(range.offset(), |(start, _)| start);
+        let cut = move |(start, end): (&i64, &i64)| {
+            ByteRange::between(range.offset().max(*start), range.end().min(*end))
+        };
+        self.0.range(first..range.end()).map(cut).filter(|part| !part.is_empty())
+    }
+
     /// Whether the set contains a byte of `range`, which is not empty.
     pub(super) fn overlaps(&self, range: ByteRange) -> bool {
         self.last_before(range.end()).is_some_and(|(_, end)| end > range.offset())
@@ -99,6 +108,19 @@ mod tests {
         assert_eq!(ranges.gaps().collect::<Vec<_>>(), [range(15, 5), range(25, 15)]);
         assert!(!ranges.gaps().any(|gap| ranges.overlaps(gap)));
         assert!(ranges.overlaps(range(14, 2)) && ranges.overlaps(range(15, 6)));
+    }
+
+    #[test]
+    fn within_cuts_the_ranges_at_both_ends() {
+        let mut ranges = Ranges::default();
+        for offset in [0, 10, 20, 40] {
+            ranges.add(range(offset, 5));
+        }
+        assert_eq!(
+            ranges.within(range(12, 30)).collect::<Vec<_>>(),
+            [range(12, 3), range(20, 5), range(40, 2)]
+        );
+        assert_eq!(ranges.within(range(25, 15)).count(), 0);
     }
 
     proptest! {

@@ -24,7 +24,7 @@ use crate::range::ByteRange;
 const PIECE: usize = 8 << 10;
 
 /// The slot whose memory gets the winning version of each sector.
-const WINNER: usize = 0;
+pub(super) const WINNER: usize = 0;
 
 /// The results of reading all children.
 #[derive(Debug)]
@@ -57,6 +57,7 @@ impl Quorum {
         range: ByteRange,
     ) -> Result<(), Error> {
         range.check_memory(iov.bytes())?;
+        self.pace.note_guest();
         let event = event_of(QuorumOp::Read, range);
         match self.options.pattern {
             ReadPattern::Quorum => self.read_all(rq, bs, iov, range, event).await,
@@ -81,17 +82,19 @@ impl Quorum {
             return Ok(());
         }
         let mut bad = None;
-        if answers.missed.is_some() {
-            bad = self.vote(&mut answers, iov, range).filter(|bad| answers.explain(bad));
+        if let Some(sections) = &answers.missed {
+            bad = self.vote(&mut answers.operations, sections).filter(|bad| answers.explain(bad));
         }
         if bad.is_none() {
             answers = self.ask_again(rq, bs, range, event, answers).await?;
-            bad = self.vote(&mut answers, iov, range);
+            let in_sync = [Section { range, outdated: Vec::new() }];
+            bad = self.vote(&mut answers.operations, answers.missed.as_deref().unwrap_or(&in_sync));
         }
         let Some(bad) = bad else {
             event.failure(bs);
             return Err(Errno::EIO.into());
         };
+        iov.writer().write(answers.operations.bytes(WINNER, range.len()));
         for child in bad.iter().filter_map(|index| self.list().get(*index)) {
             event.bad(*child, None);
         }
@@ -106,7 +109,7 @@ impl Quorum {
         range: ByteRange,
         event: Option<QuorumEvent>,
     ) -> Result<Answers<'_>, Errno> {
-        let reading = self.repairs.as_ref().map(|repairs| repairs.begin_read(range));
+        let reading = self.options.rewrite_corrupted.then(|| self.repairs.begin_read(range));
         let children = self.list();
         // Look this up before reading: a write that reaches a child during the read may be missing from the child's result.
         let missed = self.missed.may_overlap(range).then(|| self.missed.sections(children, range));
@@ -174,19 +177,16 @@ impl Quorum {
         }
     }
 
-    /// Votes on each sector, and copies the winning versions to the guest and to the slot [`WINNER`]. Returns the indices of the
+    /// Votes on each sector, and copies the winning versions to the slot [`WINNER`]. Returns the indices of the
     /// children that have lost a vote; `None` if no version of a sector reaches the threshold.
     // DIVERGES: each sector is voted on, so children that are wrong in different sectors don't fail the read; the C driver votes
     // on the whole range, on which no two children may agree.
-    fn vote(&self, answers: &mut Answers<'_>, iov: &GuestIov<'_>, range: ByteRange) -> Option<Vec<usize>> {
+    pub(super) fn vote(&self, operations: &mut ChildOperations, sections: &[Section]) -> Option<Vec<usize>> {
         let count = self.list().len();
-        let Answers { operations, missed, .. } = answers;
-        let sections = missed.get_or_insert_with(|| vec![Section { range, outdated: Vec::new() }]);
         let read: Vec<usize> = succeeded(operations, count).collect();
         let mut is_bad = vec![false; count];
-        let mut writer = iov.writer();
         let mut at: usize = 0;
-        for section in sections.iter() {
+        for section in sections {
             for sector in section.range.sectors() {
                 let end = at.saturating_add(sector.len());
                 let content = |index: usize| operations.bytes(index, end).get(at..).unwrap_or_default();
@@ -202,7 +202,6 @@ impl Quorum {
                         *is_bad = true;
                     }
                 }
-                writer.write(content(from));
                 operations.copy(from, WINNER, at, sector.len());
                 at = end;
             }

@@ -5,16 +5,45 @@
 //!
 //! A repair writes the data of an earlier read. If the guest writes the range in between, the repair would bring back old data on
 //! one child. So a read that a write overlaps starts no repair, and a write waits for a repair that it overlaps.
+//!
+//! A resync consists of such repairs. Without `rewrite-corrupted`, writes are tracked only during a resync, and only counted else.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::errno::Errno;
 use crate::host::{Request, Signal};
 use crate::range::ByteRange;
 
-/// The requests in flight of a node that repairs its children.
+/// Set in [`Repairs::untracked`] while new writes are tracked.
+const TRACKING: usize = 1 << (usize::BITS - 1);
+
+/// The requests in flight of a node.
 #[derive(Debug, Default)]
-pub(super) struct Repairs(Mutex<Requests>);
+pub(super) struct Repairs {
+    requests: Mutex<Requests>,
+    /// The number of writes in flight that are not in `requests`, and [`TRACKING`].
+    untracked: AtomicUsize,
+}
+
+/// Keeps a write registered until it is dropped.
+#[derive(Debug)]
+#[expect(dead_code, reason = "the fields are guards")]
+pub(super) enum Writing<'a> {
+    Counted(Counted<'a>),
+    Tracked(Tracked<'a>),
+}
+
+/// Counts a write that is not tracked.
+#[derive(Debug)]
+pub(super) struct Counted<'a>(&'a AtomicUsize);
+
+impl Drop for Counted<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Release);
+    }
+}
 
 #[derive(Debug, Default)]
 struct Requests {
@@ -44,6 +73,26 @@ enum Kind {
 }
 
 impl Repairs {
+    /// Tracks all writes from now on. Returns whether the untracked ones have ended; no repair may begin before.
+    pub(super) fn start_tracking(&self) -> bool {
+        self.untracked.fetch_or(TRACKING, Ordering::AcqRel) & !TRACKING == 0
+    }
+
+    /// Only counts writes from now on. No repair may be in flight or begin.
+    pub(super) fn stop_tracking(&self) {
+        self.untracked.fetch_and(!TRACKING, Ordering::AcqRel);
+    }
+
+    /// Registers a write, unless it has to go through [`Repairs::begin_write`].
+    #[inline]
+    pub(super) fn try_count_write(&self) -> Option<Counted<'_>> {
+        let count = |word: usize| (word & TRACKING == 0).then(|| word.saturating_add(1));
+        self.untracked
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, count)
+            .ok()
+            .map(|_| Counted(&self.untracked))
+    }
+
     /// Registers a read.
     pub(super) fn begin_read(&self, range: ByteRange) -> Tracked<'_> {
         let mut requests = self.lock();
@@ -83,7 +132,7 @@ impl Repairs {
     }
 
     fn lock(&self) -> MutexGuard<'_, Requests> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.requests.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn track(&self, requests: &mut Requests, range: ByteRange, kind: Kind) -> Tracked<'_> {
@@ -154,6 +203,17 @@ mod tests {
 
     fn range(offset: i64, bytes: i64) -> ByteRange {
         ByteRange::new(offset, bytes).unwrap()
+    }
+
+    #[test]
+    fn start_tracking_tells_when_the_counted_writes_have_ended() {
+        let repairs = Repairs::default();
+        let write = repairs.try_count_write().unwrap();
+        assert!(!repairs.start_tracking() && repairs.try_count_write().is_none());
+        drop(write);
+        assert!(repairs.start_tracking());
+        repairs.stop_tracking();
+        assert!(repairs.try_count_write().is_some());
     }
 
     #[test]

@@ -46,6 +46,7 @@ impl Quorum {
                 // A child that reported an error may have shrunk nevertheless.
                 let cut = done.iter().copied().chain(failures.iter().map(|failure| failure.child));
                 self.missed.note(self.list(), changed, cut.map(|child| (child, false)));
+                self.wake_resync();
             }
             let outcome = put_back(&done, &failures, length, old);
             let failure = failures.into_iter().chain(lost).next();
@@ -63,6 +64,7 @@ impl Quorum {
                 changed,
                 self.list().iter().map(|child| (*child, done.contains(child))),
             );
+            self.wake_resync();
         }
         Ok(())
     }

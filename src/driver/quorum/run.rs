@@ -108,6 +108,7 @@ impl Quorum {
                 continue;
             }
             overdue.push((index, member.time_out()));
+            self.wake_resync();
             if let Some(event) = job.event {
                 event.bad(member.child, Some(Errno::ETIMEDOUT));
             }

@@ -10,7 +10,8 @@ use super::error::Error;
 use super::member::Member;
 use super::missed::Missed;
 use super::options::Options;
-use super::repair::{Repairs, Tracked};
+use super::pace::Pace;
+use super::repair::{Repairs, Writing};
 use super::settings::Settings;
 use super::slow_zeroes::SlowZeroes;
 use super::watch::Watch;
@@ -27,8 +28,18 @@ pub struct Quorum {
     pub(super) settings: Settings,
     pub(super) children: GraphLocked<Children>,
     pub(super) pool: Pool<ChildOperations>,
-    /// With `rewrite-corrupted` only.
-    pub(super) repairs: Option<Repairs>,
+    /// Keeps repairs and writes apart.
+    pub(super) repairs: Repairs,
+    /// The schedule of the resync.
+    pub(super) pace: Pace,
+    /// Whether a round of the resync may be writing.
+    pub(super) is_resyncing: AtomicBool,
+    /// Whether the node takes the write permission on its children for a resync, which its parents don't ask for.
+    pub(super) wants_to_write: AtomicBool,
+    /// Whether a warning has said that a child refuses that permission.
+    pub(super) is_refusal_reported: AtomicBool,
+    /// Whether the last message has said that the node is degraded.
+    pub(super) is_degraded: AtomicBool,
     /// The number of reads that wait for overlapping requests, in order to read their range again exclusively.
     pub(super) waiting_reads: AtomicUsize,
     /// Which changes children have missed.
@@ -51,12 +62,21 @@ impl Quorum {
     /// The state of the node `bs`, which has no children yet. Main loop.
     #[must_use]
     pub fn new(bs: Bs, options: Options, settings: Settings) -> Self {
+        let repairs = Repairs::default();
+        if options.rewrite_corrupted {
+            repairs.start_tracking();
+        }
         Self {
             options,
             settings,
             children: GraphLocked::default(),
             pool: Pool::new(),
-            repairs: options.rewrite_corrupted.then(Repairs::default),
+            repairs,
+            pace: Pace::default(),
+            is_resyncing: AtomicBool::new(false),
+            wants_to_write: AtomicBool::new(false),
+            is_refusal_reported: AtomicBool::new(false),
+            is_degraded: AtomicBool::new(false),
             waiting_reads: AtomicUsize::new(0),
             missed: Missed::new(options.threshold),
             are_lengths_compared: AtomicBool::new(false),
@@ -100,11 +120,12 @@ impl Quorum {
         rq: &Request,
         bs: Bs,
         range: ByteRange,
-    ) -> Result<Option<Tracked<'_>>, Errno> {
+    ) -> Result<Writing<'_>, Errno> {
+        self.pace.note_guest();
         self.let_waiting_reads_go_first(bs);
-        match &self.repairs {
-            Some(repairs) => repairs.begin_write(rq, range).await.map(Some),
-            None => Ok(None),
+        match self.repairs.try_count_write() {
+            Some(counted) => Ok(Writing::Counted(counted)),
+            None => self.repairs.begin_write(rq, range).await.map(Writing::Tracked),
         }
     }
 
@@ -112,6 +133,7 @@ impl Quorum {
     /// before such a replacement.
     pub fn expect_copy(&self, child: Child) {
         self.missed.expect_copy(child);
+        self.wake_resync();
     }
 
     /// Forgets a child that has left the list and is about to be detached. Warns if the child has writes that all other children
@@ -130,6 +152,7 @@ impl Quorum {
             ));
         }
         self.missed.forget(child, self.list(), range);
+        self.wake_resync();
     }
 
     /// Records a new child of the node `bs`. The child counts as in sync, except beyond the end of the node.

@@ -131,6 +131,13 @@ impl Child {
         unsafe { raw::qbr_host_child_may_be_written(self.as_raw()) }
     }
 
+    /// Whether the parent currently has the permission to resize the child, and so to write beyond its end.
+    #[must_use]
+    pub fn may_grow(self) -> bool {
+        // SAFETY: valid by the constructor's contract.
+        unsafe { raw::qbr_host_child_may_grow(self.as_raw()) }
+    }
+
     /// Whether the child's node, or a node below it, is a replication node.
     #[must_use]
     pub fn is_replication(self) -> bool {

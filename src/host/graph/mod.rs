@@ -19,5 +19,5 @@ pub use child::{Child, ImageId, NewLength, Permissions};
 pub use event::{QuorumEvent, QuorumOp};
 pub use locked::GraphLocked;
 pub use operations::{Abandoned, ChildOperations, Job, Op, Running, Target};
-pub use quorum_node::{NodeHold, QuorumNode};
+pub use quorum_node::{ChildReport, NodeHold, QuorumNode};
 pub use watchlist::Watchlist;

@@ -3,12 +3,17 @@
 
 //! The ways in which QEMU reaches a quorum node besides its `BlockDriver` callbacks.
 
+use std::ffi::c_void;
+use std::ptr::{self, NonNull};
 use std::time::Duration;
 
+use crate::errno::Errno;
+use crate::host::error::HostError;
 use crate::host::qemu::Bs;
+use crate::host::text::c_text;
 use crate::sys::host as raw;
 
-/// A quorum node's registration with QEMU's replication core, and its timers. Created and dropped in the main loop.
+/// A quorum node's registration with QEMU's replication core and object model, and its timers. Created and dropped in the main loop.
 #[derive(Debug)]
 pub struct QuorumNode(*mut raw::QbrQuorumNode);
 
@@ -29,6 +34,29 @@ impl QuorumNode {
     pub fn schedule_watch(&self, delay: Duration) {
         // SAFETY: the node is registered.
         unsafe { raw::qbr_host_quorum_schedule_watch(self.0, milliseconds(delay)) }
+    }
+
+    /// Has the main loop begin a round of the resync after `delay`, or later if the node is drained then. Any thread.
+    pub fn schedule_resync(&self, delay: Duration) {
+        // SAFETY: the node is registered.
+        unsafe { raw::qbr_host_quorum_schedule_resync(self.0, milliseconds(delay)) }
+    }
+
+    /// Has the block layer ask for the node's permissions on its children again. Only in `qbr_quorum_co_prepare_resync`.
+    ///
+    /// # Errors
+    /// The block layer's, if a child can't grant them.
+    pub fn refresh_permissions(&self) -> Result<(), HostError> {
+        let mut error = ptr::null_mut();
+        // SAFETY: the node is registered; `error` is a local variable.
+        let ret = unsafe { raw::qbr_host_quorum_refresh_perms(self.0, &raw mut error) };
+        // SAFETY: the service passes the ownership of any error to its caller.
+        let error = unsafe { HostError::from_raw(error) };
+        if ret < 0 {
+            Err(error)
+        } else {
+            Ok(())
+        }
     }
 
     /// Whether a drain of this node has begun and not ended. Any thread.
@@ -71,5 +99,42 @@ impl Drop for QuorumNode {
     fn drop(&mut self) {
         // SAFETY: the service has returned the pointer, which is not used again.
         unsafe { raw::qbr_host_quorum_unregister(self.0) }
+    }
+}
+
+/// What the monitor shows of one child.
+#[derive(Debug)]
+pub struct ChildReport {
+    /// The child's name, such as "children.0".
+    pub name: String,
+    /// The name of the child's node.
+    pub node: String,
+    /// One word, such as "in-sync".
+    pub state: &'static str,
+    /// How many bytes the child lacks.
+    pub missing_bytes: i64,
+    /// How many bytes resyncs have written to the child.
+    pub copied_bytes: i64,
+    /// Why the child has failed.
+    pub error: Option<Errno>,
+}
+
+impl ChildReport {
+    /// Appends the report to the answer of a query.
+    ///
+    /// # Safety
+    /// `list` is what the running `qbr_quorum_query` has received.
+    pub unsafe fn append_to(&self, list: NonNull<c_void>) {
+        let (name, node, state) = (c_text(&self.name), c_text(&self.node), c_text(self.state));
+        let report = raw::QbrChildReport {
+            name: name.as_ptr(),
+            node: node.as_ptr(),
+            state: state.as_ptr(),
+            missing_bytes: self.missing_bytes,
+            copied_bytes: self.copied_bytes,
+            error: self.error.map_or(0, Errno::to_ret),
+        };
+        // SAFETY: the caller's promise; the strings live until the call returns.
+        unsafe { raw::qbr_host_quorum_report_child(list.as_ptr(), &raw const report) }
     }
 }

@@ -100,13 +100,6 @@ impl Bs {
         NonNull::new(unsafe { raw::qbr_host_replication_new(self.as_raw()) }).map(Registration)
     }
 
-    /// Whether the node is open for writing, and active.
-    #[must_use]
-    pub fn is_writable(self) -> bool {
-        // SAFETY: valid by the constructor's contract.
-        unsafe { raw::qbr_host_bs_is_writable(self.as_raw()) }
-    }
-
     /// Collects the properties of a secondary's active, hidden and secondary disk.
     #[must_use]
     pub fn examine_disks(self) -> Disks {

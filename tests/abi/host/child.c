@@ -706,6 +706,11 @@ bool qbr_host_child_may_be_written(BdrvChild *child)
     return !child->disk->may_not_be_written;
 }
 
+bool qbr_host_child_may_grow(BdrvChild *child)
+{
+    return child->disk->may_grow;
+}
+
 /* --- Requests that are held back ------------------------------------------------------------------------------------------ */
 
 static unsigned held_back, in_flight;

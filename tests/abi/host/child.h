@@ -39,6 +39,8 @@ struct disk {
     QbrFlags flags;
     /* Whether its parent has no permission to write to it. */
     bool may_not_be_written;
+    /* Whether it refuses that permission. */
+    bool is_read_only;
     /* Whether it is a replication node. */
     bool is_replication;
     /* Whether it is on another host; whether it is an NBD node, and was yanked: then all operations fail, also those that wait. */
@@ -136,6 +138,12 @@ void request_end(void);
 /* Such a section. Not in a coroutine. */
 void requests_hold(void);
 void requests_go_on(void);
+
+/* The answer to qbr_quorum_query(), as text: "disk0:in-sync:0 disk1:failed:4096 " has the nodes, states and missing bytes. */
+struct reports {
+    char text[400];
+    int64_t copied_bytes;
+};
 
 /* The name of a child, to which it belongs. */
 const char *child_name(const BdrvChild *child);

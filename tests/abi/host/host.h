@@ -85,6 +85,11 @@ struct BlockDriverState {
     /* Whether its watch is scheduled, and how many holds it has. */
     _Atomic bool is_watched;
     _Atomic unsigned holds;
+    /* Whether a round of its resync is scheduled, and with which delay in milliseconds. */
+    _Atomic bool has_round;
+    _Atomic unsigned round_delay;
+    /* Whether it is open for reading only; whether none of its parents writes, so that it has to ask for that permission. */
+    bool is_read_only, has_no_writer;
     /* If it can be a child. */
     struct disk *disk;
 };

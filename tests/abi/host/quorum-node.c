@@ -2,7 +2,10 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /* The services that only quorum nodes need. */
 
+#include <errno.h>
+#include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 
 #include "../test.h"
 #include "child.h"
@@ -24,7 +27,7 @@ QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs)
 void qbr_host_quorum_unregister(QbrQuorumNode *node)
 {
     CHECK_INT(node->bs->holds, 0);
-    node->bs->is_registered = node->bs->is_watched = false;
+    node->bs->is_registered = node->bs->is_watched = node->bs->has_round = false;
     free(node);
 }
 
@@ -33,6 +36,44 @@ void qbr_host_quorum_schedule_watch(QbrQuorumNode *node, uint32_t delay_ms)
 {
     CHECK_INT(delay_ms, 100);
     node->bs->is_watched = true;
+}
+
+void qbr_host_quorum_schedule_resync(QbrQuorumNode *node, uint32_t delay_ms)
+{
+    /* Two rounds would run at the same time. */
+    CHECK(!node->bs->has_round);
+    node->bs->round_delay = delay_ms;
+    node->bs->has_round = true;
+}
+
+int qbr_host_quorum_refresh_perms(QbrQuorumNode *node, Error **errp)
+{
+    BlockDriverState *bs = node->bs;
+    unsigned i;
+
+    for (i = 0; i < bs->child_count; i++) {
+        struct disk *disk = child_disk(bs->children[i]);
+        uint64_t wanted, shared;
+
+        bs->child_perm(bs, bs->children[i], QBR_CHILD_DATA, NULL, bs->has_no_writer ? 0 : QBR_PERM_WRITE, ~0ull, &wanted, &shared);
+        if (wanted & QBR_PERM_WRITE && disk->is_read_only) {
+            qbr_host_error_set(errp, "Block node is read-only", NULL);
+            return -EPERM;
+        }
+        disk->may_not_be_written = !(wanted & QBR_PERM_WRITE);
+    }
+    return 0;
+}
+
+void qbr_host_quorum_report_child(void *list, const QbrChildReport *report)
+{
+    struct reports *reports = list;
+    size_t used = strlen(reports->text);
+
+    CHECK(report->name && report->error <= 0);
+    snprintf(reports->text + used, sizeof(reports->text) - used, "%s:%s:%jd ", report->node, report->state,
+             (intmax_t)report->missing_bytes);
+    reports->copied_bytes += report->copied_bytes;
 }
 
 bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node)

@@ -53,8 +53,7 @@ static void polls(enum replica_step step)
 
 bool qbr_host_bs_is_writable(BlockDriverState *bs)
 {
-    (void)bs;
-    return replica.writable;
+    return bs->is_registered ? !bs->inactive && !bs->is_read_only : replica.writable;
 }
 
 ReplicationState *qbr_host_replication_new(BlockDriverState *bs)

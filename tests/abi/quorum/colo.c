@@ -123,6 +123,22 @@ TEST(secondary_that_has_failed_gets_no_request_also_after_the_stop)
     qiov_free(qiov);
 }
 
+TEST(secondary_that_has_missed_a_write_is_not_resynced)
+{
+    struct voters voters;
+    Error *error = NULL;
+
+    open_primary(&voters);
+    voters_miss(&voters, 1, 0, BYTES);
+    qbr_quorum_stop_replication(&voters.bs);
+    CHECK_INT(quorum_rounds(&voters.bs, 10), 1);
+    CHECK_CONTAINS(warning_take(), "is degraded");
+    qbr_quorum_request_resync(&voters.bs, "children.1", &error);
+    CHECK_CONTAINS(text_of(error), "leads to a secondary");
+    CHECK(disk_is_intact(voters.disk[1], 0, LENGTH));
+    voters_close(&voters);
+}
+
 TEST(secondary_that_differs_is_not_repaired)
 {
     QEMUIOVector *qiov = qiov_flat(BYTES);

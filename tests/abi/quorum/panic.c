@@ -105,6 +105,31 @@ static int64_t call_watch(struct scene *scene)
     return 0;
 }
 
+static int64_t call_inactivate(struct scene *scene)
+{
+    return qbr_quorum_inactivate(&scene->voters.bs);
+}
+
+static int64_t call_co_prepare_resync(struct scene *scene)
+{
+    return qbr_quorum_co_prepare_resync(&scene->voters.bs);
+}
+
+static int64_t call_query(struct scene *scene)
+{
+    struct reports reports = { 0 };
+
+    qbr_quorum_query(&scene->voters.bs, &reports, &scene->error);
+    return 0;
+}
+
+static int64_t call_request_resync(struct scene *scene)
+{
+    qbr_quorum_request_resync(&scene->voters.bs, "disk0", &scene->error);
+    return 0;
+}
+
+REQUEST(co_resync, Q_RESYNC)
 REQUEST(co_truncate, Q_TRUNCATE)
 REQUEST(getlength, Q_LENGTH)
 REQUEST(co_preadv, Q_READ)
@@ -135,6 +160,11 @@ static const struct export known[] = {
     { "qbr_quorum_check_replication", call_check_replication, 0, true, POISONED },
     { "qbr_quorum_stop_replication", call_stop_replication, 0, false, POISONED },
     { "qbr_quorum_watch", call_watch, 0, false, POISONED },
+    { "qbr_quorum_inactivate", call_inactivate, -EIO, false, POISONED },
+    { "qbr_quorum_co_prepare_resync", call_co_prepare_resync, 0, false, POISONED },
+    { "qbr_quorum_co_resync", call_co_resync, 0, false, POISONED },
+    { "qbr_quorum_query", call_query, 0, true, POISONED },
+    { "qbr_quorum_request_resync", call_request_resync, 0, true, POISONED },
 };
 
 static unsigned calls(const struct scene *scene)

@@ -24,6 +24,9 @@ static int64_t call(struct quorum_request *rq)
         return quorum.co_truncate(rq->bs, rq->offset, rq->exact, rq->prealloc, rq->flags, rq->errp);
     case Q_LENGTH:
         return quorum.getlength(rq->bs);
+    case Q_RESYNC:
+        qbr_quorum_co_resync(rq->bs);
+        return 0;
     }
     return -ENOSYS;
 }
@@ -97,6 +100,40 @@ void quorum_tick(BlockDriverState *bs, unsigned ticks)
         qbr_quorum_watch(bs);
         loop_main_turn();
     }
+}
+
+struct quorum_request *quorum_start_round(struct loop *loop, BlockDriverState *bs)
+{
+    if (!bs->has_round || bs->draining) {
+        return NULL;
+    }
+    bs->has_round = false;
+    return qbr_quorum_co_prepare_resync(bs) ? quorum_start(loop, (struct quorum_request) { .op = Q_RESYNC, .bs = bs }) : NULL;
+}
+
+unsigned quorum_rounds(BlockDriverState *bs, unsigned rounds)
+{
+    unsigned done;
+
+    for (done = 0; done < rounds && bs->has_round; done++) {
+        struct quorum_request *round = quorum_start_round(loop_default(), bs);
+
+        if (round) {
+            quorum_finish(round);
+        }
+    }
+    return done;
+}
+
+const struct reports *quorum_query(BlockDriverState *bs)
+{
+    static struct reports reports;
+    Error *error = NULL;
+
+    reports = (struct reports) { 0 };
+    qbr_quorum_query(bs, &reports, &error);
+    CHECK(!error);
+    return &reports;
 }
 
 int quorum_open(BlockDriverState *bs, const char *options, Error **errp)

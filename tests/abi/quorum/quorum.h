@@ -13,7 +13,7 @@
 #include "../host/memory.h"
 #include "../test.h"
 
-enum quorum_op { Q_READ, Q_WRITE, Q_ZERO, Q_DISCARD, Q_FLUSH, Q_STATUS, Q_TRUNCATE, Q_LENGTH };
+enum quorum_op { Q_READ, Q_WRITE, Q_ZERO, Q_DISCARD, Q_FLUSH, Q_STATUS, Q_TRUNCATE, Q_LENGTH, Q_RESYNC };
 
 struct quorum_request {
     enum quorum_op op;
@@ -48,6 +48,13 @@ int64_t quorum_write_news(BlockDriverState *bs, int64_t offset, size_t bytes);
 
 /* Lets @ticks tenths of a second pass for the node's watch, and runs what the main loop has to do before and after each. */
 void quorum_tick(BlockDriverState *bs, unsigned ticks);
+
+/* Begins the round of the resync that is scheduled. The rest of it runs in @loop; NULL if there is no round, or no rest. */
+struct quorum_request *quorum_start_round(struct loop *loop, BlockDriverState *bs);
+/* Runs up to that many rounds; how many there were. */
+unsigned quorum_rounds(BlockDriverState *bs, unsigned rounds);
+/* The answer to a query; valid until the next one. */
+const struct reports *quorum_query(BlockDriverState *bs);
 
 #define MAX_VOTERS 5
 
