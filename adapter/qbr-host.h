@@ -34,7 +34,7 @@ typedef struct QemuOpts QemuOpts;
 typedef struct ReplicationState ReplicationState;
 
 /* Raised whenever a declaration below changes; an adapter and an archive with different numbers do not register. */
-#define QBR_HOST_VERSION 21u
+#define QBR_HOST_VERSION 22u
 
 /* Modules and built-in drivers alike keep these services to themselves. */
 #ifndef QBR_HOST_API
@@ -308,6 +308,32 @@ QBR_HOST_API bool qbr_host_child_is_remote(BdrvChild *child);
  * Main loop, outside of coroutines.
  */
 QBR_HOST_API bool qbr_host_child_yank(BdrvChild *child);
+/* The absolute file name, or the URI, of the child's image; never NULL. Main loop. */
+QBR_HOST_API char *qbr_host_child_filename(BdrvChild *child);
+
+/* A range of bytes. */
+typedef struct QbrExtent {
+    int64_t offset;
+    int64_t bytes;
+} QbrExtent;
+/*
+ * Gives the child's image a dirty bitmap that records no writes, and in which the @extents are dirty. 1 if the image will store it, 0
+ * if it is in memory only, or -errno. Main loop, outside of coroutines.
+ */
+QBR_HOST_API int qbr_host_child_bitmap_add(BdrvChild *child, const char *name, uint32_t granularity, const QbrExtent *extents,
+                                           size_t count);
+/* Called once with the @name of a bitmap, and then with NULL for each of its dirty extents. */
+typedef void (*QbrBitmapFn)(void *opaque, const char *name, int64_t offset, int64_t bytes);
+/*
+ * Reports the bitmaps of the child's image whose names begin with @prefix. An inconsistent one is dirty all over. In the main loop, or
+ * while that waits for the caller.
+ */
+QBR_HOST_API void qbr_host_child_bitmaps_visit(BdrvChild *child, const char *prefix, QbrBitmapFn fn, void *opaque);
+/*
+ * Removes them, but for those that are in use or can't be removed from the image. In the main loop, outside of coroutines or in
+ * qbr_quorum_co_prepare_resync().
+ */
+QBR_HOST_API void qbr_host_child_bitmaps_remove(BdrvChild *child, const char *prefix);
 
 /* --- Events --------------------------------------------------------------------------------------------------------------- */
 

@@ -5,6 +5,7 @@
 #include "qemu/osdep.h"
 
 #include "block/block_int.h"
+#include "block/dirty-bitmap.h"
 #include "block/replication.h"
 #include "qapi/error.h"
 #include "qapi/qapi-commands-yank.h"
@@ -339,4 +340,118 @@ bool qbr_host_child_yank(BdrvChild *child)
     /* Requests that wait for a new connection (reconnect-delay) have none that could be ended. */
     bdrv_cancel_in_flight(bs);
     return true;
+}
+
+char *qbr_host_child_filename(BdrvChild *child)
+{
+    BlockDriverState *bs = qbr_protocol_node(child);
+
+    bdrv_refresh_filename(bs);
+    if (!g_path_is_absolute(bs->filename) && !path_has_protocol(bs->filename)) {
+        g_autofree char *folder = g_get_current_dir();
+
+        return g_build_filename(folder, bs->filename, NULL);
+    }
+    return g_strdup(bs->filename);
+}
+
+/* --- Dirty bitmaps -------------------------------------------------------------------------------------------------------- */
+
+int qbr_host_child_bitmap_add(BdrvChild *child, const char *name, uint32_t granularity, const QbrExtent *extents, size_t count)
+{
+    BlockDriverState *bs = bdrv_skip_filters(child->bs);
+    bool is_persistent = qbr_host_bs_is_writable(bs) && bdrv_can_store_new_dirty_bitmap(bs, name, granularity, NULL);
+    BdrvDirtyBitmap *bitmap = bdrv_create_dirty_bitmap(bs, granularity, name, NULL);
+    size_t i;
+
+    if (!bitmap) {
+        return -EIO;
+    }
+    bdrv_disable_dirty_bitmap(bitmap);
+    for (i = 0; i < count; i++) {
+        if (extents[i].offset + extents[i].bytes > ROUND_UP(bdrv_dirty_bitmap_size(bitmap), BDRV_SECTOR_SIZE)) {
+            bdrv_release_dirty_bitmap(bitmap);
+            return -ERANGE;
+        }
+        bdrv_set_dirty_bitmap(bitmap, extents[i].offset, extents[i].bytes);
+    }
+    bdrv_dirty_bitmap_set_persistence(bitmap, is_persistent);
+    return is_persistent;
+}
+
+static bool qbr_bitmap_has_prefix(BdrvDirtyBitmap *bitmap, const char *prefix)
+{
+    return bdrv_dirty_bitmap_name(bitmap) && g_str_has_prefix(bdrv_dirty_bitmap_name(bitmap), prefix);
+}
+
+void qbr_host_child_bitmaps_visit(BdrvChild *child, const char *prefix, QbrBitmapFn fn, void *opaque)
+{
+    BdrvDirtyBitmap *bitmap;
+
+    FOR_EACH_DIRTY_BITMAP(bdrv_skip_filters(child->bs), bitmap) {
+        int64_t size = bdrv_dirty_bitmap_size(bitmap), offset = 0, bytes = 0;
+
+        if (!qbr_bitmap_has_prefix(bitmap, prefix)) {
+            continue;
+        }
+        fn(opaque, bdrv_dirty_bitmap_name(bitmap), 0, 0);
+        if (bdrv_dirty_bitmap_inconsistent(bitmap)) {
+            fn(opaque, NULL, 0, size);
+            continue;
+        }
+        while (bdrv_dirty_bitmap_next_dirty_area(bitmap, offset + bytes, size, INT64_MAX, &offset, &bytes)) {
+            fn(opaque, NULL, offset, bytes);
+        }
+    }
+}
+
+/* The bitmap of that name, if nobody uses it and it may be changed. */
+static BdrvDirtyBitmap *qbr_find_idle_bitmap(BlockDriverState *bs, const char *name)
+{
+    BdrvDirtyBitmap *bitmap = bdrv_find_dirty_bitmap(bs, name);
+
+    return bitmap && !bdrv_dirty_bitmap_check(bitmap, BDRV_BITMAP_BUSY | BDRV_BITMAP_RO, NULL) ? bitmap : NULL;
+}
+
+/* Removes a bitmap from the image, and not from memory. 0 or -errno. */
+static int qbr_remove_from_image(BlockDriverState *bs, const char *name)
+{
+    int ret;
+
+    if (!qbr_host_bs_is_writable(bs)) {
+        return -EROFS;
+    }
+    if (!qemu_in_coroutine()) {
+        return bdrv_remove_persistent_dirty_bitmap(bs, name, NULL);
+    }
+    aio_co_reschedule_self(bdrv_get_aio_context(bs));
+    ret = QBR_CO_REMOVE_PERSISTENT_DIRTY_BITMAP(bs, name, NULL);
+    aio_co_reschedule_self(qemu_get_aio_context());
+    return ret;
+}
+
+void qbr_host_child_bitmaps_remove(BdrvChild *child, const char *prefix)
+{
+    BlockDriverState *bs = bdrv_skip_filters(child->bs);
+    g_autoptr(GPtrArray) names = g_ptr_array_new_with_free_func(g_free);
+    BdrvDirtyBitmap *bitmap;
+    guint i;
+
+    /* The monitor may change the list while a coroutine sleeps, so bitmaps are looked up by name. */
+    FOR_EACH_DIRTY_BITMAP(bs, bitmap) {
+        if (qbr_bitmap_has_prefix(bitmap, prefix)) {
+            g_ptr_array_add(names, g_strdup(bdrv_dirty_bitmap_name(bitmap)));
+        }
+    }
+    for (i = 0; i < names->len; i++) {
+        const char *name = g_ptr_array_index(names, i);
+
+        bitmap = qbr_find_idle_bitmap(bs, name);
+        if (bitmap && bdrv_dirty_bitmap_get_persistence(bitmap)) {
+            bitmap = qbr_remove_from_image(bs, name) < 0 ? NULL : qbr_find_idle_bitmap(bs, name);
+        }
+        if (bitmap) {
+            bdrv_release_dirty_bitmap(bitmap);
+        }
+    }
 }

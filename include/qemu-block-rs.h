@@ -358,7 +358,7 @@ int qbr_quorum_open(BlockDriverState *bs,
                     Error **errp);
 
 /*
- `.bdrv_close`. Detaches the children. Main loop; no request is in flight.
+ `.bdrv_close`. Stores what children have missed, and detaches them. Main loop; no request is in flight.
 
  # Safety
  Pointers as the block layer passes them.
@@ -474,8 +474,8 @@ int qbr_quorum_co_block_status(BlockDriverState *bs,
                                BlockDriverState **_file);
 
 /*
- `.bdrv_inactivate`. Waits for the driver's own operations before another process takes the children over. Main loop, outside of
- coroutines. 0 or -errno.
+ `.bdrv_inactivate`. Waits for the driver's own operations, and stores what children have missed for the process that takes them
+ over. Main loop, outside of coroutines. 0 or -errno.
 
  # Safety
  Pointers as the block layer passes them.

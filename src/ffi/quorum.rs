@@ -90,13 +90,19 @@ unsafe fn open_children(bs: Bs, dict: NonNull<QDict>, count: usize) -> Result<()
     Ok(())
 }
 
-/// `.bdrv_close`. Detaches the children. Main loop; no request is in flight.
+/// `.bdrv_close`. Stores what children have missed, and detaches them. Main loop; no request is in flight.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_quorum_close(bs: *mut BlockDriverState) {
     let body = |bs: Bs| {
+        // SAFETY: the block layer passes a valid node. A panic in there doesn't keep the children attached.
+        unsafe {
+            guard::query(c"qbr_quorum_close", bs.as_raw(), drop, |bs, quorum: &Quorum| {
+                quorum.store_records(bs)
+            })
+        }
         // SAFETY: open stored a node of this type. The state stays stored, as the block layer calls back while it detaches
         // children.
         if let Some(quorum) = unsafe { guard::closing::<Quorum>(bs.state()) } {
@@ -301,8 +307,8 @@ pub unsafe extern "C" fn qbr_quorum_co_block_status(
     unsafe { guard::request(c"qbr_quorum_co_block_status", bs, body) }
 }
 
-/// `.bdrv_inactivate`. Waits for the driver's own operations before another process takes the children over. Main loop, outside of
-/// coroutines. 0 or -errno.
+/// `.bdrv_inactivate`. Waits for the driver's own operations, and stores what children have missed for the process that takes them
+/// over. Main loop, outside of coroutines. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -367,7 +373,7 @@ pub unsafe extern "C" fn qbr_quorum_del_child(
         let name = child.name();
         // SAFETY: the block layer holds requests back, and no reference to the children is kept here.
         let removed = unsafe { quorum.children().update(|children| children.remove(child, &name)) };
-        quorum.forget(parent, &removed.ok_or(QuorumError::NoSuchChild)?);
+        quorum.child_removed(parent, &removed.ok_or(QuorumError::NoSuchChild)?);
         // SAFETY: this is the `.bdrv_del_child` callback, and the child has been removed from the list.
         unsafe { parent.detach_child(child) };
         parent.set_flags(quorum.children().get().flags());

@@ -208,7 +208,9 @@ impl Quorum {
         let has_written = |index| operations.result(index).is_ok();
         if !(0..children.len()).all(has_written) {
             self.note_errors(operations);
-            self.check_threshold(operations, children, bs, event_of(QuorumOp::Write, range))?;
+            let event = event_of(QuorumOp::Write, range);
+            self.check_threshold(operations, children, bs, event)
+                .inspect_err(|_| self.missed.note_failed_write(range))?;
         }
         self.missed.note_write(children, range, began, has_written);
         Ok(())

@@ -6,13 +6,29 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use sha2::{Digest, Sha256};
+
 use crate::errno::Errno;
 use crate::host::graph::Child;
+
+/// The longest file name that is used as a key. A migration takes names of bitmaps of up to 255 bytes.
+const MAX_KEY: usize = 200;
+
+/// Identifies a child's image across a removal or a close: its file name or URI, or the SHA-256 of a long one. Main loop.
+pub(super) fn key_of(child: Child) -> String {
+    let name = child.filename();
+    if name.len() <= MAX_KEY {
+        return name;
+    }
+    format!("{:x}", Sha256::digest(name))
+}
 
 /// The state of one child, from attach to detach. Any thread.
 #[derive(Debug)]
 pub(super) struct Member {
     pub(super) child: Child,
+    /// The [`key_of`] the child when it was attached.
+    pub(super) key: String,
     history: Mutex<History>,
     /// Whether COLO has started with this child as a secondary's disk. It stays set after a stop.
     is_secondary: AtomicBool,
@@ -62,6 +78,7 @@ impl Member {
     pub(super) fn new(child: Child) -> Self {
         Self {
             child,
+            key: key_of(child),
             history: Mutex::default(),
             is_secondary: AtomicBool::new(false),
             overdue: Arc::default(),

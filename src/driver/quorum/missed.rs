@@ -12,6 +12,8 @@ use std::mem;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use super::absent::Absent;
+use super::ranges::Ranges;
 use super::record::{Limits, Record, Section};
 use super::written::Written;
 use crate::host::graph::{Child, ImageId};
@@ -23,7 +25,10 @@ const MISSED_RANGES: usize = 1 << 20;
 /// The limit for the missed ranges that await a flush. It is lower, as each flush copies them.
 const UNFLUSHED_RANGES: usize = 1 << 16;
 
-/// What the children of a node have missed since it was opened.
+/// How many removed children are remembered. Each costs a little time in each write.
+const ABSENT_CHILDREN: usize = 8;
+
+/// What the children of a node have missed.
 #[derive(Debug)]
 pub(super) struct Missed {
     /// No child lacks anything before this offset; `i64::MAX` if all are in sync. Requests that end there need not lock the mutex.
@@ -64,6 +69,8 @@ struct State {
     /// The earlier writes that no successful flush has covered.
     flushing: Written,
     losses: Vec<Loss>,
+    /// The children that were removed, the latest last.
+    absent: Vec<Absent>,
 }
 
 /// The image to which the ranges of a child apply.
@@ -128,6 +135,22 @@ impl State {
         }
     }
 
+    /// Records a write for the next flush, and for the removed children.
+    #[inline]
+    fn log_write(&mut self, range: ByteRange) {
+        self.written.add(range);
+        self.absent.iter_mut().for_each(|absent| absent.note_write(range));
+    }
+
+    /// Remembers a removed child. The oldest record goes if there are too many.
+    fn remember(&mut self, absent: Absent) {
+        self.absent.retain(|other| other.key != absent.key);
+        if self.absent.len() >= ABSENT_CHILDREN {
+            self.absent.remove(0);
+        }
+        self.absent.push(absent);
+    }
+
     /// Whether a flush of the child has failed after the epoch `began`.
     fn has_lost(&self, child: Child, began: Epoch) -> bool {
         self.losses.iter().any(|loss| loss.child == child && loss.epoch > began)
@@ -159,9 +182,18 @@ impl Missed {
         let unflushed = Record::new(Limits { ranges: UNFLUSHED_RANGES, in_sync: threshold });
         let since_flush = unflushed.clone();
         let (written, flushing) = (Written::new(), Written::new());
-        let (images, losses) = (Vec::new(), Vec::new());
-        let state =
-            State { missed, unflushed, since_flush, last_flush: 0, images, written, flushing, losses };
+        let (images, losses, absent) = (Vec::new(), Vec::new(), Vec::new());
+        let state = State {
+            missed,
+            unflushed,
+            since_flush,
+            last_flush: 0,
+            images,
+            written,
+            flushing,
+            losses,
+            absent,
+        };
         Self { first: AtomicI64::new(i64::MAX), epoch: AtomicU64::new(0), state: Mutex::new(state) }
     }
 
@@ -219,7 +251,7 @@ impl Missed {
             return;
         }
         let mut state = self.lock();
-        state.written.add(range);
+        state.log_write(range);
         let has_no_loss = began == self.epoch() && !state.losses.iter().any(|loss| loss.is_recorded);
         if has_no_loss && !self.may_overlap(range) && (0..children.len()).all(&has_written) {
             return;
@@ -261,9 +293,15 @@ impl Missed {
         true
     }
 
-    /// Records that the node was resized to `length` bytes.
-    pub(super) fn note_resize(&self, length: i64) {
+    /// Records a write that has failed, but may have changed some children.
+    pub(super) fn note_failed_write(&self, range: ByteRange) {
+        self.lock().log_write(range);
+    }
+
+    /// Records that the node was resized to `length` bytes, which has affected the range `changed`.
+    pub(super) fn note_resize(&self, length: i64, changed: ByteRange) {
         let mut state = self.lock();
+        state.absent.iter_mut().for_each(|absent| absent.note_resize(changed));
         state.written.truncate(length);
         state.flushing.truncate(length);
     }
@@ -340,24 +378,97 @@ impl Missed {
         }
     }
 
-    /// Forgets a removed child. `others` are the remaining children, and `range` is the whole node.
-    pub(super) fn forget(&self, child: Child, others: &[Child], range: ByteRange) {
+    /// Records the removal of a child. `others` are the remaining children, and `whole` is the whole node. With a `key` the child is
+    /// remembered for [`Missed::note_addition`]. Returns whether the child has changes that all others have missed.
+    pub(super) fn note_removal(
+        &self,
+        child: Child,
+        key: Option<String>,
+        others: &[Child],
+        whole: ByteRange,
+    ) -> bool {
         let mut state = self.lock();
+        let all: Vec<Child> = others.iter().copied().chain([child]).collect();
+        let own = others.len();
+        let is_alone = |section: &Section| section.outdated.len() == own && !section.outdated.contains(&own);
+        let alone: Ranges =
+            state.missed.sections(&all, whole).filter(is_alone).map(|section| section.range).collect();
+        let has_alone = !alone.is_empty();
+        if let Some(key) = key {
+            // No flush reaches the child any more, so nothing shows that it keeps the unflushed writes.
+            let missed = state.missed.ranges(child).into_iter().flat_map(|ranges| ranges.within(whole));
+            let lacked = missed.chain(state.written.ranges()).chain(state.flushing.ranges()).collect();
+            state.remember(Absent::new(key, lacked, alone));
+        }
         state.remove(child, ByteRange::ALL);
         state.losses.retain(|loss| loss.child != child);
         // The data of a single remaining child defines the node's data. A child that is added later is a copy of that data.
         if let [only] = others {
-            state.remove(*only, range.truncate(only.known_length()));
+            state.remove(*only, whole.truncate(only.known_length()));
         }
+        self.publish(&state);
+        has_alone
+    }
+
+    /// Records that `child` was added to the `children`. If its image was removed earlier, it lacks what it has missed. The other
+    /// children then lack the writes that only this image has.
+    // DIVERGES: a child that is removed and added again lacks what it has missed; the C driver takes it for up to date.
+    pub(super) fn note_addition(&self, children: &[Child], child: Child, key: &str, whole: ByteRange) {
+        let mut state = self.lock();
+        let Some(index) = state.absent.iter().position(|absent| absent.key == key) else {
+            let mut candidates = state.absent.iter_mut().filter(|absent| !absent.is_replaced);
+            if let (Some(only), None) = (candidates.next(), candidates.next()) {
+                only.is_replaced = true;
+            }
+            return;
+        };
+        let absent = state.absent.remove(index);
+        let lacking: Ranges = absent.lacking().within(whole).collect();
+        lacking.within(whole).for_each(|range| state.add(child, range, false));
+        let unflushed: Vec<ByteRange> = state.written.ranges().chain(state.flushing.ranges()).collect();
+        for range in unflushed.into_iter().flat_map(|range| lacking.within(range)) {
+            state.add(child, range, true);
+        }
+        for range in absent.newer().within(whole) {
+            children
+                .iter()
+                .filter(|other| **other != child)
+                .for_each(|other| state.add(*other, range, false));
+        }
+        self.settle(&mut state, children.len());
+    }
+
+    /// For each removed child: its key, where it differs from the node within `range`, and whether it was replaced.
+    pub(super) fn absent(&self, range: ByteRange) -> Vec<(String, Ranges, bool)> {
+        let describe = |absent: &Absent| (absent.key.clone(), absent.differing(range), absent.is_replaced);
+        self.lock().absent.iter().map(describe).collect()
+    }
+
+    /// Forgets the removed children, and what the `children` lack within `whole`, but for what lies beyond the end of a short one.
+    pub(super) fn reset(&self, children: &[Child], whole: ByteRange) {
+        let mut state = self.lock();
+        for child in children {
+            state.remove(*child, whole.truncate(child.known_length()));
+        }
+        state.absent.clear();
         self.publish(&state);
     }
 
-    /// Whether a part of the range has changes that this child has and all `others` have missed.
-    pub(super) fn has_alone(&self, child: Child, others: &[Child], range: ByteRange) -> bool {
-        let all: Vec<Child> = others.iter().copied().chain([child]).collect();
-        let own = others.len();
-        let is_alone = |outdated: &[usize]| outdated.len() == others.len() && !outdated.contains(&own);
-        self.sections(&all, range).iter().any(|section| is_alone(&section.outdated))
+    /// Adds stored records: what each of the `children` lacks, and the keys and ranges of removed children.
+    pub(super) fn restore(&self, children: &[Child], lacking: &[Ranges], absent: Vec<(String, Ranges)>) {
+        let mut state = self.lock();
+        for (child, ranges) in children.iter().zip(lacking) {
+            ranges.within(ByteRange::ALL).for_each(|range| state.add(*child, range, false));
+        }
+        for (key, ranges) in absent {
+            state.remember(Absent::new(key, ranges, Ranges::default()));
+        }
+        self.settle(&mut state, children.len());
+    }
+
+    /// The parts of the range that a child lacks.
+    pub(super) fn lacking(&self, child: Child, range: ByteRange) -> Ranges {
+        self.lock().missed.ranges(child).map(|ranges| ranges.within(range).collect()).unwrap_or_default()
     }
 
     /// Whether a child lacks a part of the range.
@@ -368,7 +479,7 @@ impl Missed {
 
     /// How many bytes of the range a child lacks.
     pub(super) fn lacking_bytes(&self, child: Child, range: ByteRange) -> i64 {
-        self.lock().missed.ranges(child).map_or(0, |ranges| ranges.within(range).map(ByteRange::bytes).sum())
+        self.lock().missed.ranges(child).map_or(0, |ranges| ranges.bytes_within(range))
     }
 
     /// The first part of the range that `child` lacks, and in which the same `children` are outdated.

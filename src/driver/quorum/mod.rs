@@ -8,6 +8,7 @@
 pub mod options;
 pub mod vote;
 
+mod absent;
 mod children;
 mod colo;
 mod error;
@@ -28,6 +29,7 @@ mod settings;
 mod slow_zeroes;
 mod state;
 mod status;
+mod stored;
 mod watch;
 mod written;
 

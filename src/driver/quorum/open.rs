@@ -89,9 +89,11 @@ impl Quorum {
     }
 
     /// Waits for the round of the resync and for the abandoned operations in flight, before another process takes over the
-    /// children. Main loop, outside of coroutines.
+    /// children, and stores what children have missed. Main loop, outside of coroutines.
     pub fn inactivate(&self, bs: Bs) {
         let _drained = bs.drain();
+        self.store_records(bs);
+        self.are_records_loaded.store(false, Ordering::Relaxed);
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use crate::range::ByteRange;
 
 /// Ranges that neither overlap nor touch, as a map from start to end.
-#[derive(Debug, Default, Clone)]
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct Ranges(BTreeMap<i64, i64>);
 
 impl Ranges {
@@ -39,6 +39,11 @@ impl Ranges {
             ByteRange::between(range.offset().max(*start), range.end().min(*end))
         };
         self.0.range(first..range.end()).map(cut).filter(|part| !part.is_empty())
+    }
+
+    /// How many bytes of `range` the set contains.
+    pub(super) fn bytes_within(&self, range: ByteRange) -> i64 {
+        self.within(range).map(ByteRange::bytes).sum()
     }
 
     /// Whether the set contains a byte of `range`, which is not empty.
@@ -87,6 +92,14 @@ impl Ranges {
             Some((_, end)) if end > offset => (true, end),
             _ => (false, self.0.range(offset..).next().map_or(i64::MAX, |(start, _)| *start)),
         }
+    }
+}
+
+impl FromIterator<ByteRange> for Ranges {
+    fn from_iter<I: IntoIterator<Item = ByteRange>>(ranges: I) -> Self {
+        let mut set = Self::default();
+        ranges.into_iter().for_each(|range| set.add(range));
+        set
     }
 }
 

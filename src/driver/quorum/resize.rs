@@ -53,7 +53,7 @@ impl Quorum {
             return Err(failure.map_or(Errno::EIO.into(), |failure| failure.of(length, outcome)));
         }
 
-        self.missed.note_resize(length.bytes);
+        self.missed.note_resize(length.bytes, changed);
         let event = event_of(QuorumOp::Write, ByteRange::EMPTY);
         for failure in failures.iter().chain(&lost) {
             event.bad(failure.child, Some(failure.errno));

@@ -97,6 +97,9 @@ impl Quorum {
             self.repairs.stop_tracking();
         }
         self.drop_write_permission();
+        if !self.is_degraded.load(Ordering::Relaxed) {
+            self.remove_records(bs);
+        }
         self.pace.stop();
         // Nothing else tells when a silent child answers.
         let needs_a_look =

@@ -3,11 +3,11 @@
 
 //! The state of an open quorum node.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use super::children::{Children, Removed};
 use super::error::Error;
-use super::member::Member;
+use super::member::{key_of, Member};
 use super::missed::Missed;
 use super::options::Options;
 use super::pace::Pace;
@@ -46,6 +46,12 @@ pub struct Quorum {
     pub(super) missed: Missed,
     /// Whether [`Quorum::compare_lengths`] has run.
     pub(super) are_lengths_compared: AtomicBool,
+    /// Whether the stored records were loaded since the node was opened or became active.
+    pub(super) are_records_loaded: AtomicBool,
+    /// The generation of the records that were last loaded or stored.
+    pub(super) generation: AtomicU64,
+    /// Whether children may have bitmaps with records.
+    pub(super) has_bitmaps: AtomicBool,
     /// The budget of slow zeroes for discards.
     pub(super) slow_zeroes: SlowZeroes,
     /// Whether COLO runs, with this node on the primary.
@@ -80,6 +86,9 @@ impl Quorum {
             waiting_reads: AtomicUsize::new(0),
             missed: Missed::new(options.threshold),
             are_lengths_compared: AtomicBool::new(false),
+            are_records_loaded: AtomicBool::new(false),
+            generation: AtomicU64::new(0),
+            has_bitmaps: AtomicBool::new(false),
             slow_zeroes: SlowZeroes::new(),
             is_replicating: AtomicBool::new(false),
             has_lost_secondary: AtomicBool::new(false),
@@ -136,14 +145,16 @@ impl Quorum {
         self.wake_resync();
     }
 
-    /// Forgets a child that has left the list and is about to be detached. Warns if the child has writes that all other children
+    /// Records the removal of a child that has left the list and is about to be detached. Warns if the child has writes that all other children
     /// have missed.
     // DIVERGES: who removes the only child that has all writes is warned; the C driver does not track missed writes.
-    pub fn forget(&self, bs: Bs, removed: &Removed) {
+    pub fn child_removed(&self, bs: Bs, removed: &Removed) {
         let Removed(member) = removed;
         let (child, range) = (member.child, bs.whole());
         self.has_lost_secondary.fetch_or(member.is_secondary(), Ordering::Relaxed);
-        if self.missed.has_alone(child, self.list(), range) {
+        // A secondary may fail over, so it must not be resynced if it comes back.
+        let key = (!member.is_secondary() && !child.is_replication()).then(|| key_of(child));
+        if self.missed.note_removal(child, key, self.list(), range) {
             report_warning(&format!(
                 "quorum node '{}': {} was removed, and all other children have missed writes that it has; reads give the old \
                  data there now",
@@ -151,13 +162,16 @@ impl Quorum {
                 member.label()
             ));
         }
-        self.missed.forget(child, self.list(), range);
         self.wake_resync();
     }
 
-    /// Records a new child of the node `bs`. The child counts as in sync, except beyond the end of the node.
+    /// Records a new child of the node `bs`. The child counts as in sync, unless a record says otherwise, and except beyond the
+    /// end of the node.
     pub fn child_added(&self, bs: Bs, child: Child) {
         self.note_other_length(child, bs.known_length());
+        self.missed.note_addition(self.list(), child, &key_of(child), bs.whole());
+        self.load_own_record(bs, child);
+        self.wake_resync();
         if let Some(member) = self.members().last().filter(|_| self.is_replicating.load(Ordering::Relaxed)) {
             member.become_secondary();
         }

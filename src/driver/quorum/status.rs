@@ -39,7 +39,9 @@ impl Quorum {
         let (lengths, errors): (Vec<_>, Vec<_>) = answers.partition(Result::is_ok);
         let error = vote::on_errors(errors.into_iter().filter_map(Result::err).enumerate());
         let length = self.length_from(bs, lengths.into_iter().flatten().collect());
-        length.ok_or(error.unwrap_or(Errno::EIO).into())
+        let length = length.ok_or(error.unwrap_or(Errno::EIO))?;
+        self.load_records(bs, ByteRange::ALL.truncate(length));
+        Ok(length)
     }
 
     /// Computes the length of the node `bs` from its children's `lengths`; `None` if there are fewer lengths than the threshold.

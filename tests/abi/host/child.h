@@ -45,6 +45,17 @@ struct disk {
     bool is_replication;
     /* Whether it is on another host; whether it is an NBD node, and was yanked: then all operations fail, also those that wait. */
     bool is_remote, is_nbd, is_yanked;
+    /* Its file name, if that isn't its name. */
+    const char *filename;
+    /* Whether it stores bitmaps, as qcow2 does. Else it forgets them at once, as a node that is closed with its parent. */
+    bool stores_bitmaps;
+    struct bitmap {
+        char name[100];
+        QbrExtent extents[300];
+        size_t count;
+        bool is_inconsistent;
+    } bitmaps[16];
+    unsigned bitmap_count;
     /* Whether it gives space back for zeroes. */
     bool unmaps;
     /*

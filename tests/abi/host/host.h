@@ -189,6 +189,8 @@ const char *warning_take(void);
 const char *warning_wait(void);
 /* The last one of that many warnings, which then don't count any more. */
 const char *warnings_take(unsigned count);
+/* The last warning; it and the others after the first @count don't count any more. */
+const char *warnings_keep(unsigned count);
 /* How many lines of information were printed; waits for the one with that index, from 0. */
 unsigned infos_reported(void);
 const char *info_wait(unsigned index);

@@ -120,6 +120,12 @@ const char *warnings_take(unsigned count)
     return last_warning;
 }
 
+const char *warnings_keep(unsigned count)
+{
+    warnings = count;
+    return last_warning;
+}
+
 void messages_forget(void)
 {
     pthread_mutex_lock(&lock);

@@ -588,7 +588,10 @@ CHAOS(quorum)
             change_something();
         }
     }
+    warnings_take(0);
     quorum.close(&t.bs);
+    /* Of stale children. */
+    messages_forget();
     loop_stop(t.loops[0]);
     loop_stop(t.loops[1]);
     for (i = 0; i < t.count; i++) {

@@ -139,6 +139,30 @@ TEST(secondary_that_has_missed_a_write_is_not_resynced)
     voters_close(&voters);
 }
 
+TEST(secondary_is_not_resynced_after_it_was_removed_or_the_node_was_closed)
+{
+    struct voters voters;
+    unsigned is_closed;
+
+    for (is_closed = 0; is_closed < 2; is_closed++) {
+        open_primary(&voters);
+        voters.disk[0]->stores_bitmaps = true;
+        voters_miss(&voters, 1, 0, BYTES);
+        qbr_quorum_stop_replication(&voters.bs);
+        if (is_closed) {
+            quorum.close(&voters.bs);
+            CHECK_CONTAINS(warning_take(), "it is a secondary of COLO");
+            CHECK_INT(quorum_open(&voters.bs, "children.0=disk0,children.1=disk1," COLO, NULL), 0);
+        } else {
+            quorum.del_child(&voters.bs, voters.bs.children[1], NULL);
+            quorum.add_child(&voters.bs, &voters.disk[1]->bs, NULL);
+        }
+        quorum_rounds(&voters.bs, 10);
+        CHECK(disk_is_intact(voters.disk[1], 0, LENGTH));
+        voters_close(&voters);
+    }
+}
+
 TEST(secondary_that_differs_is_not_repaired)
 {
     QEMUIOVector *qiov = qiov_flat(BYTES);

@@ -187,9 +187,12 @@ void voters_open_nbd(struct voters *voters, unsigned count, int64_t length, cons
 
 void voters_close(struct voters *voters)
 {
-    unsigned i;
+    unsigned i, warnings = warnings_reported();
 
     quorum.close(&voters->bs);
+    if (warnings_reported() > warnings) {
+        CHECK_CONTAINS(warnings_keep(warnings), "', lacks ");
+    }
     CHECK(!voters->bs.state);
     CHECK(!voters->bs.is_registered);
     CHECK_INT(voters->bs.child_count, 0);

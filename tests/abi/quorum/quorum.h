@@ -69,7 +69,7 @@ struct voters {
 void voters_open(struct voters *voters, unsigned count, int64_t length, const char *options);
 /* The same over disks that are NBD nodes. */
 void voters_open_nbd(struct voters *voters, unsigned count, int64_t length, const char *options);
-/* Closes it, and frees the disks. */
+/* Closes it, and frees the disks. Warnings of stale children are dropped. */
 void voters_close(struct voters *voters);
 /* Writes news, which succeeds although child @bad fails it. The events are dropped. */
 void voters_miss(struct voters *voters, unsigned bad, int64_t offset, size_t bytes);
