@@ -108,6 +108,7 @@ void disk_free(struct disk *disk)
             disks[slot] = NULL;
         }
     }
+    free(disk->durable);
     free(disk->content);
     free(disk);
 }
@@ -240,6 +241,45 @@ void disk_resume(struct disk *disk)
 
     for (op = 0; op < CHILD_OPS; op++) {
         disk_release(disk, op);
+    }
+}
+
+bool disks_step(void)
+{
+    unsigned i, chosen = 0, count = 0;
+
+    pthread_mutex_lock(&lock);
+    for (i = 0; i < sleeping; i++) {
+        if (!sleepers[i].disk->is_stuck && chaos_one_in(++count)) {
+            chosen = i;
+        }
+    }
+    if (count) {
+        wake(chosen);
+    }
+    pthread_mutex_unlock(&lock);
+    return count;
+}
+
+void disk_crash(struct disk *disk, bool loses_cache)
+{
+    QbrChildOp op;
+
+    for (op = 0; op < CHILD_OPS; op++) {
+        disk_fail(disk, op, EIO);
+    }
+    disk->crashes++;
+    if (loses_cache) {
+        memcpy(disk->content, disk->durable, disk->length);
+    }
+}
+
+void disk_restart(struct disk *disk)
+{
+    QbrChildOp op;
+
+    for (op = 0; op < CHILD_OPS; op++) {
+        disk_fail(disk, op, 0);
     }
 }
 
@@ -535,7 +575,11 @@ static int64_t change_or_tell(const QbrChildIo *io)
 
     switch (io->op) {
     case QBR_CHILD_READ:
+        return 0;
     case QBR_CHILD_FLUSH:
+        if (disk->durable) {
+            memcpy(disk->durable, disk->content, disk->length);
+        }
         return 0;
     case QBR_CHILD_WRITE:
         if (!make_room(io)) {
@@ -596,6 +640,7 @@ static int begin(const QbrChildIo *io)
 int64_t qbr_host_child_run(QbrChildIo *io)
 {
     struct disk *disk = io->child->disk;
+    unsigned crashes = disk->crashes;
     int64_t ret;
     int error;
 
@@ -614,7 +659,7 @@ int64_t qbr_host_child_run(QbrChildIo *io)
         delay(disk, io->op);
     }
     pthread_mutex_unlock(&lock);
-    error = disk->is_yanked ? EIO : error;
+    error = disk->is_yanked || disk->crashes != crashes ? EIO : error;
     ret = error ? -error : carry_out(io);
     if (error && io->op != QBR_CHILD_READ && !disk->is_device && disk->fails_one_in && chaos_one_in(3)) {
         /* It was done, and its answer got lost. */

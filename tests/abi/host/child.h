@@ -45,6 +45,10 @@ struct disk {
     bool is_replication;
     /* Whether it is on another host; whether it is an NBD node, and was yanked: then all operations fail, also those that wait. */
     bool is_remote, is_nbd, is_yanked;
+    /* Whether disks_step() passes over it. */
+    bool is_stuck;
+    /* If not NULL: what it had at its last flush. */
+    unsigned char *durable;
     /* Its file name, if that isn't its name. */
     const char *filename;
     /* Whether it stores bitmaps, as qcow2 does. Else it forgets them at once, as a node that is closed with its parent. */
@@ -100,6 +104,7 @@ struct disk {
     unsigned repairs;
     /* The rest belongs to child.c. */
     int64_t capacity;
+    unsigned crashes;
     enum disk_mode mode[CHILD_OPS];
     struct {
         unsigned from, to;
@@ -136,6 +141,12 @@ void disk_release(struct disk *disk, QbrChildOp op);
 /* The same two for all kinds of operations: they wait to be released from now on, or go on. */
 void disk_hang(struct disk *disk);
 void disk_resume(struct disk *disk);
+/* Lets one operation go on that waits to be released, chosen by chance among those of disks that aren't stuck; false if there is none. */
+bool disks_step(void);
+/* All operations fail from now on, also those that wait, and what was not flushed is lost if the disk @loses_cache. */
+void disk_crash(struct disk *disk, bool loses_cache);
+/* New operations succeed again. */
+void disk_restart(struct disk *disk);
 /* Children that are attached, and operations that have not ended, of all disks. */
 unsigned disks_attached(void);
 unsigned disks_busy(void);

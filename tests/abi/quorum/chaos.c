@@ -5,7 +5,7 @@
  * come and go. Each sector holds one number all over, and the test knows which ones a read may give.
  *
  * Two kinds of trials. In a steady one a child does either all operations of a kind or none, until that changes between requests, so it is
- * known which requests must succeed. In a wild one any operation may fail, done or not.
+ * known which requests must succeed. In a wild one any operation may fail, done or not. In half of both a resync runs beside the requests.
  */
 
 #include "../chaos.h"
@@ -32,7 +32,7 @@ static struct trial {
     BlockDriverState bs;
     struct member members[MAX_CHILDREN];
     unsigned count, threshold, disks;
-    bool is_fifo, is_wild;
+    bool is_fifo, is_wild, resyncs;
     /* Requests may make it longer; they may not change it; there is no memory. */
     bool may_grow, is_read_only, is_poor;
     /* In sectors. */
@@ -229,6 +229,7 @@ static void note_changes(const struct job *jobs, unsigned count, unsigned sector
 static void run_requests(void)
 {
     struct job jobs[MAX_REQUESTS];
+    struct quorum_request *round = NULL;
     unsigned i, j, sector, count = 1 + chaos_below(MAX_REQUESTS);
 
     for (i = 0; i < count; i++) {
@@ -250,11 +251,23 @@ static void run_requests(void)
     memory_runs_out(t.is_poor);
     for (i = 0; i < count; i++) {
         begin(&jobs[i]);
+        if (t.resyncs && !round && chaos_one_in(2)) {
+            round = quorum_start_round(t.loops[chaos_below(2)], &t.bs);
+        }
     }
+    /* A tick wakes requests on other threads. There are too few for a timeout. */
+    quorum_tick(&t.bs, 1);
     for (i = 0; i < count; i++) {
         jobs[i].ret = quorum_finish(jobs[i].rq);
     }
+    if (round) {
+        quorum_finish(round);
+    }
     memory_runs_out(false);
+    if (t.resyncs) {
+        /* That the node is degraded, or that the resync has no source. */
+        messages_forget();
+    }
     for (i = 0; i < count; i++) {
         check_answer(&jobs[i]);
         if (jobs[i].qiov) {
@@ -305,6 +318,7 @@ static struct disk *new_disk(void)
     snprintf(names[t.disks], sizeof(names[0]), "disk%u", t.disks);
     disk = disk_new(names[t.disks++], SECTORS * SECTOR);
     disk->tells_zeroes = true;
+    disk->is_remote = chaos_one_in(4);
     disk->may_grow = t.may_grow;
     disk->may_not_be_written = t.is_read_only;
     for (op = 0; op < CHILD_OPS; op++) {
@@ -351,7 +365,8 @@ static void corrupt_one(void)
     struct member *member = &t.members[chaos_below(t.count)];
     unsigned i;
 
-    if (t.is_fifo || t.threshold < 2) {
+    /* A resync trusts a child that alone is in sync. */
+    if (t.is_fifo || t.threshold < 2 || t.resyncs) {
         return;
     }
     for (i = 0; i < 3; i++) {
@@ -481,6 +496,7 @@ static void change_permissions(void)
         t.members[i].disk->may_not_be_written = t.is_read_only;
         t.members[i].disk->may_grow = t.may_grow;
     }
+    t.bs.is_read_only = t.is_read_only;
 }
 
 static void change_something(void)
@@ -566,6 +582,11 @@ CHAOS(quorum)
     char options[300] = "";
     unsigned i, rounds;
 
+    if (chaos_one_in(2)) {
+        quorum_healing_trial();
+        return;
+    }
+    t.resyncs = chaos_one_in(2);
     t.count = 1 + chaos_below(5);
     t.threshold = 1 + chaos_below(t.count);
     t.is_fifo = chaos_one_in(3);

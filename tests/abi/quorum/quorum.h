@@ -82,6 +82,9 @@ bool voters_agree(const struct voters *voters);
 /* Opens a node; on success all options must be taken. */
 int quorum_open(BlockDriverState *bs, const char *options, Error **errp);
 
+/* A random trial of the resync (healing.c); half of the trials of the quorum are such. */
+void quorum_healing_trial(void);
+
 /* Whether the vector has what a new disk has from an offset on. */
 bool qiov_is_intact(const QEMUIOVector *qiov, int64_t offset);
 /* A vector with one element of other bytes than a new disk's. */

@@ -1,0 +1,473 @@
+/* SPDX-License-Identifier: GPL-2.0-or-later */
+/* Copyright (c) 2026 The qemu-block-rs authors */
+/*
+ * Random trials of a quorum that heals: children fail, hang, lose their cache, come back and are exchanged, and the node is opened again,
+ * beside a guest that reads and writes. As many children as the threshold are always left in sync, so every request must succeed with the
+ * right data. At the end all children come back, and must become equal by themselves.
+ *
+ * All runs in one thread, and the trial chooses which operation of a child ends next. So a seed repeats a trial.
+ */
+
+#include "../chaos.h"
+#include "../versions.h"
+#include "quorum.h"
+
+#include <stdio.h>
+
+/* More than one granule of a stored bitmap. */
+#define SECTORS 320
+#define MAX_CHILDREN 5
+#define MAX_JOBS 6
+#define TIMEOUT "0.5"
+/* No request waits that many ticks for children that can be abandoned. */
+#define PATIENCE 200
+
+enum fault { NONE, FULL, DOWN, CRASHED, HUNG };
+
+struct member {
+    struct disk *disk;
+    char name[16];
+    enum fault fault;
+    /* It works, and the quorum has said since its last fault that it is in sync. */
+    bool is_trusted;
+    /* It has lost its cache, and no flush has shown that to the quorum yet. */
+    bool has_hidden_loss;
+    bool is_removed;
+};
+
+/* A request of the guest. Requests in flight don't overlap, unless both read. */
+struct job {
+    struct quorum_request *rq;
+    unsigned begin, count;
+    uint32_t version;
+};
+
+static struct trial {
+    BlockDriverState bs;
+    struct member members[MAX_CHILDREN];
+    unsigned count, threshold, disks;
+    char options[100];
+    bool are_all_remote;
+    uint32_t sectors[SECTORS], last_version;
+    struct job jobs[MAX_JOBS];
+    struct quorum_request *round;
+    /* Ticks since all operations of working children had ended. Fewer than the timeout, so none of these children seems silent. */
+    unsigned early_ticks;
+    int64_t reach;
+} t;
+
+/* --- The guest ------------------------------------------------------------------------------------------------------------- */
+
+static bool is_change(enum quorum_op op)
+{
+    return op == Q_WRITE || op == Q_ZERO;
+}
+
+static unsigned char *memory_of(const struct job *job, unsigned sector)
+{
+    return (unsigned char *)job->rq->qiov->iov[0].iov_base + sector * SECTOR;
+}
+
+static void start_job(enum quorum_op op)
+{
+    /* Most requests meet in the first sectors. */
+    unsigned begin = chaos_below(chaos_one_in(4) ? SECTORS - 12 : 40), count = 1 + chaos_below(12), i;
+    struct job *job = NULL, *other;
+
+    for (other = t.jobs; other < t.jobs + MAX_JOBS; other++) {
+        if (!other->rq) {
+            job = other;
+        } else if (op == Q_FLUSH ? other->rq->op == Q_FLUSH : other->rq->op != Q_FLUSH && (is_change(op) || is_change(other->rq->op)) &&
+                   begin < other->begin + other->count && other->begin < begin + count) {
+            return;
+        }
+    }
+    if (!job) {
+        return;
+    }
+    *job = (struct job) { .begin = begin, .count = count, .version = op == Q_WRITE ? ++t.last_version : 0 };
+    job->rq = quorum_start(loop_main(), (struct quorum_request) {
+        .op = op, .bs = &t.bs, .offset = begin * SECTOR, .bytes = count * SECTOR, .qiov = qiov_flat(count * SECTOR), .pnum = &t.reach });
+    for (i = 0; i < count; i++) {
+        sector_fill(memory_of(job, i), op == Q_WRITE ? job->version : ~0u);
+    }
+}
+
+static void end_job(struct job *job)
+{
+    QEMUIOVector *qiov = job->rq->qiov;
+    unsigned i;
+
+    if (job->rq->ret < 0) {
+        test_fail(__FILE__, __LINE__, "request %u of sectors %u+%u ends with %d; %s", job->rq->op, job->begin, job->count,
+                  (int)job->rq->ret, quorum_query(&t.bs)->text);
+    }
+    for (i = 0; i < job->count; i++) {
+        if (is_change(job->rq->op)) {
+            t.sectors[job->begin + i] = job->version;
+        } else if (job->rq->op == Q_READ) {
+            CHECK_INT(sector_version(memory_of(job, i)), t.sectors[job->begin + i]);
+        }
+        /* A child that still used this memory would get a version that nobody has written. */
+        sector_fill(memory_of(job, i), ~0u);
+    }
+    quorum_finish(job->rq);
+    qiov_free(qiov);
+    job->rq = NULL;
+}
+
+/* --- Time ------------------------------------------------------------------------------------------------------------------ */
+
+/* Runs the coroutines, and ends the requests that are done. Returns whether the guest has any in flight. */
+static bool turn(void)
+{
+    struct job *job;
+    bool is_busy = false;
+
+    loop_main_turn();
+    for (job = t.jobs; job < t.jobs + MAX_JOBS; job++) {
+        if (job->rq && job->rq->has_ended) {
+            end_job(job);
+        }
+        is_busy |= job->rq != NULL;
+    }
+    if (t.round && t.round->has_ended) {
+        quorum_finish(t.round);
+        t.round = NULL;
+    }
+    events_take();
+    return is_busy;
+}
+
+/* Ends one operation of a child, or lets time pass if there is none to end. Returns whether time has passed. */
+static bool step(void)
+{
+    bool is_idle = !disks_step();
+
+    t.early_ticks = is_idle ? 0 : t.early_ticks;
+    if (is_idle || (chaos_one_in(10) && t.early_ticks++ < 2)) {
+        quorum_tick(&t.bs, 1);
+    }
+    turn();
+    return is_idle;
+}
+
+static void start_round(void)
+{
+    if (!t.round) {
+        t.round = quorum_start_round(loop_main(), &t.bs);
+    }
+}
+
+/* --- Faults ---------------------------------------------------------------------------------------------------------------- */
+
+static bool may_lose(const struct member *member)
+{
+    unsigned i, others = 0;
+
+    for (i = 0; i < t.count; i++) {
+        others += t.members[i].is_trusted && &t.members[i] != member;
+    }
+    return others >= t.threshold;
+}
+
+static void break_one(void)
+{
+    struct member *member = &t.members[chaos_below(t.count)];
+
+    if (member->fault || member->is_removed || !may_lose(member)) {
+        return;
+    }
+    member->is_trusted = false;
+    member->fault = FULL + chaos_below(4);
+    if (member->fault == FULL) {
+        disk_fail(member->disk, QBR_CHILD_WRITE, ENOSPC);
+        disk_fail(member->disk, QBR_CHILD_WRITE_ZEROES, ENOSPC);
+    } else if (member->fault == HUNG) {
+        member->disk->is_stuck = true;
+    } else {
+        member->has_hidden_loss = member->fault == CRASHED;
+        disk_crash(member->disk, member->has_hidden_loss);
+    }
+}
+
+/* Nobody could notice the loss of a child that came back before any flush had failed. */
+static void mend(struct member *member)
+{
+    if (!member->has_hidden_loss && !member->disk->is_yanked) {
+        disk_restart(member->disk);
+        member->disk->is_stuck = false;
+        member->fault = NONE;
+    }
+}
+
+/* Runs until the guest's requests have ended, and with @all the driver's own too. Children that hold that up come back. */
+static void settle(bool all)
+{
+    unsigned i, ticks = 0;
+
+    while (turn() || (all && (t.round || t.bs.holds))) {
+        ticks += step();
+        if (ticks > PATIENCE) {
+            CHECK(!t.are_all_remote || !turn());
+            CHECK(ticks < 2 * PATIENCE);
+            for (i = 0; i < t.count; i++) {
+                if (t.members[i].fault == HUNG) {
+                    mend(&t.members[i]);
+                }
+            }
+        }
+    }
+}
+
+/* After a flush the quorum knows of all losses. */
+static void flush_alone(void)
+{
+    unsigned i;
+
+    settle(false);
+    start_job(Q_FLUSH);
+    settle(false);
+    for (i = 0; i < t.count; i++) {
+        t.members[i].has_hidden_loss = false;
+    }
+}
+
+/* Only when nothing is in flight that began during a fault. */
+static void renew_trust(void)
+{
+    char wanted[40];
+    unsigned i;
+
+    if (turn() || t.round || t.bs.holds) {
+        return;
+    }
+    for (i = 0; i < t.count; i++) {
+        struct member *member = &t.members[i];
+        bool is_in_sync;
+
+        snprintf(wanted, sizeof(wanted), "%s:in-sync:0 ", member->name);
+        is_in_sync = strstr(quorum_query(&t.bs)->text, wanted);
+        CHECK(is_in_sync || !member->is_trusted);
+        member->is_trusted = is_in_sync && !member->fault;
+    }
+}
+
+/* --- The operator ---------------------------------------------------------------------------------------------------------- */
+
+static void new_disk(struct member *member, bool is_blank)
+{
+    struct disk *disk;
+    unsigned sector;
+
+    *member = (struct member) { 0 };
+    snprintf(member->name, sizeof(member->name), "disk%u", t.disks++);
+    disk = member->disk = disk_new(member->name, SECTORS * SECTOR);
+    disk->is_remote = t.are_all_remote || chaos_one_in(3);
+    disk->is_nbd = disk->is_remote && chaos_one_in(2);
+    disk->stores_bitmaps = true;
+    for (sector = 0; sector < SECTORS; sector++) {
+        sector_fill(disk->content + sector * SECTOR, is_blank ? ~1u : t.sectors[sector]);
+    }
+    disk->durable = memcpy(malloc(disk->length), disk->content, disk->length);
+    disk_hang(disk);
+}
+
+/* Nothing is in flight afterwards. */
+static void drain(void)
+{
+    settle(false);
+    t.bs.draining = true;
+    settle(true);
+    t.bs.draining = false;
+}
+
+/* A new node for a child that was yanked. */
+static void reconnect(struct member *member)
+{
+    member->disk->is_yanked = false;
+    disk_hang(member->disk);
+}
+
+static void remove_child(struct member *member)
+{
+    unsigned i;
+
+    drain();
+    for (i = 0; child_disk(t.bs.children[i]) != member->disk; i++) {
+    }
+    quorum.del_child(&t.bs, t.bs.children[i], NULL);
+    CHECK(!member->disk->attached);
+    member->is_removed = true;
+    member->is_trusted = member->has_hidden_loss = false;
+    reconnect(member);
+}
+
+/* The removed child comes back, or a blank disk takes its place. */
+static void add_child(struct member *member, bool is_blank)
+{
+    Error *error = NULL;
+
+    drain();
+    if (is_blank) {
+        disk_free(member->disk);
+        new_disk(member, true);
+    }
+    quorum.add_child(&t.bs, &member->disk->bs, &error);
+    CHECK(!error);
+    if (is_blank) {
+        qbr_quorum_request_resync(&t.bs, member->name, &error);
+        CHECK(!error);
+    }
+    member->is_removed = false;
+}
+
+/* One child at a time is out. */
+static void exchange(void)
+{
+    struct member *member = &t.members[chaos_below(t.count)];
+    unsigned i;
+
+    for (i = 0; i < t.count; i++) {
+        if (t.members[i].is_removed) {
+            add_child(&t.members[i], chaos_one_in(3));
+            return;
+        }
+    }
+    if (may_lose(member)) {
+        remove_child(member);
+    }
+}
+
+static void open_node(void)
+{
+    char options[300] = "";
+    unsigned i, first = chaos_below(t.count), count = 0;
+
+    for (i = 0; i < t.count; i++) {
+        struct member *member = &t.members[(first + i) % t.count];
+
+        if (!member->is_removed) {
+            snprintf(options + strlen(options), sizeof(options) - strlen(options), "children.%u=%s,", count++, member->name);
+        }
+    }
+    strcat(options, t.options);
+    CHECK_INT(quorum_open(&t.bs, options, NULL), 0);
+}
+
+/* In the order of a migration, in which the resync goes on after the last flush. */
+static void close_node(void)
+{
+    flush_alone();
+    drain();
+    messages_forget();
+    quorum.close(&t.bs);
+    CHECK_INT(warnings_reported(), 0);
+}
+
+static void reopen(void)
+{
+    unsigned i;
+
+    close_node();
+    for (i = 0; i < t.count; i++) {
+        reconnect(&t.members[i]);
+    }
+    open_node();
+    CHECK_INT(warnings_reported(), 0);
+}
+
+/* --- The trial ------------------------------------------------------------------------------------------------------------- */
+
+static void do_something(void)
+{
+    static const enum quorum_op ops[] = { Q_READ, Q_READ, Q_READ, Q_WRITE, Q_WRITE, Q_WRITE, Q_WRITE, Q_ZERO, Q_FLUSH, Q_STATUS };
+    unsigned choice = chaos_below(400);
+
+    if (choice < 80) {
+        start_job(ops[chaos_below(sizeof(ops) / sizeof(ops[0]))]);
+    } else if (choice < 120) {
+        start_round();
+    } else if (choice < 126) {
+        break_one();
+    } else if (choice < 134) {
+        mend(&t.members[chaos_below(t.count)]);
+    } else if (choice < 137) {
+        flush_alone();
+    } else if (choice < 140) {
+        settle(chaos_one_in(2));
+        renew_trust();
+    } else if (choice < 142) {
+        exchange();
+    } else if (choice < 143) {
+        reopen();
+    } else {
+        step();
+    }
+    turn();
+}
+
+static void bring_all_back(void)
+{
+    unsigned i, rounds;
+
+    flush_alone();
+    for (i = 0; i < t.count; i++) {
+        mend(&t.members[i]);
+    }
+    for (i = 0; i < t.count; i++) {
+        if (t.members[i].is_removed) {
+            add_child(&t.members[i], false);
+        }
+    }
+    drain();
+    for (i = 0; i < t.count; i++) {
+        if (t.members[i].disk->is_yanked) {
+            remove_child(&t.members[i]);
+            mend(&t.members[i]);
+            add_child(&t.members[i], false);
+        }
+    }
+    for (rounds = 0; t.bs.has_round; rounds++) {
+        CHECK(rounds < 1000);
+        start_round();
+        settle(true);
+    }
+}
+
+void quorum_healing_trial(void)
+{
+    unsigned i, sector;
+
+    setenv("QBR_QUORUM_TIMEOUT", TIMEOUT, 1);
+    t.count = 2 + chaos_below(MAX_CHILDREN - 1);
+    t.threshold = 1 + chaos_below(t.count - 1);
+    t.are_all_remote = chaos_one_in(2);
+    t.bs = (BlockDriverState) { .name = "q" };
+    snprintf(t.options, sizeof(t.options), "vote-threshold=#%u,read-pattern=%s,rewrite-corrupted=?%s", t.threshold,
+             chaos_one_in(3) ? "fifo" : "quorum", chaos_one_in(2) ? "on" : "off");
+    for (sector = 0; sector < SECTORS; sector++) {
+        t.sectors[sector] = ++t.last_version;
+    }
+    for (i = 0; i < t.count; i++) {
+        new_disk(&t.members[i], false);
+    }
+    open_node();
+    renew_trust();
+    for (i = 300 + chaos_below(1500); i; i--) {
+        do_something();
+    }
+    bring_all_back();
+    renew_trust();
+    for (i = 0; i < t.count; i++) {
+        CHECK(t.members[i].is_trusted);
+        for (sector = 0; sector < SECTORS; sector++) {
+            CHECK_INT(sector_version(t.members[i].disk->content + sector * SECTOR), t.sectors[sector]);
+        }
+    }
+    close_node();
+    for (i = 0; i < t.count; i++) {
+        CHECK_INT(t.members[i].disk->bitmap_count, 0);
+        disk_free(t.members[i].disk);
+    }
+}
