@@ -1,50 +1,13 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """A fifo over children on other hosts: qemu-nbd servers that are killed and come back."""
 
-import socket
-import subprocess
-
 from lib.harness import Skip, check, test, wait_for
 from lib.nbd import WRITE, Client
+from lib.nbd_server import Server
 from lib.qmp import Daemon
-from lib.quorum import answer, is_self, our_cell, quorum_node, raw_files
-from lib.replication import free_port
+from lib.quorum import answer, is_self, our_cell, quorum_node
 
 MIB = 1 << 20
-
-
-class Server:
-    """A qemu-nbd with a raw image that begins with `content`; use as a context."""
-
-    def __init__(self, t, name, size, content=b"", discard="unmap"):
-        self._t, self._name, self._discard, self._port = t, name, discard, free_port()
-        self._path, = raw_files(t, 1, size, name)
-        with open(self._path, "r+b") as file:
-            file.write(content)
-        self.start()
-
-    def start(self):
-        self._process = self._t.cell.start("qemu-nbd", "-f", "raw", "-t", "-b", "127.0.0.1", "-p", str(self._port),
-                                           f"--discard={self._discard}", self._path, cwd=self._t.work, stderr=subprocess.DEVNULL)
-        wait_for(self._is_listening, 60, "qemu-nbd")
-
-    def _is_listening(self):
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", self._port)) == 0
-
-    def kill(self):
-        self._process.kill()
-        self._process.wait()
-
-    def node(self):
-        return {"driver": "nbd", "node-name": self._name, "discard": "unmap",
-                "server": {"type": "inet", "host": "127.0.0.1", "port": str(self._port)}}
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        self.kill()
 
 
 def fifo(*servers):

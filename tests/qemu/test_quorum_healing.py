@@ -1,0 +1,367 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""A quorum over qemu-nbd servers that hang, die and come back: the guest goes on, and the quorum heals itself."""
+
+import contextlib
+import json
+import os
+import random
+import time
+
+from lib.harness import Skip, check, check_equal, test, wait_for
+from lib.nbd import WRITE, Client
+from lib.nbd_server import Server
+from lib.qmp import Daemon, Machine
+from lib.quorum import file_node, is_self, quorum_node, raw_children
+
+MIB = 1 << 20
+OLD, NEW = b"o" * 4096, b"n" * 4096
+FIFO = {"read-pattern": "fifo"}
+QUICK = {"QBR_QUORUM_TIMEOUT": "1"}
+
+
+def ours(t):
+    if is_self():
+        raise Skip("the C driver waits for a silent child, and heals none")
+    return t.cell
+
+
+@contextlib.contextmanager
+def servers(t, names, size=4 * MIB):
+    with contextlib.ExitStack() as stack:
+        yield [stack.enter_context(Server(t, name, size, OLD)) for name in names]
+
+
+def children(daemon):
+    """The report of each child, by the name of its node."""
+    return {child["node-name"]: child for child in daemon.command("qom-get", path="/quorum/q", property="children")}
+
+
+def states(daemon):
+    return {name: child["state"] for name, child in children(daemon).items()}
+
+
+def wait_until_whole(daemon, times=1):
+    wait_for(lambda: daemon.output().count("is whole again") >= times and set(states(daemon).values()) == {"in-sync"}, 60, "the resync")
+
+
+def check_equal_images(all_servers):
+    check(len({server.content() for server in all_servers}) == 1, "the images differ")
+
+
+def client_of(t, daemon):
+    return Client(t.work, daemon.export("q"), "q")
+
+
+def wait_for_job(daemon, status):
+    while daemon.wait_event("JOB_STATUS_CHANGE")["status"] != status:
+        pass
+
+
+# --- a silent child -----------------------------------------------------------------------------------------------------
+
+
+def go_on_without_a_stopped_server(t, variables, timeout):
+    with servers(t, "abc") as (a, b, c), Daemon(ours(t), t.work, variables=variables) as daemon:
+        daemon.add(quorum_node([a.node(), b.node(), c.node()], 2))
+        with client_of(t, daemon) as client:
+            b.stop()
+            begin = time.monotonic()
+            client.write(0, b"1" * 4096)
+            waited = time.monotonic() - begin
+            check(waited >= timeout, f"the write has waited only {waited:.1f} s")
+            event = daemon.wait_event("QUORUM_REPORT_BAD")
+            check((event["node-name"], event["error"]) == ("b", "Connection timed out"), event)
+            begin = time.monotonic()
+            client.write(0, NEW)
+            client.flush()
+            check(client.read(0, 4096) == NEW, "the data")
+            later = time.monotonic() - begin
+            check_equal(states(daemon), {"a": "in-sync", "b": "silent", "c": "in-sync"})
+            wait_for(lambda: "is degraded: children.1 (node 'b') does not answer" in daemon.output(), 30, "the warning")
+            b.go_on()
+            begin = time.monotonic()
+            wait_until_whole(daemon)
+            t.note(f"first write {waited:.1f} s, three later requests {later:.3f} s, whole after {time.monotonic() - begin:.2f} s")
+            check_equal_images((a, b, c))
+            check(b.content().startswith(NEW), "the late write is on top of the newer one")
+        check(daemon.quit() == 0, daemon.output())
+
+
+@test(core=True)
+def guest_goes_on_without_a_stopped_server_which_is_resynced_when_it_answers(t):
+    go_on_without_a_stopped_server(t, QUICK, 1)
+
+
+@test()
+def guest_waits_15_seconds_for_a_stopped_server_by_default(t):
+    go_on_without_a_stopped_server(t, None, 15)
+
+
+@test()
+def fifo_reads_from_the_second_server_when_the_first_is_stopped(t):
+    with servers(t, "ab") as (a, b), Daemon(ours(t), t.work, variables=QUICK) as daemon:
+        daemon.add(quorum_node([a.node(), b.node()], 1, **FIFO))
+        with client_of(t, daemon) as client:
+            a.stop()
+            check(client.read(0, 4096) == OLD, "the data")
+        check(daemon.quit() == 0, daemon.output())
+
+
+@test()
+def stopped_server_is_removed_without_a_yank_of_the_operator_and_resynced_when_it_is_added_again(t):
+    with servers(t, "abc") as (a, b, c), Daemon(ours(t), t.work, variables=QUICK) as daemon:
+        daemon.add(quorum_node([a.node(), b.node(), c.node()], 2))
+        with client_of(t, daemon) as client:
+            b.stop()
+            # The command comes before the timeout.
+            client.submit(WRITE, 0, data=b"1" * 4096)
+            wait_for(lambda: a.content().startswith(b"1"), 30, "the write")
+            daemon.raw("x-blockdev-change", {"parent": "q", "child": "children.1"}, timeout=30)
+            check(client.receive()[1] == 0, "the write has failed")
+            check("its NBD connection was ended" in daemon.output(), daemon.output())
+            client.write(MIB, NEW)
+            b.kill()
+            b.start()
+            daemon.add(b.node())
+            daemon.raw("x-blockdev-change", {"parent": "q", "node": "b"})
+            wait_until_whole(daemon)
+            check_equal_images((a, b, c))
+        check(daemon.quit() == 0, daemon.output())
+
+
+# --- the resync ---------------------------------------------------------------------------------------------------------
+
+
+@test(core=True)
+def server_that_has_missed_4_kib_gets_little_more_within_seconds(t):
+    with servers(t, "abc", 256 * MIB) as (a, b, c), Daemon(ours(t), t.work) as daemon:
+        daemon.add(quorum_node([a.node(), b.node(), c.node()], 2))
+        with client_of(t, daemon) as client:
+            client.write(100 * MIB, b"f" * 4 * MIB)
+            client.flush()
+            b.kill()
+            client.write(0, NEW)
+            client.flush()
+            wait_for(lambda: "is degraded: children.1 (node 'b') has failed" in daemon.output(), 30, "the warning")
+            report = children(daemon)["b"]
+            check((report["child"], report["state"], report["missing-bytes"]) == ("children.1", "failed", 4096), report)
+            b.start()
+            begin = time.monotonic()
+            wait_until_whole(daemon)
+            took, copied = time.monotonic() - begin, children(daemon)["b"]["copied-bytes"]
+            t.note(f"{copied} bytes copied, whole {took:.2f} s after the server's return")
+            check(copied <= MIB and took < 5, f"{copied} bytes in {took:.1f} s")
+            a.kill()
+            check(client.read(0, 4096) == NEW, "the data")
+        check(daemon.quit() == 0, daemon.output())
+
+
+@test()
+def resync_in_an_iothread_goes_on_beside_writes_and_drains(t):
+    rng = random.Random(31)
+    with servers(t, "abc", 16 * MIB) as (a, b, c), Daemon(ours(t), t.work, "--object", "iothread,id=io") as daemon:
+        expected = bytearray(rng.randbytes(16 * MIB))
+        for server in (a, b):
+            with open(server.path, "r+b") as file:
+                file.write(expected)
+        daemon.add(quorum_node([a.node(), b.node(), c.node()], 2))
+        daemon.command("qom-set", path="/quorum/q", property="resync", value="c")
+        daemon.raw("nbd-server-start", {"addr": {"type": "unix", "data": {"path": "export"}}})
+        daemon.raw("block-export-add", {"type": "nbd", "id": "e", "node-name": "q", "writable": True, "iothread": "io"})
+        with Client(t.work, "export", "q") as client:
+            end = time.monotonic() + 120
+            while states(daemon)["c"] != "in-sync":
+                check(time.monotonic() < end, children(daemon))
+                for place in rng.sample(range(256), 8):
+                    at, data = place * 65536 + rng.randrange(30000), rng.randbytes(rng.randrange(1, 30000))
+                    expected[at:at + len(data)] = data
+                    client.submit(WRITE, at, data=data)
+                # A change of the block graph drains all nodes.
+                daemon.add({"driver": "raw", "node-name": "other", "file": {"driver": "null-co"}})
+                daemon.remove("other")
+                while client.in_flight:
+                    check(client.receive()[1] == 0, "a write fails")
+        check(all(server.content() == expected for server in (a, b, c)), "the images")
+        # QEMU 7.2 aborts when the client of an export in an iothread disconnects.
+        check(t.cell.version < (10, 0) or daemon.quit() == 0, daemon.output())
+
+
+# --- staleness survives -------------------------------------------------------------------------------------------------
+
+
+def miss_a_write(t, daemon, server):
+    """The server is dead when this returns, and the quorum has no user."""
+    with client_of(t, daemon) as client:
+        server.kill()
+        client.write(0, NEW)
+        client.flush()
+    daemon.unexport("q")
+
+
+def check_new_data_and_resync(t, daemon):
+    with client_of(t, daemon) as client:
+        check(client.read(0, 4096) == NEW, "the old data is back")
+    daemon.unexport("q")
+    wait_for(lambda: set(states(daemon).values()) == {"in-sync"}, 60, "the resync")
+
+
+@test(core=True)
+def stale_server_that_is_removed_and_added_again_is_resynced(t):
+    with servers(t, "ab") as (a, b), Daemon(ours(t), t.work) as daemon:
+        daemon.add(quorum_node([a.node(), b.node()], 1, **FIFO))
+        miss_a_write(t, daemon, a)
+        daemon.raw("x-blockdev-change", {"parent": "q", "child": "children.0"})
+        a.start()
+        daemon.add(a.node())
+        daemon.raw("x-blockdev-change", {"parent": "q", "node": "a"})
+        # The quorum has no user that writes.
+        wait_for(lambda: states(daemon)["a"] == "in-sync", 60, "the resync")
+        b.kill()
+        with client_of(t, daemon) as client:
+            check(client.read(0, 4096) == NEW, "the old data is back")
+
+
+@test()
+def close_with_a_stale_server_warns_and_nodes_that_stay_open_remember(t):
+    with servers(t, "ab") as (a, b), Daemon(ours(t), t.work) as daemon:
+        daemon.add(a.node())
+        daemon.add(b.node())
+        daemon.add(quorum_node(["a", "b"], 1, **FIFO))
+        miss_a_write(t, daemon, a)
+        daemon.remove("q")
+        check("lacks 4096 bytes; no child can store that" in daemon.output(), daemon.output())
+        a.start()
+        daemon.add(quorum_node(["a", "b"], 1, **FIFO))
+        check_new_data_and_resync(t, daemon)
+        check_equal_images((a, b))
+
+
+@contextlib.contextmanager
+def server_and_qcow2(t):
+    """A server, and a fifo of it and of a local qcow2 image with the same data."""
+    with servers(t, "a") as (a,):
+        t.img("convert", "-U", "-f", "raw", "-O", "qcow2", a.path, t.path("b.qcow2"))
+        yield a, quorum_node([a.node(), {"driver": "qcow2", "node-name": "b", "file": file_node(t.path("b.qcow2"))}], 1, **FIFO)
+
+
+def stored_bitmaps(t):
+    return json.loads(t.img("info", "--output=json", t.path("b.qcow2")).out)["format-specific"]["data"].get("bitmaps", [])
+
+
+def close_degraded(t, server, node):
+    with Daemon(ours(t), t.work) as daemon:
+        daemon.add(node)
+        miss_a_write(t, daemon, server)
+        check(daemon.quit() == 0 and "no child can store" not in daemon.output(), daemon.output())
+    server.start()
+
+
+def check_healed(t, server):
+    check_equal(stored_bitmaps(t), [])
+    t.img("check", "-q", t.path("b.qcow2"))
+    t.img("compare", "-q", "-U", "-f", "raw", "-F", "qcow2", server.path, t.path("b.qcow2"))
+
+
+@test(core=True)
+def stale_server_is_resynced_after_a_restart_if_a_child_is_qcow2(t):
+    with server_and_qcow2(t) as (a, node):
+        close_degraded(t, a, node)
+        check(len(stored_bitmaps(t)) == 1, stored_bitmaps(t))
+        # A reader gets the new data, and leaves the record.
+        t.io("json:" + json.dumps(node), "read -P 0x6e 0 4k", options=("-r",), quiet=False)
+        with Daemon(t.cell, t.work) as daemon:
+            daemon.add(node)
+            check_new_data_and_resync(t, daemon)
+            check_equal(children(daemon)["a"]["copied-bytes"], 65536)
+            check(daemon.quit() == 0, daemon.output())
+        check_healed(t, a)
+
+
+@test()
+def server_that_was_stale_before_a_crash_is_resynced_completely(t):
+    with server_and_qcow2(t) as (a, node):
+        close_degraded(t, a, node)
+        with Daemon(t.cell, t.work) as daemon:
+            daemon.add(node["children"][1])
+        with Daemon(t.cell, t.work) as daemon:
+            daemon.add(node)
+            check_new_data_and_resync(t, daemon)
+            check_equal(children(daemon)["a"]["copied-bytes"], 4 * MIB)
+            # The record goes while the node is open, so another crash leaves nothing behind.
+            wait_for(lambda: "bitmaps" not in t.img("info", "-U", t.path("b.qcow2")).out, 30, "the removal of the bitmap")
+            check(daemon.quit() == 0, daemon.output())
+        check_healed(t, a)
+
+
+@test()
+def stale_server_is_resynced_by_the_target_of_a_migration(t):
+    with server_and_qcow2(t) as (a, node), Machine(ours(t), t.work) as source, Machine(t.cell, t.work, "-incoming", "defer") as target:
+        source.add(node)
+        miss_a_write(t, source, a)
+        # The server takes one client, and the source must not be that.
+        source.raw("yank", {"instances": [{"type": "block-node", "node-name": "a"}]})
+        a.start()
+        target.add(node)
+        target.raw("migrate-incoming", {"uri": "unix:move"})
+        source.raw("migrate", {"uri": "unix:move"})
+        wait_for(lambda: target.command("query-status")["status"] != "inmigrate", 60, "the end of the migration")
+        check_new_data_and_resync(t, target)
+        check((source.quit(), target.quit()) == (0, 0), source.output() + target.output())
+        check_healed(t, a)
+
+
+# --- the manual's checks ------------------------------------------------------------------------------------------------
+
+
+def documented(title):
+    """The commands of the first block of JSON behind a line of the manual."""
+    with open(os.path.join(os.path.dirname(__file__), "../../docs/quorum.md"), encoding="utf-8") as page:
+        text = page.read().split(title, 1)[1].split("```json\n", 1)[1].split("```", 1)[0]
+    commands = []
+    while text.strip():
+        command, end = json.JSONDecoder().raw_decode(text.strip())
+        commands.append((command["execute"], command["arguments"]))
+        text = text.strip()[end:]
+    return commands
+
+
+def damage(t, number):
+    with open(t.path(f"child{number}"), "r+b") as file:
+        file.seek(MIB // 2)
+        file.write(b"x")
+
+
+def image(t, name):
+    with open(t.path(name), "rb") as file:
+        return file.read()
+
+
+@test(core=True)
+def documented_scrub_repairs_a_child_beside_a_guest(t):
+    with Daemon(ours(t), t.work) as daemon:
+        daemon.add(quorum_node(raw_children(t, 3), 2, **{"rewrite-corrupted": True}))
+        damage(t, 1)
+        with client_of(t, daemon) as client:
+            for name, arguments in documented("**With the pattern `quorum`**"):
+                daemon.raw(name, {**arguments, "size": MIB} if "size" in arguments else arguments)
+                client.write(0, NEW)
+            wait_for_job(daemon, "null")
+        check_equal(daemon.wait_event("QUORUM_REPORT_BAD")["node-name"], "c1")
+        check(image(t, "child0") == image(t, "child1") == image(t, "child2"), "the children differ")
+
+
+@test()
+def documented_comparison_and_repair_of_a_fifo_work_beside_a_guest(t):
+    with Daemon(ours(t), t.work) as daemon:
+        daemon.add(quorum_node([{**child, "node-name": name} for child, name in zip(raw_children(t, 2), "ab")], 1, **FIFO))
+        damage(t, 1)
+        with client_of(t, daemon) as client:
+            for name, arguments in documented("**With the pattern `fifo`**"):
+                daemon.raw(name, arguments)
+            client.write(0, NEW)
+            wait_for(lambda: not daemon.command("query-jobs"), 30, "the end of the backups")
+            check(image(t, "a.copy") == bytes(MIB) != image(t, "b.copy"), "the copies")
+            for name, arguments in documented("### Resync a whole child"):
+                daemon.raw(name, arguments)
+            wait_until_whole(daemon)
+        check(image(t, "child0") == image(t, "child1") == NEW + bytes(MIB - 4096), "the children")
