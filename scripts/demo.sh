@@ -351,6 +351,9 @@ here "$integrated/qemu-io" --image-opts "$quorum,rewrite-corrupted=on" -c 'read 
 same_hash copy-b.img
 result "repaired by reading it with rewrite-corrupted=on: SHA-256 ${image_hash:0:16}..., the same"
 
+title "A quorum of three NBD servers: one dies, comes back, and is resynced"
+python3 "$QBR_TOP/scripts/demo-healing.py" "$integrated" disk.img || die "the quorum has not healed"
+
 mapfile -t servers < <(gluster pids && ceph pids)
 ((${#servers[@]})) || die "the servers have ended by themselves"
 clean_up
