@@ -13,7 +13,7 @@ use super::member::{Member, Overdue};
 use super::state::Quorum;
 use super::watch::TICK;
 use crate::errno::Errno;
-use crate::host::graph::{ChildOperations, Job, Op, Running, Target};
+use crate::host::graph::{Child, ChildOperations, Job, Op, Running, Target};
 use crate::host::qemu::{report_warning, Bs};
 use crate::host::{PoolGuard, Request};
 use crate::range::ByteRange;
@@ -121,7 +121,8 @@ impl Quorum {
         }
     }
 
-    /// Whether the job and the node can do without the children that have not answered yet.
+    /// Whether the job and the node can do without the children that have not answered yet. Only children that lack nothing count,
+    /// as a silent child gets no reads and may be yanked.
     fn has_enough_answers(
         &self,
         running: &Running<'_>,
@@ -129,24 +130,34 @@ impl Quorum {
         needed: usize,
         wanted: &dyn Fn(usize) -> bool,
     ) -> bool {
-        let shortest = self.list().iter().map(|child| child.known_length()).min().unwrap_or(0);
-        let is_current =
-            |index: usize, member: &Member, range| wanted(index) && !self.missed.lacks(member.child, range);
-        let counts = |(index, member): &(usize, &Member)| match (job.op, running.outcome(*index)) {
+        let data = self.range_with_data();
+        let complete =
+            || self.members().iter().enumerate().filter(|(_, member)| !self.missed.lacks(member.child, data));
+        let counts = |(index, _): &(usize, &Member)| match (job.op, running.outcome(*index)) {
             // A refusal of fast zeroes is an answer, after which the child writes slow ones.
             (Op::WriteZeroes(_), Some(Err(Errno::ENOTSUP))) => true,
             (_, None | Some(Err(_))) => false,
-            (Op::Read | Op::BlockStatus(_), Some(Ok(_))) => is_current(*index, member, job.range),
-            (Op::Flush, Some(Ok(_))) => is_current(*index, member, ByteRange::ALL.truncate(shortest)),
+            (Op::Read | Op::BlockStatus(_) | Op::Flush, Some(Ok(_))) => wanted(*index),
             (Op::Write(..) | Op::Copy { .. } | Op::WriteZeroes(_) | Op::Discard, Some(Ok(_))) => true,
         };
-        let members = || self.members().iter().enumerate();
         // A job that needs fewer answers than the threshold must not make later requests fail, which would have waited.
         let works =
             |(index, member): &(usize, &Member)| running.outcome(*index).is_some() && !member.is_faulty();
         let threshold = self.options.threshold;
-        members().filter(counts).count() >= needed
-            && (needed >= threshold || members().filter(works).count() >= threshold)
+        complete().filter(counts).count() >= needed
+            && (needed >= threshold || complete().filter(works).count() >= threshold)
+    }
+
+    /// The node's range, as the children show it: without the excess of a longer child, and with what a short one lacks.
+    fn range_with_data(&self) -> ByteRange {
+        let has_its_end = |child: &&Child| {
+            let length = child.known_length();
+            !self
+                .missed
+                .lacks(**child, ByteRange::ALL.truncate(length).advance(length.saturating_sub(1).max(0)))
+        };
+        let longest = self.list().iter().filter(has_its_end).map(|child| child.known_length()).max();
+        longest.map_or(ByteRange::ALL, |length| ByteRange::ALL.truncate(length))
     }
 
     /// One tick of the node's timer. If a drain waits for a silent NBD child, ends that child's connection. Main loop.

@@ -306,3 +306,33 @@ TEST(quorum_open_with_a_bad_timeout_is_refused)
     CHECK_CONTAINS(error->message, "'QBR_QUORUM_TIMEOUT' expects seconds");
     error_free(error);
 }
+
+TEST(stale_child_does_not_make_the_only_child_in_sync_time_out)
+{
+    static const enum quorum_op ops[] = { Q_READ, Q_WRITE, Q_ZERO, Q_FLUSH, Q_STATUS };
+    static const char *const options[] = { "vote-threshold=#1", FIFO };
+    QEMUIOVector *qiov = qiov_flat(BYTES);
+    struct quorum_request *rq;
+    struct voters voters;
+    unsigned i;
+
+    for (i = 0; i < 2 * sizeof(ops) / sizeof(ops[0]); i++) {
+        voters_open_nbd(&voters, 2, LENGTH, options[i % 2]);
+        voters_miss(&voters, 1, 4 * BYTES, BYTES);
+        voters_miss(&voters, 1, 6 * BYTES, BYTES);
+        /* The child works again, and still lacks the second range. */
+        quorum_rounds(&voters.bs, 1);
+        CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:in-sync:0 disk1:resync:4096 ");
+        CHECK_CONTAINS(warning_take(), "is degraded");
+        disk_hang(voters.disk[0]);
+        rq = start(&voters, ops[i / 2], qiov);
+        voters.bs.draining = true;
+        quorum_tick(&voters.bs, 2 * TIMEOUT);
+        CHECK(!rq->has_ended && !voters.disk[0]->is_yanked);
+        disk_resume(voters.disk[0]);
+        loop_main_turn();
+        CHECK(finish_after(&voters, rq, 0) >= 0);
+        resume_and_close(&voters);
+    }
+    qiov_free(qiov);
+}
