@@ -102,6 +102,12 @@ impl Quorum {
                 member.label()
             ));
         }
+        if self.missed.take_may_differ() {
+            report_warning(&format!(
+                "quorum node '{name}': all children that have the latest writes have failed to flush them, so the children may differ; \
+                 if the host of one has crashed, name that child with 'qom-set /quorum/{name} resync CHILD'"
+            ));
+        }
         if self.is_degraded.swap(is_degraded, Ordering::Relaxed) && !is_degraded {
             report_info(&format!("quorum node '{name}' is whole again: all children are in sync"));
         }

@@ -50,6 +50,9 @@ struct Loss {
     epoch: Epoch,
     /// Whether all that the child may have lost is recorded as missed, and the child has written nothing since.
     is_recorded: bool,
+    /// The unflushed writes that the child may have lost, and that no reliable child has. They don't count as missed, but the child
+    /// is no reason to distrust another one there.
+    doubtful: Ranges,
 }
 
 #[derive(Debug)]
@@ -69,6 +72,8 @@ struct State {
     /// The earlier writes that no successful flush has covered.
     flushing: Written,
     losses: Vec<Loss>,
+    /// Whether several children may have lost the same write, and no warning has said so yet.
+    may_differ: bool,
     /// The children that were removed, the latest last.
     absent: Vec<Absent>,
 }
@@ -156,6 +161,37 @@ impl State {
         self.losses.iter().any(|loss| loss.child == child && loss.epoch > began)
     }
 
+    /// Records that `child` may have lost a write: as missed where one of the `good` children is reliable, and in `doubtful`
+    /// elsewhere. `good` has indices of `children`.
+    fn add_lost(
+        &mut self,
+        children: &[Child],
+        child: Child,
+        good: &[usize],
+        (range, needs_flush): (ByteRange, bool),
+        doubtful: &mut Ranges,
+    ) {
+        for index in good {
+            let mut reliable = Ranges::from_iter([range]);
+            for loss in self.losses.iter().filter(|loss| children.get(*index) == Some(&loss.child)) {
+                loss.doubtful.within(range).for_each(|part| reliable.remove(part));
+            }
+            for part in reliable.within(range) {
+                self.add_where_redundant(children, child, &[*index], part, needs_flush);
+            }
+        }
+        doubtful.add(range);
+        if let Some(missed) = self.missed.ranges(child) {
+            missed.within(range).for_each(|part| doubtful.remove(part));
+        }
+    }
+
+    /// Records that a write or a copy has defined the data of a range anew.
+    #[inline]
+    fn end_doubts(&mut self, range: ByteRange) {
+        self.losses.iter_mut().for_each(|loss| loss.doubtful.remove(range));
+    }
+
     /// Records that the child has written something that it may lose.
     fn note_unflushed(&mut self, child: Child) {
         for loss in self.losses.iter_mut().filter(|loss| loss.child == child) {
@@ -192,6 +228,7 @@ impl Missed {
             written,
             flushing,
             losses,
+            may_differ: false,
             absent,
         };
         Self { first: AtomicI64::new(i64::MAX), epoch: AtomicU64::new(0), state: Mutex::new(state) }
@@ -252,6 +289,7 @@ impl Missed {
         }
         let mut state = self.lock();
         state.log_write(range);
+        state.end_doubts(range);
         let has_no_loss = began == self.epoch() && !state.losses.iter().any(|loss| loss.is_recorded);
         if has_no_loss && !self.may_overlap(range) && (0..children.len()).all(&has_written) {
             return;
@@ -287,6 +325,7 @@ impl Missed {
             return false;
         }
         state.written.add(range);
+        state.end_doubts(range);
         state.remove(child, range);
         state.note_unflushed(child);
         self.settle(&mut state, children.len());
@@ -345,30 +384,48 @@ impl Missed {
         if state.last_flush == flush.number {
             state.unflushed = state.since_flush.clone();
             state.flushing.clear();
+            let State { losses, written, .. } = &mut *state;
+            for loss in losses.iter_mut().filter(|loss| !loss.doubtful.is_empty()) {
+                loss.doubtful = written.ranges().flat_map(|range| loss.doubtful.within(range)).collect();
+            }
         }
         true
     }
 
-    /// Records that a flush of `child` has failed: it lacks all unflushed writes that one of the `good` children has. `are_flushed`
-    /// tells whether these children have just completed the flush that [`Missed::begin_flush`] began.
+    /// Records that a flush of `child` has failed: it lacks all unflushed writes that one of the `good` children has, unless that
+    /// child may have lost them too. `are_flushed` tells whether these children have just completed the flush that
+    /// [`Missed::begin_flush`] began.
     // DIVERGES: a child whose flush has failed counts as having missed all writes since its last good flush; the C driver goes on
     // reading from it.
     pub(super) fn note_loss(&self, children: &[Child], child: Child, good: &[usize], are_flushed: bool) {
         let mut state = self.lock();
         let epoch = Epoch(self.epoch.fetch_add(1, Ordering::AcqRel).saturating_add(1));
-        let was_recorded = state.losses.iter().any(|loss| loss.child == child && loss.is_recorded);
-        state.losses.retain(|loss| loss.child != child);
-        state.losses.push(Loss { child, epoch, is_recorded: was_recorded || !good.is_empty() });
-        if was_recorded {
-            return;
+        let last =
+            state.losses.iter().position(|loss| loss.child == child).map(|index| state.losses.remove(index));
+        let (was_recorded, mut doubtful) =
+            last.map(|loss| (loss.is_recorded, loss.doubtful)).unwrap_or_default();
+        if !was_recorded {
+            let earlier = state.flushing.ranges().map(|range| (range, !are_flushed));
+            let lost: Vec<(ByteRange, bool)> =
+                earlier.chain(state.written.ranges().map(|range| (range, true))).collect();
+            let before = doubtful.bytes_within(ByteRange::ALL);
+            for write in lost {
+                state.add_lost(children, child, good, write, &mut doubtful);
+            }
+            let is_shared = |range| state.losses.iter().any(|loss| loss.doubtful.overlaps(range));
+            if doubtful.bytes_within(ByteRange::ALL) > before
+                && doubtful.within(ByteRange::ALL).any(is_shared)
+            {
+                state.may_differ = true;
+            }
+            self.settle(&mut state, children.len());
         }
-        let earlier = state.flushing.ranges().map(|range| (range, !are_flushed));
-        let lost: Vec<(ByteRange, bool)> =
-            earlier.chain(state.written.ranges().map(|range| (range, true))).collect();
-        for (range, needs_flush) in lost {
-            state.add_where_redundant(children, child, good, range, needs_flush);
-        }
-        self.settle(&mut state, children.len());
+        state.losses.push(Loss { child, epoch, is_recorded: was_recorded || !good.is_empty(), doubtful });
+    }
+
+    /// Whether several children may have lost a write that no other child has, since the last call.
+    pub(super) fn take_may_differ(&self) -> bool {
+        mem::take(&mut self.lock().may_differ)
     }
 
     /// Records that a new image of this child is a copy of the whole node, if the child gets it before the next request.

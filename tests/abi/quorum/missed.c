@@ -490,7 +490,32 @@ TEST(child_whose_flush_has_failed_is_not_read_where_it_may_have_lost_data)
     qiov_free(qiov);
 }
 
-TEST(writes_stay_unflushed_while_the_flushes_of_all_children_fail)
+TEST(child_whose_flush_has_failed_too_does_not_overwrite_another_one)
+{
+    struct voters voters;
+    unsigned is_flushed_again;
+
+    for (is_flushed_again = 0; is_flushed_again < 2; is_flushed_again++) {
+        voters_open(&voters, 2, LENGTH, "vote-threshold=#1,read-pattern=fifo");
+        CHECK_INT(quorum_write_news(&voters.bs, BYTES, BYTES), 0);
+        disk_fail_some(voters.disk[0], QBR_CHILD_FLUSH, 0, 1, EIO);
+        disk_fail_some(voters.disk[1], QBR_CHILD_FLUSH, 0, 3, EIO);
+        CHECK_INT(quorum_flush(&voters.bs), -EIO);
+        check_news(&voters);
+        lose_writes(&voters);
+        if (is_flushed_again) {
+            CHECK_INT(quorum_flush(&voters.bs), 0);
+        }
+        CHECK(quorum_rounds(&voters.bs, 100) < 100);
+        CHECK(disk_has_news(voters.disk[1], BYTES, BYTES));
+        CHECK_CONTAINS(warnings_take(3), "the children may differ");
+        qbr_quorum_request_resync(&voters.bs, "disk0", NULL);
+        check_news(&voters);
+        end(&voters);
+    }
+}
+
+TEST(child_whose_flush_has_failed_is_a_source_of_later_writes)
 {
     struct voters voters;
 
@@ -499,9 +524,25 @@ TEST(writes_stay_unflushed_while_the_flushes_of_all_children_fail)
     disk_fail_some(voters.disk[0], QBR_CHILD_FLUSH, 0, 2, EIO);
     disk_fail_some(voters.disk[1], QBR_CHILD_FLUSH, 0, 1, EIO);
     CHECK_INT(quorum_flush(&voters.bs), -EIO);
-    check_news(&voters);
+    CHECK_INT(quorum_write_news(&voters.bs, BYTES, BYTES), 0);
     lose_writes(&voters);
     CHECK_INT(quorum_flush(&voters.bs), 0);
+    check_news(&voters);
+    end(&voters);
+}
+
+TEST(writes_stay_unflushed_while_the_flushes_of_the_node_fail)
+{
+    struct voters voters;
+
+    voters_open(&voters, 3, LENGTH, "vote-threshold=#3,read-pattern=fifo");
+    CHECK_INT(quorum_write_news(&voters.bs, BYTES, BYTES), 0);
+    disk_fail_some(voters.disk[1], QBR_CHILD_FLUSH, 0, 1, EIO);
+    CHECK_INT(quorum_flush(&voters.bs), -EIO);
+    check_news(&voters);
+    lose_writes(&voters);
+    disk_fail_some(voters.disk[0], QBR_CHILD_FLUSH, 0, 1, EIO);
+    CHECK_INT(quorum_flush(&voters.bs), -EIO);
     check_news(&voters);
     end(&voters);
 }
