@@ -108,6 +108,8 @@ impl Quorum {
                 continue;
             }
             overdue.push((index, member.time_out()));
+            // The child's host may have crashed. If the child reconnects by itself, no flush fails to show that.
+            self.missed.note_loss(self.list(), member.child, &self.working_children_besides(index), false);
             self.wake_resync();
             if let Some(event) = job.event {
                 event.bad(member.child, Some(Errno::ETIMEDOUT));

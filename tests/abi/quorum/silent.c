@@ -336,3 +336,22 @@ TEST(stale_child_does_not_make_the_only_child_in_sync_time_out)
     }
     qiov_free(qiov);
 }
+
+TEST(child_that_was_silent_gets_its_unflushed_writes_again)
+{
+    QEMUIOVector *qiov = qiov_flat(BYTES);
+    struct voters voters;
+
+    voters_open_nbd(&voters, 3, LENGTH, MAJORITY);
+    CHECK_INT(quorum_write_news(&voters.bs, 4 * BYTES, BYTES), 0);
+    disk_hang(voters.disk[1]);
+    CHECK_INT(finish_after(&voters, start(&voters, Q_READ, qiov), TIMEOUT), 0);
+    disk_corrupt(voters.disk[1], 4 * BYTES);
+    disk_resume(voters.disk[1]);
+    quorum_tick(&voters.bs, 1);
+    CHECK(quorum_rounds(&voters.bs, 100) < 100);
+    CHECK(voters_agree(&voters));
+    messages_forget();
+    resume_and_close(&voters);
+    qiov_free(qiov);
+}
