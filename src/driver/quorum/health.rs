@@ -114,7 +114,7 @@ impl Quorum {
     }
 
     /// Marks all of a child as missed, so that the resync overwrites it. `name` is that of the child, or of its node. Ranges in
-    /// which no other child is in sync stay as they are.
+    /// which only that child is in sync stay as they are. Ranges that all children lack are copied once all but one were named.
     ///
     /// # Errors
     /// If there is no such child, or the child can't be resynced.
@@ -135,6 +135,7 @@ impl Quorum {
         if others.is_empty() {
             return Err(refused("no other child works"));
         }
+        self.missed.rule_out(self.list(), member.child, bs.whole());
         self.missed.distrust(self.list(), member.child, &others, std::iter::once(bs.whole()));
         self.wake_resync();
         Ok(())

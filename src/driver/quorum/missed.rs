@@ -74,6 +74,8 @@ struct State {
     losses: Vec<Loss>,
     /// Whether several children may have lost the same write, and no warning has said so yet.
     may_differ: bool,
+    /// The children that the operator has ruled out as the source of the ranges that all children lack.
+    ruled_out: Vec<Child>,
     /// The children that were removed, the latest last.
     absent: Vec<Absent>,
 }
@@ -229,6 +231,7 @@ impl Missed {
             flushing,
             losses,
             may_differ: false,
+            ruled_out: Vec::new(),
             absent,
         };
         Self { first: AtomicI64::new(i64::MAX), epoch: AtomicU64::new(0), state: Mutex::new(state) }
@@ -459,6 +462,7 @@ impl Missed {
         }
         state.remove(child, ByteRange::ALL);
         state.losses.retain(|loss| loss.child != child);
+        state.ruled_out.clear();
         // The data of a single remaining child defines the node's data. A child that is added later is a copy of that data.
         if let [only] = others {
             state.remove(*only, whole.truncate(only.known_length()));
@@ -539,7 +543,8 @@ impl Missed {
         self.lock().missed.ranges(child).map_or(0, |ranges| ranges.bytes_within(range))
     }
 
-    /// The first part of the range that `child` lacks, and in which the same `children` are outdated.
+    /// The first part of the range that `child` lacks, and in which the same `children` are outdated. What all of several children
+    /// lack is skipped.
     pub(super) fn first_lacking(
         &self,
         children: &[Child],
@@ -547,8 +552,12 @@ impl Missed {
         range: ByteRange,
     ) -> Option<ByteRange> {
         let state = self.lock();
-        let lacking = state.missed.ranges(child)?.within(range).next()?;
-        Some(state.missed.first_section(children, lacking).range)
+        let has_source =
+            |part: &ByteRange| children.len() == 1 || state.missed.lacked_by_all(children, *part).is_empty();
+        let lacking = state.missed.ranges(child)?.within(range);
+        let mut parts =
+            lacking.flat_map(|part| state.missed.sections(children, part)).map(|section| section.range);
+        parts.find(has_source)
     }
 
     /// Records that `child` lacks the parts of `ranges` in which one of the `good` children is in sync. `good` has indices of
@@ -565,6 +574,35 @@ impl Missed {
             state.add_where_redundant(children, child, good, range, false);
         }
         self.settle(&mut state, children.len());
+    }
+
+    /// The parts of the range that all `children` lack. Any of them may have the newest data there, so none may be overwritten.
+    pub(super) fn lacked_by_all(&self, children: &[Child], range: ByteRange) -> Ranges {
+        if !self.may_overlap(range) {
+            return Ranges::default();
+        }
+        self.lock().missed.lacked_by_all(children, range)
+    }
+
+    /// Records that `child` is not the source of what all `children` lack within `whole`. The last child that is left becomes it.
+    pub(super) fn rule_out(&self, children: &[Child], child: Child, whole: ByteRange) {
+        let mut state = self.lock();
+        let ranges = state.missed.lacked_by_all(children, whole);
+        if ranges.is_empty() {
+            return;
+        }
+        if !state.ruled_out.contains(&child) {
+            state.ruled_out.push(child);
+        }
+        let left: Vec<Child> =
+            children.iter().copied().filter(|other| !state.ruled_out.contains(other)).collect();
+        if let [source] = left.as_slice() {
+            ranges
+                .within(whole.truncate(source.known_length()))
+                .for_each(|range| state.remove(*source, range));
+            state.ruled_out.clear();
+            self.settle(&mut state, children.len());
+        }
     }
 
     /// Splits a range into sections, in each of which the same `children` are outdated.

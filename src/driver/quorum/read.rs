@@ -163,7 +163,10 @@ impl Quorum {
         let may_write = |member: &Member| member.child.may_be_written() && !member.is_secondary();
         let may_repair =
             !bad.is_empty() && bad.iter().filter_map(|index| self.members().get(*index)).all(may_write);
-        if !may_repair || !answers.reading.as_ref().is_some_and(Tracked::begin_repair) {
+        if !may_repair || !self.missed.lacked_by_all(children, range).is_empty() {
+            return;
+        }
+        if !answers.reading.as_ref().is_some_and(Tracked::begin_repair) {
             return;
         }
         // Errors are ignored: the next read finds the difference again.

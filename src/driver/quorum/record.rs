@@ -164,6 +164,15 @@ impl<C: Copy + Eq> Record<C> {
         Section { range: range.truncate(end.saturating_sub(range.offset())), outdated }
     }
 
+    /// The parts of `range` that all `children` lack.
+    pub(super) fn lacked_by_all(&self, children: &[C], range: ByteRange) -> Ranges {
+        let all: Option<Vec<&Ranges>> = children.iter().map(|child| self.ranges(*child)).collect();
+        let common = |common: Ranges, ranges: &Ranges| {
+            common.within(range).flat_map(|part| ranges.within(part)).collect()
+        };
+        all.map(|all| all.into_iter().fold(Ranges::from_iter([range]), common)).unwrap_or_default()
+    }
+
     fn is_coarse(&self, child: C) -> bool {
         self.entry(child).is_some_and(|entry| entry.is_coarse)
     }

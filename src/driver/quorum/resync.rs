@@ -75,7 +75,7 @@ impl Quorum {
             let needs_flush = member.history().needs_flush;
             needs_flush
                 || member.error().is_some()
-                || self.missed.lacks(member.child, writable_range(bs, member))
+                || self.missed.first_lacking(self.list(), member.child, writable_range(bs, member)).is_some()
         };
         bs.is_writable() && self.members().get(index).is_some_and(has_work) && !self.leads_to_secondary(index)
     }

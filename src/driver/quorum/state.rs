@@ -161,6 +161,7 @@ impl Quorum {
                 bs.name(),
                 member.label()
             ));
+            self.warn_if_no_source(bs, range);
         }
         self.wake_resync();
     }

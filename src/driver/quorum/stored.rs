@@ -238,16 +238,26 @@ impl Quorum {
         for (key, ranges) in unassigned {
             self.distrust_all_but_holders(bs, &found, key, &ranges.within(whole).collect());
         }
-        let common = |common: Ranges, ranges: &Ranges| {
-            common.within(whole).flat_map(|range| ranges.within(range)).collect()
-        };
-        let lost = lacking.iter().fold(Ranges::from_iter([whole]), common).bytes_within(whole);
-        if lost > 0 {
-            report_warning(&format!(
-                "quorum node '{}': no child is known to have the newest data of {lost} bytes; reads may give old data there",
-                bs.name()
-            ));
+        self.warn_if_no_source(bs, whole);
+    }
+
+    /// Warns of the ranges within `whole` that all children lack.
+    pub(super) fn warn_if_no_source(&self, bs: Bs, whole: ByteRange) {
+        let lost = self.missed.lacked_by_all(self.list(), whole).bytes_within(whole);
+        if lost == 0 {
+            return;
         }
+        let name = bs.name();
+        let advice = if self.list().len() == 1 {
+            String::new()
+        } else {
+            format!(
+                ", and nothing is resynced there until you name each child but the best one with 'qom-set /quorum/{name} resync CHILD'"
+            )
+        };
+        report_warning(&format!(
+            "quorum node '{name}': no child is known to have the newest data of {lost} bytes; reads may give old data there{advice}"
+        ));
     }
 
     fn find_records(&self) -> Found {

@@ -350,3 +350,29 @@ TEST(bitmap_that_could_not_be_removed_after_the_resync_goes_at_the_close)
     CHECK_TEXT(states(&voters), "disk0:in-sync:0 disk1:in-sync:0 ");
     heal_and_close(&voters);
 }
+
+TEST(children_that_are_all_stale_after_a_crash_are_not_overwritten_until_the_operator_chooses)
+{
+    QEMUIOVector *qiov = qiov_flat(2 * BYTES);
+    struct voters voters;
+    unsigned i;
+
+    open_degraded(&voters, 3);
+    voters_miss(&voters, 1, BYTES, BYTES);
+    quorum.close(&voters.bs);
+    for (i = 0; i < 4; i++) {
+        voters.disk[i / 2]->bitmaps[i % 2].is_inconsistent = true;
+    }
+    messages_forget();
+    CHECK_INT(quorum_open(&voters.bs, "children.0=disk0,children.1=disk1,vote-threshold=#1,rewrite-corrupted=?on", NULL), 0);
+    CHECK_CONTAINS(warning_take(), "nothing is resynced there until you name each child but the best one");
+    CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
+    CHECK_INT(quorum_read(&voters.bs, 0, qiov), 0);
+    CHECK(disk_has_news(voters.disk[1], 0, BYTES) && disk_has_news(voters.disk[0], BYTES, BYTES));
+    CHECK_TEXT(states(&voters), "disk0:stale:262144 disk1:stale:262144 ");
+    qbr_quorum_request_resync(&voters.bs, "disk0", NULL);
+    CHECK_TEXT(states(&voters), "disk0:resync:262144 disk1:in-sync:0 ");
+    events_take();
+    heal_and_close(&voters);
+    qiov_free(qiov);
+}
