@@ -29,6 +29,14 @@ pub enum Error {
         /// The length of the quorum.
         wanted: i64,
     },
+    /// The operator has announced a blank node, and adds another one. A misspelt name must not let a blank disk count as in sync.
+    #[error("Cannot add node '{node}', as 'new:{blank}' was named for a resync; name 'new:{node}', or 'new:' for none")]
+    OtherNodeAnnounced {
+        /// The name of the node that is being added.
+        node: String,
+        /// The name that was announced.
+        blank: String,
+    },
     /// There is no name for another child.
     #[error("the quorum has had too many children")]
     TooManyChildren,
@@ -88,6 +96,7 @@ impl ToErrno for Error {
             Self::Child(_)
             | Self::AddToBlkverify
             | Self::TooShort { .. }
+            | Self::OtherNodeAnnounced { .. }
             | Self::TooManyChildren
             | Self::TooFewChildren(_)
             | Self::Resync { .. }

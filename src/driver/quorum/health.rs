@@ -116,9 +116,18 @@ impl Quorum {
     /// Marks all of a child as missed, so that the resync overwrites it. `name` is that of the child, or of its node. Ranges in
     /// which only that child is in sync stay as they are. Ranges that all children lack are copied once all but one were named.
     ///
+    /// `new:NODE` names the node that is added next, which then never counts as in sync before its resync. `new:` takes that back.
+    ///
     /// # Errors
     /// If there is no such child, or the child can't be resynced.
     pub fn request_resync(&self, bs: Bs, name: &str) -> Result<(), Error> {
+        if let Some(node) = name.strip_prefix("new:") {
+            if self.list().iter().any(|child| child.node_name() == node) {
+                return Err(Error::Resync { child: name.to_owned(), reason: "that node is a child already" });
+            }
+            *self.blank_node() = (!node.is_empty()).then(|| node.to_owned());
+            return Ok(());
+        }
         let refused = |reason| Error::Resync { child: name.to_owned(), reason };
         let is_named =
             |(_, member): &(usize, &Member)| member.child.name() == name || member.child.node_name() == name;

@@ -472,25 +472,36 @@ impl Missed {
     }
 
     /// Records that `child` was added to the `children`. If its image was removed earlier, it lacks what it has missed. The other
-    /// children then lack the writes that only this image has.
+    /// children then lack the writes that only this image has. A child that `is_blank` lacks all, whatever its `key` is.
     // DIVERGES: a child that is removed and added again lacks what it has missed; the C driver takes it for up to date.
-    pub(super) fn note_addition(&self, children: &[Child], child: Child, key: &str, whole: ByteRange) {
+    pub(super) fn note_addition(
+        &self,
+        children: &[Child],
+        child: Child,
+        key: &str,
+        whole: ByteRange,
+        is_blank: bool,
+    ) {
         let mut state = self.lock();
-        let Some(index) = state.absent.iter().position(|absent| absent.key == key) else {
+        let known =
+            state.absent.iter().position(|absent| absent.key == key).map(|index| state.absent.remove(index));
+        if known.is_none() {
             let mut candidates = state.absent.iter_mut().filter(|absent| !absent.is_replaced);
             if let (Some(only), None) = (candidates.next(), candidates.next()) {
                 only.is_replaced = true;
             }
-            return;
+        }
+        let (lacking, newer): (Ranges, Ranges) = match known {
+            _ if is_blank => (Ranges::from_iter([whole]), Ranges::default()),
+            Some(absent) => (absent.lacking().within(whole).collect(), absent.newer()),
+            None => return,
         };
-        let absent = state.absent.remove(index);
-        let lacking: Ranges = absent.lacking().within(whole).collect();
         lacking.within(whole).for_each(|range| state.add(child, range, false));
         let unflushed: Vec<ByteRange> = state.written.ranges().chain(state.flushing.ranges()).collect();
         for range in unflushed.into_iter().flat_map(|range| lacking.within(range)) {
             state.add(child, range, true);
         }
-        for range in absent.newer().within(whole) {
+        for range in newer.within(whole) {
             children
                 .iter()
                 .filter(|other| **other != child)

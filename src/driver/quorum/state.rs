@@ -4,6 +4,7 @@
 //! The state of an open quorum node.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::children::{Children, Removed};
 use super::error::Error;
@@ -52,6 +53,8 @@ pub struct Quorum {
     pub(super) generation: AtomicU64,
     /// Whether children may have bitmaps with records.
     pub(super) has_bitmaps: AtomicBool,
+    /// The name of a node that the operator is going to add, and that has to be resynced completely.
+    pub(super) blank_node: Mutex<Option<String>>,
     /// The budget of slow zeroes for discards.
     pub(super) slow_zeroes: SlowZeroes,
     /// Whether COLO runs, with this node on the primary.
@@ -89,6 +92,7 @@ impl Quorum {
             are_records_loaded: AtomicBool::new(false),
             generation: AtomicU64::new(0),
             has_bitmaps: AtomicBool::new(false),
+            blank_node: Mutex::new(None),
             slow_zeroes: SlowZeroes::new(),
             is_replicating: AtomicBool::new(false),
             has_lost_secondary: AtomicBool::new(false),
@@ -111,6 +115,11 @@ impl Quorum {
     /// The state of the children, in the order of [`Quorum::list`].
     pub(super) fn members(&self) -> &[Member] {
         self.children.get().members()
+    }
+
+    /// Locks the name of the blank node.
+    pub(super) fn blank_node(&self) -> MutexGuard<'_, Option<String>> {
+        self.blank_node.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Makes the current request wait for overlapping reads that are waiting for exclusive access to their range.
@@ -166,11 +175,12 @@ impl Quorum {
         self.wake_resync();
     }
 
-    /// Records a new child of the node `bs`. The child counts as in sync, unless a record says otherwise, and except beyond the
-    /// end of the node.
+    /// Records a new child of the node `bs`. The child counts as in sync, unless the operator or a record says otherwise, and
+    /// except beyond the end of the node.
     pub fn child_added(&self, bs: Bs, child: Child) {
         self.note_other_length(child, bs.known_length());
-        self.missed.note_addition(self.list(), child, &key_of(child), bs.whole());
+        let is_blank = self.blank_node().take().is_some();
+        self.missed.note_addition(self.list(), child, &key_of(child), bs.whole(), is_blank);
         self.load_own_record(bs, child);
         self.wake_resync();
         if let Some(member) = self.members().last().filter(|_| self.is_replicating.load(Ordering::Relaxed)) {
@@ -191,7 +201,7 @@ impl Quorum {
     /// Checks that `node` may become a child of this node, `bs`, and returns the name for the child.
     ///
     /// # Errors
-    /// If the quorum can't take another child, or `node` is too short.
+    /// If the quorum can't take another child, `node` is too short, or the operator has announced another node.
     // DIVERGES: a shorter child is not added; the C driver adds it, and QEMU aborts when a request goes beyond its end.
     pub fn name_for_another_child(&self, bs: Bs, node: Bs) -> Result<String, Error> {
         if self.options.blkverify {
@@ -202,6 +212,16 @@ impl Quorum {
         let (bytes, wanted) = (node.known_length(), bs.known_length());
         if bytes < wanted {
             return Err(Error::TooShort { node: node.name(), bytes, wanted });
+        }
+        let blank = self.blank_node().clone();
+        if let Some(blank) = blank {
+            if blank != node.name() {
+                return Err(Error::OtherNodeAnnounced { node: node.name(), blank });
+            }
+            if !self.missed.lacked_by_all(self.list(), bs.whole()).is_empty() {
+                let reason = "no child is known to have the newest data; choose one first";
+                return Err(Error::Resync { child: blank, reason });
+            }
         }
         self.children.get().next_name()
     }

@@ -313,12 +313,15 @@ static void add_child(struct member *member, bool is_blank)
         disk_free(member->disk);
         new_disk(member, true);
     }
-    quorum.add_child(&t.bs, &member->disk->bs, &error);
-    CHECK(!error);
     if (is_blank) {
-        qbr_quorum_request_resync(&t.bs, member->name, &error);
+        char name[32];
+
+        snprintf(name, sizeof(name), "new:%s", member->name);
+        qbr_quorum_request_resync(&t.bs, name, &error);
         CHECK(!error);
     }
+    quorum.add_child(&t.bs, &member->disk->bs, &error);
+    CHECK(!error);
     member->is_removed = false;
 }
 

@@ -412,3 +412,41 @@ TEST(resync_on_request_is_refused_with_the_reason)
     CHECK_TEXT(request_resync(&voters, "disk0"), "Cannot resync 'disk0': no other child works");
     voters_close(&voters);
 }
+
+TEST(blank_disk_that_is_named_before_it_is_added_is_no_source)
+{
+    struct disk *blank = disk_new("blank", LENGTH);
+    struct voters voters;
+
+    /* The blank disk agrees with the stale child, and only the first child has the write. */
+    voters_open(&voters, 3, LENGTH, MAJORITY);
+    voters_miss(&voters, 1, 0, BYTES);
+    quorum.del_child(&voters.bs, voters.bs.children[2], NULL);
+    CHECK_TEXT(request_resync(&voters, "new:blank"), "");
+    quorum.add_child(&voters.bs, &blank->bs, NULL);
+    CHECK_CONTAINS(quorum_query(&voters.bs)->text, "blank:resync:65536");
+    heal(&voters);
+    CHECK(disk_has_news(voters.disk[1], 0, BYTES) && disk_has_news(blank, 0, BYTES));
+    voters_close(&voters);
+    disk_free(blank);
+}
+
+TEST(other_node_than_the_blank_one_that_was_named_is_not_added)
+{
+    struct disk *blank = disk_new("blank", LENGTH);
+    struct voters voters;
+    Error *error = NULL;
+
+    voters_open(&voters, 2, LENGTH, FIFO);
+    CHECK_CONTAINS(request_resync(&voters, "new:disk1"), "is a child already");
+    CHECK_TEXT(request_resync(&voters, "new:blnak"), "");
+    quorum.add_child(&voters.bs, &blank->bs, &error);
+    CHECK(error);
+    CHECK_CONTAINS(error->message, "as 'new:blnak' was named");
+    error_free(error);
+    CHECK_TEXT(request_resync(&voters, "new:"), "");
+    quorum.add_child(&voters.bs, &blank->bs, NULL);
+    CHECK_CONTAINS(quorum_query(&voters.bs)->text, "blank:in-sync:0");
+    voters_close(&voters);
+    disk_free(blank);
+}
