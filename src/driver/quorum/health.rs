@@ -71,10 +71,11 @@ impl Quorum {
         is_reported != (self.health(bs, member) != Health::InSync)
     }
 
-    /// Warns of each child that is no longer in sync, and tells when it is again.
+    /// Warns of each child that is no longer in sync, and tells when it is again. The node is not whole while a removed child is
+    /// neither back nor replaced. Returns whether all present children are in sync.
     // DIVERGES: a quorum says when it becomes degraded and when it is whole again; the C driver only sends an event for each failed
     // request.
-    pub(super) fn announce_changes(&self, bs: Bs) {
+    pub(super) fn announce_changes(&self, bs: Bs) -> bool {
         let name = bs.name();
         let mut is_degraded = false;
         for member in self.members() {
@@ -108,9 +109,12 @@ impl Quorum {
                  if the host of one has crashed, name that child with 'qom-set /quorum/{name} resync CHILD'"
             ));
         }
+        let are_in_sync = !is_degraded;
+        is_degraded |= self.missed.awaits_child();
         if self.is_degraded.swap(is_degraded, Ordering::Relaxed) && !is_degraded {
             report_info(&format!("quorum node '{name}' is whole again: all children are in sync"));
         }
+        are_in_sync
     }
 
     /// Marks all of a child as missed, so that the resync overwrites it. `name` is that of the child, or of its node. Ranges in

@@ -516,6 +516,11 @@ impl Missed {
         self.lock().absent.iter().map(describe).collect()
     }
 
+    /// Whether a child was removed, and neither added again nor replaced.
+    pub(super) fn awaits_child(&self) -> bool {
+        self.lock().absent.iter().any(|absent| !absent.is_replaced)
+    }
+
     /// Forgets the removed children, and what the `children` lack within `whole`, but for what lies beyond the end of a short one.
     pub(super) fn reset(&self, children: &[Child], whole: ByteRange) {
         let mut state = self.lock();

@@ -83,7 +83,7 @@ impl Quorum {
     /// Begins a round: announces changes, and takes the permission to write. Returns whether [`Quorum::resync`] has to follow.
     /// In a coroutine of the main loop.
     pub fn prepare_resync(&self, bs: Bs) -> bool {
-        self.announce_changes(bs);
+        let are_in_sync = self.announce_changes(bs);
         let has_work = || (0..self.list().len()).any(|index| self.needs_resync(bs, index));
         if has_work() {
             let may_write = self.take_write_permission(bs);
@@ -97,8 +97,8 @@ impl Quorum {
             self.repairs.stop_tracking();
         }
         self.drop_write_permission();
-        if !self.is_degraded.load(Ordering::Relaxed) {
-            self.remove_records(bs);
+        if are_in_sync {
+            self.remove_obsolete_records(bs);
         }
         self.pace.stop();
         // Nothing else tells when a silent child answers.

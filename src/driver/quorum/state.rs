@@ -18,7 +18,7 @@ use super::slow_zeroes::SlowZeroes;
 use super::watch::Watch;
 use crate::errno::Errno;
 use crate::host::graph::{Child, ChildOperations, GraphLocked, QuorumNode};
-use crate::host::qemu::{report_warning, Bs};
+use crate::host::qemu::{report_info, report_warning, Bs};
 use crate::host::{Pool, Request};
 use crate::range::ByteRange;
 
@@ -163,6 +163,11 @@ impl Quorum {
         self.has_lost_secondary.fetch_or(member.is_secondary(), Ordering::Relaxed);
         // A secondary may fail over, so it must not be resynced if it comes back.
         let key = (!member.is_secondary() && !child.is_replication()).then(|| key_of(child));
+        report_info(&format!(
+            "quorum node '{}': {} was removed, and is stale from now on",
+            bs.name(),
+            member.label()
+        ));
         if self.missed.note_removal(child, key, self.list(), range) {
             report_warning(&format!(
                 "quorum node '{}': {} was removed, and all other children have missed writes that it has; reads give the old \

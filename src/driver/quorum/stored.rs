@@ -184,8 +184,33 @@ impl Quorum {
         ));
     }
 
+    /// Removes the bitmaps about the present children, which are all in sync. The others stay while a removed child may come back.
+    /// Only as a part of [`Quorum::prepare_resync`].
+    pub(super) fn remove_obsolete_records(&self, bs: Bs) {
+        if !self.missed.awaits_child() {
+            return self.remove_records(bs);
+        }
+        if !bs.is_writable() || !self.has_bitmaps.load(Ordering::Relaxed) {
+            return;
+        }
+        let is_about_absent = |name: &String| match Subject::parse(name, 0) {
+            Some((_, Subject::Child(key) | Subject::Removed(key))) => {
+                !self.members().iter().any(|member| member.key == key)
+            }
+            Some((_, Subject::Holder(_))) | None => false,
+        };
+        for child in self.list() {
+            let names = child.bitmaps(PREFIX).into_iter().map(|(name, _)| name);
+            let (kept, obsolete): (Vec<String>, Vec<String>) = names.partition(is_about_absent);
+            // The host removes all bitmaps that begin with a name.
+            for name in obsolete.iter().filter(|name| !kept.iter().any(|kept| kept.starts_with(*name))) {
+                child.remove_bitmaps(name);
+            }
+        }
+    }
+
     /// Removes the children's bitmaps. Main loop; in a coroutine only as a part of [`Quorum::prepare_resync`].
-    pub(super) fn remove_records(&self, bs: Bs) {
+    fn remove_records(&self, bs: Bs) {
         if bs.is_writable() && self.has_bitmaps.load(Ordering::Relaxed) {
             self.list().iter().for_each(|child| child.remove_bitmaps(PREFIX));
             // A child that fails keeps its bitmaps until the next attempt.

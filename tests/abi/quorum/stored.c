@@ -41,14 +41,19 @@ static const char *states(struct voters *voters)
     return quorum_query(&voters->bs)->text;
 }
 
-/* After the resync the children are equal, have the write at offset 0, and no bitmaps. */
-static void heal_and_close(struct voters *voters)
+/* After the resync the children are equal, have the write at offset 0, and that many bitmaps. */
+static void heal_and_close_with(struct voters *voters, unsigned bitmaps)
 {
     CHECK(quorum_rounds(&voters->bs, ENOUGH) < ENOUGH);
     CHECK(voters_agree(voters) && disk_has_news(voters->disk[0], 0, BYTES));
-    CHECK_INT(voters->disk[0]->bitmap_count + voters->disk[1]->bitmap_count, 0);
+    CHECK_INT(voters->disk[0]->bitmap_count + voters->disk[1]->bitmap_count, bitmaps);
     messages_forget();
     voters_close(voters);
+}
+
+static void heal_and_close(struct voters *voters)
+{
+    heal_and_close_with(voters, 0);
 }
 
 TEST(child_that_is_added_again_gets_what_it_has_missed_before_and_meanwhile)
@@ -200,7 +205,8 @@ TEST(stale_child_is_found_under_another_file_name)
             voters.disk[1]->filename = is_swapped ? "disk0" : NULL;
             CHECK_INT(quorum_open(&voters.bs, BOTH, NULL), 0);
             CHECK_TEXT(states(&voters), "disk0:resync:65536 disk1:in-sync:0 ");
-            heal_and_close(&voters);
+            /* The record of a name that no child has stays, as that image may still come back. */
+            heal_and_close_with(&voters, !is_swapped);
         }
     }
 }
@@ -375,4 +381,38 @@ TEST(children_that_are_all_stale_after_a_crash_are_not_overwritten_until_the_ope
     events_take();
     heal_and_close(&voters);
     qiov_free(qiov);
+}
+
+TEST(record_of_a_removed_child_stays_in_the_images_while_the_node_is_open)
+{
+    struct voters voters;
+
+    open_degraded(&voters, 2);
+    reopen(&voters, BOTH);
+    remove_child(&voters, 0);
+    CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
+    CHECK_INT(voters.disk[1]->bitmap_count, 1);
+    reopen(&voters, "children.0=disk1," FIFO);
+    CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
+    CHECK_INT(voters.disk[1]->bitmap_count, 1);
+    add_child(&voters, 0);
+    heal_and_close(&voters);
+}
+
+TEST(removal_of_a_stale_child_does_not_make_the_quorum_whole)
+{
+    struct voters voters;
+
+    open_degraded(&voters, 0);
+    disk_fail(voters.disk[0], QBR_CHILD_WRITE, EIO);
+    quorum_rounds(&voters.bs, 1);
+    remove_child(&voters, 0);
+    CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
+    CHECK_INT(infos_reported(), 1);
+    CHECK_CONTAINS(info_wait(0), "children.0 (node 'disk0') was removed, and is stale from now on");
+    disk_fail(voters.disk[0], QBR_CHILD_WRITE, 0);
+    add_child(&voters, 0);
+    heal_and_close(&voters);
+    CHECK_INT(infos_reported(), 3);
+    CHECK_CONTAINS(info_wait(2), "is whole again");
 }
