@@ -32,6 +32,17 @@ const PREFIX: &str = "quorum/";
 const COARSE: u32 = 64 << 10;
 const FINE: u32 = 512;
 
+/// qcow2 stores no bitmap with more bits.
+const MAX_BITS: i64 = 1 << 32;
+
+/// The smallest granularity from `finest` on with which qcow2 stores a bitmap of `length` bytes.
+fn storable_granularity(finest: u32, length: i64) -> u32 {
+    let mut granularities = std::iter::successors(Some(finest), |granularity| granularity.checked_mul(2));
+    granularities
+        .find(|granularity| length <= MAX_BITS.saturating_mul((*granularity).into()))
+        .unwrap_or(finest)
+}
+
 /// Whose ranges a bitmap has.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Subject {
@@ -118,7 +129,9 @@ impl Quorum {
         let is_complete = |(index, member): (usize, &Member)| {
             !member.is_faulty() && !records.iter().any(|record| record.index == Some(index))
         };
-        let granularity = if self.members().iter().enumerate().any(is_complete) { COARSE } else { FINE };
+        let finest = if self.members().iter().enumerate().any(is_complete) { COARSE } else { FINE };
+        let longest = self.list().iter().map(|child| child.known_length()).max().unwrap_or(0);
+        let granularity = storable_granularity(finest, longest);
         for holder in (0..self.list().len()).filter(|index| !self.leads_to_secondary(*index)) {
             self.give_records(holder, &mut records, generation, granularity);
         }
@@ -361,6 +374,13 @@ mod tests {
         {
             assert_eq!(Subject::parse(&subject.bitmap_name(7), 2), Some((7, subject)));
         }
+    }
+
+    #[test]
+    fn storable_granularity_grows_above_2_tib() {
+        assert_eq!(storable_granularity(FINE, 2 << 40), 512);
+        assert_eq!(storable_granularity(FINE, (2 << 40) + 512), 1024);
+        assert_eq!(storable_granularity(COARSE, 16 << 40), COARSE);
     }
 
     #[test]
