@@ -58,11 +58,12 @@ impl Quorum {
             Some(Some(errno)) => Target::Refused(errno),
             Some(None) => Target::Chosen,
         };
-        let needs_all = members.len() <= needed;
+        // A request that waits for all children anyway runs the last operation in its own coroutine.
+        let needs_all = members.len() <= needed || self.settings.timeout.is_none();
         let mut running = operations.start(rq, self.list(), job, needs_all, target)?;
         let mut lateness = Lateness::default();
         let schedule_tick = || {
-            if !needs_all && self.settings.timeout.is_some() {
+            if !needs_all {
                 self.watch.schedule(&self.node);
             }
         };
