@@ -3,13 +3,28 @@
 /*
  * Every difference between the QEMU versions that the adapters support, and nothing else.
  *
- * Known: 7.2 (Debian 12), 10.0 (Debian 13), 10.2.
+ * Known: 7.2 (Debian 12), 10.0 (Debian 13), 10.2, 11.1 (backports of Debian 13).
  */
 #ifndef QBR_COMPAT_H
 #define QBR_COMPAT_H
 
 #define QBR_QEMU_AT_LEAST(major, minor) \
     (QEMU_VERSION_MAJOR > (major) || (QEMU_VERSION_MAJOR == (major) && QEMU_VERSION_MINOR >= (minor)))
+
+#define QBR_QEMU_IS(major, minor) (QEMU_VERSION_MAJOR == (major) && QEMU_VERSION_MINOR == (minor))
+
+/* The adapters rely on rules of the block layer that no compiler checks. scripts/build/qemu-common.sh reads this list. */
+#if !(QBR_QEMU_IS(7, 2) || QBR_QEMU_IS(10, 0) || QBR_QEMU_IS(10, 2) || QBR_QEMU_IS(11, 1)) && !defined(QBR_UNTESTED_QEMU)
+#error "qemu-block-rs was not tested with this version of QEMU. To try it anyway: configure --extra-cflags=-DQBR_UNTESTED_QEMU"
+#endif
+
+/* --- Headers: the event loop's moved in 11.0 -------------------------------------------------------------------------------- */
+
+#if QBR_QEMU_AT_LEAST(11, 0)
+#include "qemu/aio.h"
+#else
+#include "block/aio.h"
+#endif
 
 /* --- Headers: the object model's data types moved in 10.0 ------------------------------------------------------------------- */
 

@@ -6,7 +6,6 @@
 
 #include <link.h>
 
-#include "block/aio.h"
 #include "block/block_int.h"
 #include "block/qdict.h"
 #include "qapi/error.h"

@@ -2,7 +2,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Build QEMU's own, original C drivers as modules for a QEMU that has ours, so that the same programs run with either.
 #
-# Usage: c-modules.sh VERSION        (7.2, 10.0 or 10.2, after QEMU=VERSION scripts/qemu.sh)
+# Usage: c-modules.sh VERSION        (after QEMU=VERSION scripts/qemu.sh)
 # Leaves build/qemu-VERSION/c-drivers/block-DRIVER.so and prints that folder; QEMU_MODULE_DIR=FOLDER chooses them.
 # For the drivers whose C form needs nothing but QEMU, and for rbd, whose C form needs librbd: the oracle runs the same program
 # with either. gluster has a stock build (STOCK=1 scripts/qemu.sh) to be compared with.

@@ -4,7 +4,7 @@
 
 usage: qemu-cflags.py [--object] FOLDER
 
-They are taken from the tree's own compile command of the gluster driver, with every path made absolute.
+They are taken from the tree's own compile command of a driver that every QEMU has, with every path made absolute.
 With --object, print that command's object file instead (a ninja target).
 """
 
@@ -14,17 +14,19 @@ import shlex
 import sys
 
 INCLUDE = ("-I", "-iquote", "-isystem")
-DROP_ONE = ("-MD", "-c")
+DROP_ONE = ("-MD", "-c", "-fPIE", "-fPIC")
+# What QEMU adds for a driver that is a module.
+MODULE = ["-fPIC", "-DBUILD_DSO"]
 DROP_TWO = ("-MQ", "-MF", "-o")
 
 
 def module_command(folder):
-    """The entry of compile_commands.json for block/gluster.c."""
+    """The entry of compile_commands.json for block/null.c."""
     with open(os.path.join(folder, "compile_commands.json"), encoding="utf-8") as stream:
         for entry in json.load(stream):
-            if entry["file"].endswith("/block/gluster.c"):
+            if entry["file"].endswith("/block/null.c"):
                 return entry
-    sys.exit(f"{folder}: configured without gluster, so there is no compile command to learn from")
+    sys.exit(f"{folder}: configured without the block layer, so there is no compile command to learn from")
 
 
 def flags(entry):
@@ -51,7 +53,7 @@ def flags(entry):
                 continue
             word = "-I" + path
         out.append(word)
-    return out
+    return out + MODULE
 
 
 def main():

@@ -45,10 +45,22 @@ qemu_python() {
     echo "$venv/bin/python3"
 }
 
+# Whether the adapters were tested with the QEMU in the folder $1.
+qemu_is_tested() {
+    local major minor
+    IFS=. read -r major minor _ < "$1/VERSION"
+    grep -qF "QBR_QEMU_IS($major, $minor)" "$QBR_TOP/adapter/qbr-compat.h"
+}
+
 # qemu_configure SOURCE FOLDER OPTION...: configure once, and again only when something it depends on changed.
 qemu_configure() {
     local src=$1 folder=$2 python key
     shift 2
+    if ! qemu_is_tested "$src"; then
+        [[ -n ${QBR_UNTESTED_QEMU:-} ]] ||
+            cannot "the drivers were not tested with QEMU $(< "$src/VERSION"). To try it anyway, set QBR_UNTESTED_QEMU=1"
+        set -- "$@" --extra-cflags=-DQBR_UNTESTED_QEMU
+    fi
     case $(<"$src/VERSION") in
     7.*) python=--meson=/usr/bin/meson ;; # takes --python only together with a bundled meson
     *) python=--python=$(qemu_python "$src") ;;

@@ -37,7 +37,7 @@ need_packages $(qemu_packages "$(< "$src/VERSION")")
 # The features that decide about enumerations and structures in QEMU's headers are the ones of Debian's build,
 # as the modules must agree with Debian's executables. libblkio stands for four rows of the driver enumeration.
 options=(--target-list= --without-default-features --disable-system --disable-user --enable-tools --enable-modules
-    --enable-replication --enable-linux-aio --enable-linux-io-uring --enable-zstd --enable-glusterfs
+    --enable-replication --enable-linux-aio --enable-linux-io-uring --enable-zstd
     --disable-docs --disable-install-blobs --with-pkgversion="${pkgversion:-Debian $(qemu_source_version "$src")}")
 if grep -qs -- '^# --enable-blkio' "$src/debian/control"; then
     blkio=$(blkio_packages "$(< "$src/VERSION")")

@@ -2,7 +2,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Fetch a Debian QEMU source package, patched, into build/src/ and print its folder.
 #
-#   scripts/build/qemu-source.sh 7.2|10.0|10.2    build/src/qemu-VERSION, from bookworm, trixie or sid
+#   scripts/build/qemu-source.sh VERSION          build/src/qemu-VERSION: 7.2 (bookworm), 10.0 (trixie), 11.1 (its backports), 10.2 (sid)
 #   scripts/build/qemu-source.sh installed        the source of exactly the QEMU that dpkg has installed here
 #   scripts/build/qemu-source.sh FOLDER           any QEMU source tree: checked, and printed as it is
 #
@@ -21,6 +21,9 @@ SRC=${QBR_SRC:-$QBR_BUILD/src}
 APT_DIR=$SRC/.apt
 KEYRING=/usr/share/keyrings/debian-archive-keyring.gpg
 MARK=.debian-source-version
+declare -A SUITE_OF=([7.2]=bookworm [10.0]=trixie [10.2]=sid [11.1]=trixie-backports)
+# The suites whose lists are read. Each list has about 10 MB.
+suites=()
 
 usage() { sed -n '4,6s/^# *//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
 
@@ -43,11 +46,11 @@ write_sources() {
     main=$(mirror_of main)
     [[ -n $main ]] || die "no Debian mirror is configured in apt here, so QEMU's source cannot be fetched (see 'apt-get indextargets')"
     security=$(mirror_of security)
-    for suite in bookworm bookworm-updates trixie trixie-updates sid; do
+    for suite in "${suites[@]}"; do
         echo "deb-src [signed-by=$KEYRING] $main $suite main"
-    done
-    [[ -z $security ]] || for suite in bookworm trixie; do
-        echo "deb-src [signed-by=$KEYRING] $security $suite-security main"
+        [[ $suite == bookworm || $suite == trixie ]] || continue
+        echo "deb-src [signed-by=$KEYRING] $main $suite-updates main"
+        [[ -z $security ]] || echo "deb-src [signed-by=$KEYRING] $security $suite-security main"
     done
 }
 
@@ -65,7 +68,7 @@ private_apt() {
 # The lists may be half a day old, unless they have to be read anew: refresh_lists now.
 refresh_lists() {
     local want
-    want=$(write_sources)
+    want=$(write_sources) || exit
     if [[ -z ${1:-} && -f $APT_DIR/sources.list && $(<"$APT_DIR/sources.list") == "$want" && -f $APT_DIR/updated ]] &&
         [[ -n $(find "$APT_DIR/updated" -mmin -720) ]]; then
         return
@@ -73,11 +76,11 @@ refresh_lists() {
     mkdir -p "$APT_DIR/lists/partial" "$APT_DIR/cache/archives/partial"
     printf '%s\n' "$want" > "$APT_DIR/sources.list"
     step "reading Debian's source package lists (private copy)"
-    # All supported versions are looked for, so a mirror may well lack a suite, or have an expired one, that isn't needed now.
-    if ! private_apt apt-get -q update > "$QBR_LOG/apt-sources.log" 2>&1 < /dev/null; then
+    # A mirror may well lack a suite, or have an expired one, that isn't needed now.
+    if ! private_apt apt-get -q update --error-on=any > "$QBR_LOG/apt-sources.log" 2>&1 < /dev/null; then
         [[ -n $(known_versions) ]] || {
             tail -n 20 "$QBR_LOG/apt-sources.log" | sed 's/^/    | /' >&2
-            die "cannot read Debian's source package lists"
+            cannot "Debian's source package lists could not be read (${suites[*]})"
         }
         say "not all of them could be read ($QBR_LOG/apt-sources.log); going on with the others"
     fi
@@ -112,6 +115,8 @@ fetch() {
         die "the source of QEMU $version could not be unpacked"
     # The sources of firmware are two thirds of the tree, and no build here reads them.
     rm -rf "$tmp/tree/roms"
+    # QEMU 11.1 does not configure without the Python packages of its own tests, which Debian 12 and 13 lack.
+    [[ ! -f $tmp/tree/pythondeps.toml ]] || sed -i '/^pycotap *=/d; /^\[tooling\]/,/^$/{/^"/d}' "$tmp/tree/pythondeps.toml"
     printf '%s\n' "$version" > "$tmp/tree/$MARK"
     rm -rf "$folder.old"
     [[ ! -e $folder ]] || mv "$folder" "$folder.old" || die "$folder is in the way"
@@ -133,13 +138,14 @@ by_number() {
     [[ ! -f $folder/$MARK ]] || have=$(<"$folder/$MARK")
     if [[ -n $have && -z ${QBR_REFRESH:-} ]]; then echo "$folder"; return; fi
     prepare
+    suites=("${SUITE_OF[$number]}")
     refresh_lists
     version=$(newest "$number")
     [[ -n $version ]] ||
         cannot "no suite of Debian that could be read has a source package of QEMU $number; there are: $(known_versions | tr '\n' ' ')"
     [[ $version == "$have" ]] || fetch "$version" "$folder" || {
         tail -n 5 "$QBR_LOG/qemu-source.log" | sed 's/^/    | /' >&2
-        die "the source of QEMU $version could not be downloaded"
+        cannot "the source of QEMU $version could not be downloaded"
     }
     case $number:$version in
     10.2:*10.2.2+*) ;;
@@ -162,15 +168,23 @@ installed() {
         done
     done
     prepare
+    suites=("$(host_suite)")
+    [[ $source != *~bpo* ]] || suites=("${suites[0]}-backports")
     refresh_lists
-    # What was installed today may be newer than the lists.
-    grep -qxF "$source" <<< "$(known_versions)" || refresh_lists now
+    # What was installed today may be newer than the lists, or come from another suite.
+    if ! grep -qxF "$source" <<< "$(known_versions)"; then
+        mapfile -t suites < <(printf '%s\n' "${suites[@]}" "${SUITE_OF[@]}" | sort -u)
+        refresh_lists now
+    fi
     versions=$(known_versions)
     for wanted in "$source" "${source%%~bpo*}"; do
         grep -qxF "$wanted" <<< "$versions" || continue
         [[ $wanted == "$source" ]] || say "the source of the backport $source is gone; trying $wanted, from which it was made"
         folder=$SRC/qemu-${wanted#*:}
-        fetch "$wanted" "$folder" || continue
+        fetch "$wanted" "$folder" || {
+            tail -n 5 "$QBR_LOG/qemu-source.log" | sed 's/^/    | /' >&2
+            continue
+        }
         echo "$folder"
         return
     done
@@ -191,11 +205,11 @@ installed() {
 need_build "$@"
 for what; do
     case $what in
-    7.2 | 10.0 | 10.2) by_number "$what" ;;
+    7.2 | 10.0 | 10.2 | 11.1) by_number "$what" ;;
     installed) installed ;;
     -*) usage ;;
     *)
-        [[ -f $what/VERSION && -f $what/block/meson.build ]] || die "$what is neither 7.2, 10.0, 10.2, 'installed' nor a QEMU source folder"
+        [[ -f $what/VERSION && -f $what/block/meson.build ]] || die "$what is neither 7.2, 10.0, 10.2, 11.1, 'installed' nor a QEMU source folder"
         (cd "$what" && pwd) ;;
     esac
 done

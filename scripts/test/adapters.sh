@@ -3,7 +3,7 @@
 # The adapters and one version of QEMU's source: they compile without a warning, pass check-adapters.py, and integrate.py puts
 # them in and takes them out.
 #
-# Usage: adapters.sh VERSION        (7.2, 10.0 or 10.2)
+# Usage: adapters.sh VERSION        (as scripts/build/qemu-source.sh takes it)
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"

@@ -2,7 +2,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Run QEMU's own unit test of replication, tests/unit/test-replication, with our driver.
 #
-# Usage: unit-replication.sh VERSION        (7.2, 10.0 or 10.2, after QEMU=VERSION scripts/qemu.sh; BUILTIN=1: that build)
+# Usage: unit-replication.sh VERSION        (after QEMU=VERSION scripts/qemu.sh; BUILTIN=1: that build)
 # With modules the test gets the one line that it lacks: without it QEMU doesn't know where to look for any. QBR_REPLICATION_C=1
 # runs it with QEMU's own driver (scripts/build/c-modules.sh) instead. ASAN=1 builds the test, the block layer and our driver in it
 # under AddressSanitizer first, in build/qemu-VERSION-asan; that takes minutes the first time.
