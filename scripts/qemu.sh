@@ -3,7 +3,7 @@
 # make qemu: build a QEMU with the drivers of this project in it, from Debian's source, for this machine.
 #
 # Variables:
-#   QEMU=7.2|10.0|10.2  version (default 10.0), or a QEMU source folder
+#   QEMU=VERSION        7.2, 10.0 (the default), 10.2, 11.1, or a QEMU source folder
 #   BUILTIN=1           without modules: the drivers are in the programs
 #   SYSTEM=1            qemu-system-x86_64 too (the default are the tools: qemu-img, qemu-io, qemu-nbd, qemu-storage-daemon)
 #   STOCK=1             QEMU's own C drivers, otherwise built the same way: for comparisons
@@ -62,7 +62,7 @@ fi
 enabled() {
     local feature
     for feature; do
-        ! grep -q "^option('${feature//-/_}'," "$src/meson_options.txt" || echo "--enable-$feature"
+        ! grep -q "^option('${feature//-/_}'," "$tree/meson_options.txt" || echo "--enable-$feature"
     done
 }
 

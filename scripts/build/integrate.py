@@ -8,7 +8,8 @@ usage: integrate.py apply  TREE [--drivers NAME,...] [--archive FILE]
 
 apply replaces QEMU's C drivers by the adapters in adapter/, and edits block/meson.build so that they are built and
 linked with the Rust archive: as modules, or into the programs when QEMU is configured without modules. Where a driver
-needs another library than QEMU's own did, meson.build looks for that one. Default are all drivers that have an adapter,
+needs another library than QEMU's own did, meson.build looks for that one. A QEMU that has dropped gluster (11.1) gets
+its configure option, the search for its library and its options in the QAPI schema back. Default are all drivers that have an adapter,
 and build/lib/libqemu_block_rs.a, or the archive that was installed with this script. A second apply brings the tree up
 to date with the adapters and changes nothing that is up to date already. revert restores every byte and removes every
 file that apply added. The originals and the list of what was done are kept in TREE/.qemu-block-rs until then.
@@ -76,6 +77,71 @@ DRIVERS = {
     },
 }
 LIST_START = r"^modsrc = \[\]\nforeach m : \[\n"
+
+SCHEMA = "qapi/block-core.json"
+
+GLUSTER_OPTIONS = """\
+##
+# @BlockdevOptionsGluster:
+#
+# An image on a Gluster volume.
+#
+# @volume: the volume
+#
+# @path: the image's path in the volume
+#
+# @server: the servers that are asked for the volume, in this order
+#
+# @debug: how much libgfapi logs, 0 to 9 (default: 4)
+#
+# @logfile: where libgfapi logs (default: standard error)
+#
+# Since: 2.9
+##
+{ 'struct': 'BlockdevOptionsGluster',
+  'data': { 'volume': 'str', 'path': 'str', 'server': ['SocketAddress'],
+            '*debug': 'int', '*logfile': 'str' } }
+
+"""
+GLUSTER_CREATE_OPTIONS = """\
+##
+# @BlockdevCreateOptionsGluster:
+#
+# A new image on a Gluster volume.
+#
+# @location: where the image is made
+#
+# @size: its length in bytes
+#
+# @preallocation: off (the default), falloc or full
+#
+# Since: 2.12
+##
+{ 'struct': 'BlockdevCreateOptionsGluster',
+  'data': { 'location': 'BlockdevOptionsGluster', 'size': 'size',
+            '*preallocation': 'PreallocMode' } }
+
+"""
+# What a QEMU without gluster lacks: file -> rows of what it is, the text before which it goes, and the text. `make` generates
+# meson-buildoptions.sh again from meson_options.txt, so its lines are those that QEMU's generator writes.
+GLUSTER_ADDITIONS = {
+    MESON: [("module row", r"^  \[libiscsi, 'iscsi',", "  [glusterfs, 'gluster', files('gluster.c')],\n")],
+    TOP_MESON: [("search for the library", r"^rbd = not_found$",
+                 "glusterfs = not_found\nif not get_option('glusterfs').auto() or have_block\n"
+                 "  glusterfs = dependency('glusterfs-api', required: get_option('glusterfs'), method: 'pkg-config')\nendif\n\n")],
+    "meson_options.txt": [("option", r"^option\('rbd',",
+                           "option('glusterfs', type : 'feature', value : 'auto',\n       description: 'Gluster block device driver')\n")],
+    "scripts/meson-buildoptions.sh": [
+        ("help", r"^  printf .* '  gnutls ", """  printf "%s\\n" '  glusterfs       Gluster block device driver'\n"""),
+        ("options of configure", r"^    --enable-gnutls\)", '    --enable-glusterfs) printf "%s" -Dglusterfs=enabled ;;\n'
+                                                            '    --disable-glusterfs) printf "%s" -Dglusterfs=disabled ;;\n')],
+    SCHEMA: [("name", r"^ +\{ ?'name': 'host_cdrom',", "            'gluster',\n"),
+             ("options", r"^##\n# @BlockdevOptionsRbd:$", GLUSTER_OPTIONS),
+             ("branch of the options", r"^ +'rbd': +'BlockdevOptionsRbd',", "      'gluster':    'BlockdevOptionsGluster',\n"),
+             ("create options", r"^##\n# @BlockdevCreateOptionsRbd:$", GLUSTER_CREATE_OPTIONS),
+             ("branch of the create options", r"^ +'rbd': +'BlockdevCreateOptionsRbd',",
+              "      'gluster':        'BlockdevCreateOptionsGluster',\n")],
+}
 
 
 class Refused(Exception):
@@ -179,6 +245,17 @@ def edit_top_meson(text, names):
     return text
 
 
+def with_gluster(original_of):
+    """The files of a QEMU that has dropped gluster, with what they had for it: path -> content."""
+    files = {}
+    for name, additions in GLUSTER_ADDITIONS.items():
+        text = (original_of(name) or b"").decode()
+        for what, place, addition in additions:
+            text = substitute(text, f"(?={place})", literal(addition), f"the place for gluster's {what}", name)
+        files[name] = text.encode()
+    return files
+
+
 def check_names(path, data):
     """QEMU finds out by text which source has which driver; a line of another kind would confuse it."""
     for number, line in enumerate(data.decode().splitlines(), 1):
@@ -188,7 +265,7 @@ def check_names(path, data):
 
 def wanted_files(original_of, names, archive):
     """All files that differ from QEMU's own: path in the tree -> content."""
-    files = {}
+    files = with_gluster(original_of) if "gluster" in names and original_of("block/gluster.c") is None else {}
     for target, source in [(f"block/{name}.c", f"adapter/{name}.c") for name in names] + list(SHARED.items()):
         path = os.path.join(TOP, source)
         if not os.path.exists(path):
@@ -196,9 +273,9 @@ def wanted_files(original_of, names, archive):
         files[target] = read(path)
         if target.endswith(".c"):
             check_names(path, files[target])
-    files[MESON] = edit_meson(original_of(MESON).decode(), names, archive).encode()
+    files[MESON] = edit_meson((files.get(MESON) or original_of(MESON)).decode(), names, archive).encode()
     if any("library" in DRIVERS[name] for name in names):
-        files[TOP_MESON] = edit_top_meson(original_of(TOP_MESON).decode(), names).encode()
+        files[TOP_MESON] = edit_top_meson((files.get(TOP_MESON) or original_of(TOP_MESON)).decode(), names).encode()
     return files
 
 
@@ -212,7 +289,7 @@ class Tree:
     def __init__(self, path):
         self.path = os.path.abspath(path)
         self.keep = os.path.join(self.path, KEEP)
-        for needed in ("VERSION", "configure", TOP_MESON, MESON, "block/gluster.c"):
+        for needed in ("VERSION", "configure", TOP_MESON, MESON, "block/rbd.c"):
             if not os.path.exists(os.path.join(self.path, needed)):
                 raise Refused(f"{self.path} is not a QEMU source tree: {needed} is missing")
         self.record = None

@@ -17,7 +17,7 @@ TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))
 BUILD = os.environ.get("QBR_BUILD") or os.path.join(TOP, "build")
 SOURCES = os.environ.get("QBR_SRC") or os.path.join(BUILD, "src")
 FILES = ["VERSION", "configure", "meson.build", "block/meson.build", "block/gluster.c", "block/rbd.c", "block/quorum.c",
-         "block/replication.c"]
+         "block/replication.c", "meson_options.txt", "scripts/meson-buildoptions.sh", "qapi/block-core.json"]
 failed = 0
 
 
@@ -58,7 +58,7 @@ class Bench:
         self.tree = os.path.join(scratch, "tree")
         self.project = os.path.join(scratch, "project")
         self.archive = os.path.join(scratch, "libqemu_block_rs.a")
-        for name in FILES:
+        for name in [name for name in FILES if os.path.exists(os.path.join(source, name))]:
             os.makedirs(os.path.dirname(os.path.join(self.tree, name)), exist_ok=True)
             shutil.copy2(os.path.join(source, name), os.path.join(self.tree, name))
         for name in ("adapter", "include"):
@@ -127,8 +127,21 @@ def rbd_looks_for_librados_alone(bench):
     assert search.endswith("\n  rbd = librados") and "librbd" not in search, search
     assert "librbd >= " not in text_of(bench.tree, "meson.build")
     assert bench.run("apply", "--drivers", "gluster")[0]
-    assert text_of(bench.tree, "meson.build") == text_of(bench.source, "meson.build"), "still changed without rbd"
+    assert "rbd = librados" not in text_of(bench.tree, "meson.build"), "still changed without rbd"
+    assert bench.run("apply", "--drivers", "quorum")[0]
+    assert text_of(bench.tree, "meson.build") == text_of(bench.source, "meson.build"), "still changed without rbd and gluster"
     assert bench.run("revert")[0] and snapshot(bench.tree) == bench.before
+
+
+def gluster_has_its_options_once(bench):
+    """Whether QEMU still has them or has dropped them."""
+    assert bench.run("apply")[0]
+    for name, text in (("qapi/block-core.json", "'struct': 'BlockdevOptionsGluster'"), ("qapi/block-core.json", "'struct': 'BlockdevCreateOptionsGluster'"),
+                       ("meson_options.txt", "option('glusterfs'"), ("scripts/meson-buildoptions.sh", "--enable-glusterfs)"),
+                       ("meson.build", "dependency('glusterfs-api'")):
+        assert text_of(bench.tree, name).count(text) == 1, f"{name}: {text}"
+    assert bench.run("apply", "--drivers", "rbd")[0]
+    assert text_of(bench.tree, "qapi/block-core.json") == text_of(bench.source, "qapi/block-core.json"), "still changed without gluster"
 
 
 def foreign_change_is_refused(bench):
@@ -142,12 +155,12 @@ def foreign_change_is_refused(bench):
 
 
 def unknown_text_is_refused(bench):
-    meson = text_of(bench.tree, "block/meson.build").replace("[glusterfs, 'gluster',", "[glusterfs, 'glusterfs',")
+    meson = text_of(bench.tree, "block/meson.build").replace("[rbd, 'rbd',", "[rbd, 'ceph',")
     with open(os.path.join(bench.tree, "block/meson.build"), "w", encoding="utf-8") as stream:
         stream.write(meson)
     before = snapshot(bench.tree)
     done, output = bench.run("apply")
-    assert not done and "module row of gluster" in output, output
+    assert not done and "module row of rbd" in output, output
     assert snapshot(bench.tree) == before
 
 
@@ -159,12 +172,13 @@ def misleading_text_in_an_adapter_is_refused(bench):
 
 
 TESTS = [apply_and_revert, second_apply_touches_nothing, new_adapter_is_taken_over, all_four_drivers,
-         rbd_looks_for_librados_alone, foreign_change_is_refused, unknown_text_is_refused, misleading_text_in_an_adapter_is_refused]
+         rbd_looks_for_librados_alone, gluster_has_its_options_once, foreign_change_is_refused, unknown_text_is_refused,
+         misleading_text_in_an_adapter_is_refused]
 
 
 def main():
     global failed
-    for version in sys.argv[1:] or ("7.2", "10.0", "10.2"):
+    for version in sys.argv[1:] or ("7.2", "10.0", "10.2", "11.1"):
         source = os.path.join(SOURCES, "qemu-" + version)
         for test in TESTS:
             name = f"integrate {test.__name__} {version}"
