@@ -53,13 +53,14 @@ endif
 
 drivers = get_option('drivers')
 libraries = {}
-services = {}
+services = {'rbd': ['adapter/qbr-image.c'],
+            'quorum': ['adapter/qbr-child.c', 'adapter/qbr-quorum.c'],
+            'replication': ['adapter/qbr-child.c', 'adapter/qbr-replication.c']}
 if 'gluster' in drivers
   libraries += {'gluster': [dependency('glusterfs-api')]}
 endif
 if 'rbd' in drivers
   libraries += {'rbd': [meson.get_compiler('c').find_library('rados')]}
-  services += {'rbd': ['adapter/qbr-image.c']}
 endif
 
 # Only the two symbols that QEMU looks for in a module are visible; what the archive holds is kept to itself, and
@@ -84,11 +85,24 @@ foreach driver : drivers
                 c_args: our_cflags,
                 gnu_symbol_visibility: 'hidden',
                 objects: stamp.extract_all_objects(recursive: false),
-                dependencies: [qemu_block_rs, libraries[driver]],
+                dependencies: [qemu_block_rs, libraries.get(driver, [])],
                 link_args: link_args,
                 install: true,
                 install_dir: module_dir)
 endforeach
+
+# For the modules that a distribution's QEMU never looks for. It is the same for every build of QEMU.
+shared_module('qbr-loader', 'adapter/qbr-loader.c',
+              name_prefix: '',
+              c_args: ['-O2', '-Wall', '-Wextra', '-Wno-unused-parameter', '-fstack-protector-strong'],
+              gnu_symbol_visibility: 'hidden',
+              link_args: ['-Wl,-z,now', '-Wl,-z,relro'],
+              install: true,
+              install_dir: module_dir)
+
+if get_option('modules_only')
+  subdir_done()
+endif
 
 # For programs that call the archive, and for QEMU trees that get the drivers from it: scripts/build/integrate.py finds the rest
 # beside itself.

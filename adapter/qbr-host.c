@@ -380,12 +380,34 @@ static int qbr_is_of_our_build(struct dl_phdr_info *program, size_t size, void *
     return 1;
 }
 
+/* Of qbr-loader.c, if the program was started with it. */
+bool qbr_loader_claim(void) __attribute__((weak));
+
+static void (*qbr_preloaded_init)(void);
+
+/*
+ * Of two drivers with one name, QEMU finds the one that was registered last. This function is queued before the init functions
+ * of the built-in drivers, and queues ours behind them.
+ */
+static void qbr_queue_preloaded_init(void)
+{
+    register_module_init(qbr_preloaded_init, MODULE_INIT_BLOCK);
+}
+
 void qbr_host_register(void (*init)(void))
 {
     bool is_of_our_build = false;
+    bool archive_fits = qbr_abi_version() == QBR_ABI_VERSION && qbr_host_version() == QBR_HOST_VERSION;
 
     dl_iterate_phdr(qbr_is_of_our_build, &is_of_our_build);
-    if (is_of_our_build) {
+    if (!is_of_our_build) {
+        return;
+    }
+    /* Without the claim the loader ends the program, which would otherwise go on with QEMU's own driver. */
+    if (qbr_loader_claim && archive_fits && qbr_loader_claim()) {
+        qbr_preloaded_init = init;
+        register_module_init(qbr_queue_preloaded_init, MODULE_INIT_BLOCK);
+    } else {
         register_dso_module_init(init, MODULE_INIT_BLOCK);
     }
 }

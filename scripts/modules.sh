@@ -5,13 +5,14 @@
 # Variables: QBR_MODULES_DIR (where block-*.so go; default $QBR_BUILD/modules), QEMU_SOURCE (source folder of the
 # installed QEMU, where Debian's archive does not have it any more), QBR_BUILD, QBR_SRC.
 # Prints the folder. Try a module with: QEMU_MODULE_DIR=FOLDER qemu-img info gluster://HOST/VOLUME/IMAGE (or rbd:POOL/IMAGE)
+# For quorum and replication, and for gluster in QEMU 11.1: LD_PRELOAD=FOLDER/qbr-loader.so COMMAND
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 # shellcheck source=scripts/build/qemu-common.sh
 source "$(dirname "${BASH_SOURCE[0]}")/build/qemu-common.sh"
 
-DRIVERS=(gluster rbd)
+DRIVERS=(gluster rbd quorum replication)
 MODULES=${QBR_MODULES_DIR:-$QBR_BUILD/modules}
 WORK=$QBR_BUILD/modules-work
 
@@ -71,18 +72,20 @@ key=$(printf '%s\n' "$src" "$headers" "$(< "$headers/.configured")" "$QBR_ARCHIV
 if [[ ! -f $WORK/build/build.ninja || ! -f $WORK/key || $(< "$WORK/key") != "$key" ]]; then
     rm -rf "$WORK/build"
     run_logged modules meson setup "$WORK/build" "$QBR_TOP" -Dqemu_source="$src" -Dqemu_build="$headers" \
-        -Darchive="$QBR_ARCHIVE" -Ddrivers="$drivers" || die "the modules could not be configured"
+        -Darchive="$QBR_ARCHIVE" -Ddrivers="$drivers" -Dmodules_only=true || die "the modules could not be configured"
     printf '%s\n' "$key" > "$WORK/key"
 fi
 run_logged modules ninja -C "$WORK/build" || die "the modules could not be built"
 
-mkdir -p "$MODULES"
 for driver in "${DRIVERS[@]}"; do
-    module=$WORK/build/block-$driver.so
-    verify "$module"
-    cmp -s "$module" "$MODULES/block-$driver.so" || install -m 644 "$module" "$MODULES/block-$driver.so"
-    say "$MODULES/block-$driver.so fits the installed QEMU"
+    verify "$WORK/build/block-$driver.so"
 done
+"$QBR_TOP/scripts/build/try-modules.sh" "$WORK/build"
+mkdir -p "$MODULES"
+for file in "$WORK/build"/*.so; do
+    cmp -s "$file" "$MODULES/${file##*/}" || install -m 644 "$file" "$MODULES/"
+done
+say "the modules in $MODULES fit the installed QEMU: ${DRIVERS[*]}"
 compgen -G "/usr/lib/*/glusterfs/*/xlator" > /dev/null ||
     say "before gluster is used: apt-get install glusterfs-common (libgfapi loads its translators from there, with any driver)"
 echo "$MODULES"
