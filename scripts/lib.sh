@@ -12,6 +12,7 @@
 #   need_rust                              cargo and rustc 1.85 or newer, the distribution's own where there are none
 #   dev_cargo ARG...                       cargo for the dev profile, with the one target folder and settings that all tests share
 #   host_suite                             print the private tree that is nearest to this machine: bookworm or trixie
+#   need_tree_name NAME                    end with a message unless a private tree can have this name (scripts/servers/root.sh)
 #   take_lock NAME                         one holder at a time among all commands that use this build folder
 #   release_lock                           release the lock that this script took last; the others last until it ends
 #   at_exit CMD                            run CMD when the script ends, however it ends; last added runs first
@@ -101,6 +102,13 @@ need_mounts() {
 
 host_suite() {
     if [[ $(. /etc/os-release && echo "${VERSION_CODENAME:-}") == bookworm ]]; then echo bookworm; else echo trixie; fi
+}
+
+need_tree_name() {
+    case $1 in
+    bookworm | trixie | trixie-backports | trixie-forky | trixie-bare) ;;
+    *) die "the trees are bookworm (Debian 12), trixie (Debian 13), trixie-backports, trixie-forky and trixie-bare, not '$1'" ;;
+    esac
 }
 
 package_installed() {

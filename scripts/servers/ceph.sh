@@ -27,8 +27,8 @@
 #   scripts/servers/ceph.sh destroy               the same, and remove pools and data
 #
 # Variables: QBR_CEPH (name of the instance, default "default"; any number can run side by side, each in
-# build/servers/ceph/NAME), QBR_CEPH_SUITE (bookworm: Ceph 16, trixie: 18; default: this machine's release; read when an
-# instance is first started).
+# build/servers/ceph/NAME), QBR_CEPH_SUITE (bookworm: Ceph 16, trixie: 18, trixie-forky: 20; default: this machine's release; read when an
+# instance is first started), QBR_CEPH_OLD_KEYS=1 (for Ceph 20: keys and tickets that clients of Ceph 18 can read).
 #
 # Users, all with their keys in the keyring that ceph.conf names: client.admin; client.vm, with what Ceph's documentation gives
 # to a virtual machine (profile rbd); client.nobl, which may do everything but put other clients on the blocklist.
@@ -43,6 +43,9 @@ source "$(dirname "${BASH_SOURCE[0]}")/instance.sh"
 # The monitor has the first two ports of the instance's block, the other daemons find theirs in the rest.
 select_instance ceph 10000 19999
 conf=$dir/ceph.conf
+# Options of ceph-authtool and monmaptool.
+key_type=${QBR_CEPH_OLD_KEYS:+--key-type aes}
+ciphers=${QBR_CEPH_OLD_KEYS:+--auth-service-cipher aes --auth-allowed-ciphers aes --auth-preferred-cipher aes}
 
 need_running() { need_daemon "$dir/pid/mon.a" "the monitor"; }
 
@@ -127,6 +130,7 @@ mon cluster log to stderr = false
 mon allow pool delete = true
 mon allow pool size one = true
 auth allow insecure global id reclaim = false
+${QBR_CEPH_OLD_KEYS:+mon auth allow insecure key = true}
 mon max pg per osd = 2000
 mon warn on pool no redundancy = false
 mon warn on pool no app = false
@@ -204,9 +208,9 @@ make_stores() {
     # shellcheck disable=SC2016
     run_logged "ceph-$name" tree bash -c '
         set -e
-        dir=$1 fsid=$2 osds=$3 addresses=$4
+        dir=$1 fsid=$2 osds=$3 addresses=$4 key_type=$5 ciphers=$6
         key() {
-            ceph-authtool --create-keyring "$1" --gen-key -n "${@:2}"
+            ceph-authtool --create-keyring "$1" $key_type --gen-key -n "${@:2}"
             chmod 600 "$1"
         }
         cd "$dir"
@@ -222,7 +226,7 @@ make_stores() {
           cat keyring.* > keyring
           cat keys.mon mgr/keyring keyring osd.*/keyring > keys.initial )
         rm keyring.* keys.mon
-        monmaptool --create --clobber --fsid "$fsid" --addv a "$addresses" monmap
+        monmaptool --create --clobber $ciphers --fsid "$fsid" --addv a "$addresses" monmap
         ceph-mon -i a --mkfs --monmap monmap --keyring keys.initial &
         pids=($!)
         for ((i = 0; i < osds; i++)); do
@@ -232,7 +236,7 @@ make_stores() {
         status=0
         for pid in "${pids[@]}"; do wait "$pid" || status=$?; done
         rm keys.initial
-        exit "$status"' bash "$dir" "$fsid" "$osds" "$(mon_addresses)" ||
+        exit "$status"' bash "$dir" "$fsid" "$osds" "$(mon_addresses)" "$key_type" "$ciphers" ||
         die "the cluster could not be made; see $dir/log"
     # Whoever asked for it with sudo may use it.
     chown "${SUDO_UID:-0}:${SUDO_GID:-0}" "$dir/keyring" "$dir/log/clients.log"
@@ -245,8 +249,8 @@ move_ports() {
     write_conf
     # shellcheck disable=SC2016
     run_logged "ceph-$name" tree bash -c '
-        monmaptool --create --clobber --fsid "$2" --addv a "$3" "$1/monmap" && ceph-mon -i a --inject-monmap "$1/monmap"' \
-        bash "$dir" "$fsid" "$(mon_addresses)" || die "the monitor's map could not be changed"
+        monmaptool --create --clobber $4 --fsid "$2" --addv a "$3" "$1/monmap" && ceph-mon -i a --inject-monmap "$1/monmap"' \
+        bash "$dir" "$fsid" "$(mon_addresses)" "$ciphers" || die "the monitor's map could not be changed"
 }
 
 # --- asking the cluster --------------------------------------------------------------------------------------------

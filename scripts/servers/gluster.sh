@@ -21,7 +21,7 @@
 #   scripts/servers/gluster.sh destroy                     the same, and remove volumes and data
 #
 # Variables: QBR_GLUSTER (name of the instance, default "default"; any number can run side by side, each in
-# build/servers/gluster/NAME), QBR_GLUSTER_SUITE (bookworm: Gluster 10.3, trixie: 11.1; default: this machine's release; read
+# build/servers/gluster/NAME), QBR_GLUSTER_SUITE (bookworm: Gluster 10.3, trixie: 11.1, trixie-forky: 11.2; default: this machine's release; read
 # when an instance is first started).
 #
 # How it stays private: glusterd gets a volume file with its own folders, sockets, address and ports. Three things that

@@ -46,7 +46,7 @@ need_daemon() {
 new_instance() {
     local variable=QBR_${server^^}_SUITE
     suite=${!variable:-$(host_suite)}
-    [[ $suite == bookworm || $suite == trixie ]] || die "$variable must be bookworm or trixie, not '$suite'"
+    need_tree_name "$suite"
     run=$dir/run
     # The path of a Unix socket holds 107 bytes. /dev is the same inside and outside of a tree.
     ((${#run} <= 80)) || run=/dev/shm/$server-$(cksum <<< "$dir" | cut -d' ' -f1)

@@ -2,12 +2,15 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Private Debian trees under build/roots/: the distribution's own QEMU, servers and build tools, apart from this machine's.
 #
-#   scripts/servers/root.sh create SUITE           make the tree, or bring it up to the package list below (SUITE: bookworm, trixie)
+#   scripts/servers/root.sh create SUITE           make the tree, or bring it up to the package list below
 #   scripts/servers/root.sh run SUITE [--] CMD...  run CMD inside it; the same as scripts/servers/in-root SUITE CMD..., which says what CMD sees
 #   scripts/servers/root.sh path SUITE             print its folder
 #   scripts/servers/root.sh versions SUITE         print the versions of QEMU, Gluster, Ceph and rustc in it
 #   scripts/servers/root.sh destroy SUITE          remove it
 #
+# SUITE: bookworm, trixie, or a copy of trixie with newer packages: trixie-backports (QEMU of the backports), trixie-forky (Ceph and
+# Gluster of Debian's testing). Where those packages can't be fetched, create ends with status 77. trixie-bare has
+# systemd and little else, for tests of the packages.
 # QBR_REFRESH=1 create also upgrades what is installed. Packages come from the mirror that this machine's apt uses, with
 # the proxy and certificates it uses; apt here is neither changed nor used. They are in build/cache/apt until they are installed.
 set -euo pipefail
@@ -22,6 +25,10 @@ usage() {
 }
 
 packages() {
+    if [[ $1 == trixie-bare ]]; then
+        echo ca-certificates procps systemd dbus
+        return
+    fi
     echo ca-certificates procps iproute2 attr strace e2fsprogs xz-utils python3
     # For guests: scripts/test/guest.sh.
     echo qemu-system-x86 busybox-static kmod
@@ -34,6 +41,14 @@ packages() {
     # Debian 12 has qemu-storage-daemon in another package, and a new enough Rust under another name.
     bookworm) echo qemu-system-common rustc-web cargo-web ;;
     *) echo rustc cargo ;;
+    esac
+}
+
+# The suite from which a copy of trixie takes newer packages, and those packages. Nothing for other trees.
+newer_packages() {
+    case $1 in
+    trixie-backports) echo trixie-backports qemu-system-x86 qemu-utils qemu-block-extra ;;
+    trixie-forky) echo "forky $(packages "$1" | grep -E '^(glusterfs|ceph)-' | paste -sd ' ')" ;;
     esac
 }
 
@@ -56,12 +71,14 @@ mirror() {
 }
 
 sources() {
-    local suite=$1 main security
+    local suite=${1%%-*} main security newer
+    read -r newer _ <<< "$(newer_packages "$1")"
     main=$(mirror main http://deb.debian.org/debian/)
     security=$(mirror security http://deb.debian.org/debian-security/)
     echo "deb [signed-by=$KEYRING] $main $suite main"
     echo "deb [signed-by=$KEYRING] $main $suite-updates main"
     echo "deb [signed-by=$KEYRING] $security $suite-security main"
+    [[ -z $newer ]] || echo "deb [signed-by=$KEYRING] $main $newer main"
 }
 
 # This machine's settings for fetching (proxy, certificates, date checks) and what a private tree needs.
@@ -95,15 +112,17 @@ configure() {
     mkdir -p "$root/etc/apt/apt.conf.d" "$root$QBR_TOP" "$root$QBR_BUILD"
     sources "$suite" > "$root/etc/apt/sources.list"
     apt_conf "$suite" > "$root/etc/apt/apt.conf.d/90build"
+    # As with backports, apt takes only those packages from testing that are asked for.
+    [[ $suite != *-forky ]] || printf 'Package: *\nPin: release n=forky\nPin-Priority: 100\n' > "$root/etc/apt/preferences.d/forky"
     printf '#!/bin/sh\nexit 101\n' > "$root/usr/sbin/policy-rc.d"
     chmod 755 "$root/usr/sbin/policy-rc.d"
     touch "$root/etc/host-ca-certificates.crt" "$root/etc/resolv.conf" "$root/etc/hosts"
 }
 
-stamp_matches() { [[ -f $2/.complete && $(< "$2/.complete") == "$(packages "$1")" ]]; }
+stamp_matches() { [[ -f $2/.complete && $(< "$2/.complete") == "$(packages "$1" && newer_packages "$1")" ]]; }
 
 bootstrap() {
-    local suite=$1 tmp=$2 proxy='' cache=$QBR_BUILD/cache/apt/$1
+    local suite=${1%%-*} tmp=$2 proxy='' cache=$QBR_BUILD/cache/apt/$1
     [[ -x /usr/sbin/debootstrap && -f $KEYRING ]] || need_packages debootstrap debian-archive-keyring
     [[ -e /usr/share/debootstrap/scripts/$suite ]] || die "debootstrap on this machine does not know $suite"
     eval "$(apt-config shell proxy Acquire::http::Proxy)"
@@ -120,18 +139,33 @@ bootstrap() {
         die "debootstrap $suite failed"
 }
 
+copy_of_trixie() {
+    (create trixie "$QBR_BUILD/roots/trixie")
+    step "copying the Debian trixie tree"
+    rm -rf --one-file-system "$1"
+    cp -a --one-file-system --reflink=auto "$QBR_BUILD/roots/trixie" "$1"
+}
+
 install_packages() {
-    local suite=$1 root=$2
+    local suite=$1 root=$2 newer fail=die
+    read -ra newer <<< "$(newer_packages "$suite")"
+    # Those suites change every day, and mirrors may lack them.
+    ((${#newer[@]} == 0)) || fail=cannot
     configure "$suite" "$root"
     mkdir -p "$QBR_BUILD/cache/apt/$suite/partial"
-    run_logged "root-$suite" tree_apt "$root" update || die "the package lists of $suite could not be read"
+    run_logged "root-$suite" tree_apt "$root" update || "$fail" "the package lists of $suite could not be read"
     [[ -z ${QBR_REFRESH:-} && -e $root/.complete ]] ||
         run_logged "root-$suite" tree_apt "$root" dist-upgrade || die "upgrading the $suite tree failed"
-    say "installing QEMU, Gluster, Ceph and build tools in it"
+    say "installing its packages"
     # shellcheck disable=SC2046
     run_logged "root-$suite" tree_apt "$root" install $(packages "$suite") || die "installing packages in the $suite tree failed"
+    if ((${#newer[@]})); then
+        run_logged "root-$suite" tree_apt "$root" install --download-only -t "${newer[@]}" ||
+            cannot "the packages of ${newer[0]} could not be fetched"
+        run_logged "root-$suite" tree_apt "$root" install -t "${newer[@]}" || die "installing the packages of ${newer[0]} failed"
+    fi
     rm -f "$QBR_BUILD/cache/apt/$suite"/*.deb
-    packages "$suite" > "$root/.complete.new"
+    { packages "$suite" && newer_packages "$suite"; } > "$root/.complete.new"
     mv "$root/.complete.new" "$root/.complete"
 }
 
@@ -140,11 +174,12 @@ create() {
     if [[ -z ${QBR_REFRESH:-} ]] && stamp_matches "$suite" "$root"; then return; fi
     take_lock "root-$suite"
     if [[ -z ${QBR_REFRESH:-} ]] && stamp_matches "$suite" "$root"; then return; fi
-    if [[ -f $root/.complete ]]; then
+    # A copy is made anew, as the release's own packages may not fit the newer ones in it.
+    if [[ -f $root/.complete && -z $(newer_packages "$suite") ]]; then
         step "bringing the Debian $suite tree up to date"
         install_packages "$suite" "$root"
     else
-        bootstrap "$suite" "$root.tmp"
+        if [[ -n $(newer_packages "$suite") ]]; then copy_of_trixie "$root.tmp"; else bootstrap "$suite" "$root.tmp"; fi
         install_packages "$suite" "$root.tmp"
         rm -rf --one-file-system "$root"
         mv "$root.tmp" "$root"
@@ -176,7 +211,7 @@ destroy() {
 
 (($# >= 2)) || usage
 command=$1 suite=$2
-case $suite in bookworm | trixie) ;; *) die "the trees are bookworm (Debian 12) and trixie (Debian 13), not '$suite'" ;; esac
+need_tree_name "$suite"
 root=$QBR_BUILD/roots/$suite
 case $command in
 path)

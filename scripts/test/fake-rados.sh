@@ -2,7 +2,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Run tests/backends/rados/compare.sh on a private Ceph: the librados of tests/abi has to answer as a real cluster does.
 #
-# Usage: fake-rados.sh SUITE        (bookworm: Ceph 16, trixie: Ceph 18)
+# Usage: fake-rados.sh SUITE        (bookworm: Ceph 16, trixie: Ceph 18, trixie-forky: Ceph 20)
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"

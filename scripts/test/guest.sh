@@ -2,7 +2,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # A small Linux guest of Debian's kernel and busybox, for tests that boot a virtual machine.
 #
-# Usage: guest.sh SUITE        (bookworm or trixie, after scripts/servers/root.sh create SUITE)
+# Usage: guest.sh SUITE        (after scripts/servers/root.sh create SUITE)
 # Leaves vmlinuz, initrd and disk.raw, a disk of 64 MiB with an ext4 file system, in build/guest-SUITE and prints that folder.
 #
 # The guest checks the files of its disk. On its first start it then writes more files, says "guest: files are written", and goes on
@@ -12,7 +12,7 @@ set -euo pipefail
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 
 suite=${1:-}
-case $suite in bookworm | trixie) ;; *) die "usage: scripts/test/guest.sh bookworm|trixie" ;; esac
+need_tree_name "$suite"
 need_root "$@"
 folder=$QBR_BUILD/guest-$suite
 take_lock "guest-$suite"
