@@ -7,7 +7,8 @@ import re
 
 from lib.ceph import quick_keys
 from lib.harness import Skip, cases, check, check_equal, test
-from lib.model import Model, compare
+from lib.model import Model, compare, overlap
+from lib.nbd import Client
 from lib.rbd import MIB, POOL, Served, c_cell, exported, info, listing, make, node, plain, some_bytes, spec
 from lib.qmp import Daemon
 
@@ -276,6 +277,24 @@ cases("rbd_encryption", [
     ("random mix with discards on a luks2 image is hidden", random_mix, "luks2", False, True),
     ("random mix on a clone with a key of its own is what librbd reads, and is hidden", random_mix, "luks2", True, False),
 ])
+
+
+def overlapping(t, is_direct, above):
+    """Such writes are serialising. QEMU 11.1 aborts if a request that is so already has to wait again."""
+    create(t, "luks2", variables=quick_keys())
+    disk = node(t, encrypt={"format": "luks2", "key-secret": "k0"}, cache={"direct": is_direct})
+    with Daemon(t.cell, t.work, "--object", f"secret,id=k0,data={PASSPHRASE}") as daemon:
+        daemon.add({**above, "node-name": "top", "file": disk})
+        with Client(t.work, daemon.export("top"), "top") as client:
+            overlap(client, SEED, 40)
+        check(daemon.quit() == 0, daemon.output())
+
+
+cases("rbd_encryption", [
+    ("overlapping parts of sectors are all written", overlapping, True, {"driver": "raw"}),
+    ("overlapping parts of sectors are all cached", overlapping, False, {"driver": "raw"}),
+    ("overlapping parts of sectors are all written beside copy-on-read", overlapping, True, {"driver": "copy-on-read"}),
+], core=True)
 
 
 @test()

@@ -33,6 +33,8 @@ struct tracked {
     unsigned end;
     /* It has them alone. */
     bool is_serialising;
+    /* It has its sectors alone. QEMU 11.1 aborts if such a request has to wait. */
+    bool is_owner;
     /* It waits for another one, and looks again before it goes on. */
     bool waits;
 };
@@ -141,6 +143,7 @@ static void wait_for_sectors(struct node *node, struct tracked *self)
             other = other->next;
             continue;
         }
+        CHECK(!self->is_owner);
         self->waits = true;
         pthread_mutex_unlock(&tracking);
         usleep(20);
@@ -188,6 +191,7 @@ static int serialise(BlockDriverState *bs, uint64_t alignment)
         self->sector -= self->sector % block;
         self->end += (block - self->end % block) % block;
         wait_for_sectors(node, self);
+        self->is_owner = true;
     }
     pthread_mutex_unlock(&tracking);
     /* Other requests come when these have ended. */

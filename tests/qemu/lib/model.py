@@ -108,6 +108,37 @@ class Model:
         compare(bytes(self.data), client.read_all(), what)
 
 
+def overlap(client, seed, rounds, size=24 << 10):
+    """Unaligned writes, zeroes and reads that overlap each other, 24 at a time, in the first `size` bytes.
+
+    The writes of one round agree on each byte, so their order doesn't matter, and a read gives the old or the new one.
+    """
+    randomly = random.Random(seed)
+    old = randomly.randbytes(size)
+    client.write(0, old)
+    for _ in range(rounds):
+        hole = randomly.randrange(size - 9000)
+        new = randomly.randbytes(hole) + bytes(9000) + randomly.randbytes(size - 9000 - hole)
+        expected, reads = bytearray(old), {}
+        for kind in randomly.choices((nbd.WRITE, nbd.ZEROES, nbd.READ), (3, 1, 3), k=24):
+            begin, end = sorted(randomly.sample(range(hole, hole + 9000) if kind == nbd.ZEROES else range(size), 2))
+            end = min(end, begin + randomly.choice((100, 5000, size)))
+            handle = client.submit(kind, begin, end - begin, new[begin:end] if kind == nbd.WRITE else b"")
+            if kind == nbd.READ:
+                reads[handle] = begin
+            else:
+                expected[begin:end] = new[begin:end]
+        while client.in_flight:
+            handle, code, data = client.receive()
+            if code:
+                raise Mismatch(f"a request failed with error {code}")
+            at = reads.get(handle, 0)
+            if any(byte not in pair for byte, pair in zip(data, zip(old[at:], expected[at:]))):
+                raise Mismatch(f"a read of {len(data)} bytes at {at} gives what nobody has written")
+        old = bytes(expected)
+        compare(old, client.read(0, size), "after overlapping writes")
+
+
 class Load:
     """A random mix from a thread of its own for as long as the block runs; a reply that is wrong or an error fails the block."""
 
