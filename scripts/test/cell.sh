@@ -3,8 +3,8 @@
 # The end-to-end tests of tests/qemu with one set of QEMU programs, which is built first where it is missing or out of date.
 #
 # Usage: cell.sh [--prepare-only] CELL [ARGUMENT-OF-RUN.PY...]
-# CELL: debian12, debian13 (the distribution's own programs with the drop-in module, in a private tree), qemu-7.2, qemu-10.0, qemu-10.2
-# (programs with our driver as a module), qemu-VERSION-builtin (with the driver in them).
+# CELL: debian12, debian13, debian13-backports, debian13-forky (the distribution's own programs with the drop-in modules, in a private
+# tree), qemu-VERSION (programs with our driver as a module), qemu-VERSION-builtin (with the driver in them).
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -23,7 +23,7 @@ shift
 tree() {
     local archive=()
     "$QBR_TOP/scripts/servers/root.sh" create "$1"
-    if [[ $1 == "$(. /etc/os-release && echo "${VERSION_CODENAME:-}")" ]]; then
+    if [[ ${1%-backports} == "$(. /etc/os-release && echo "${VERSION_CODENAME:-}")" ]]; then
         # Out of the same release, with the same libraries, comes the same archive.
         "$QBR_TOP/scripts/build/archive.sh" > /dev/null
         archive=("QBR_ARCHIVE=$QBR_BUILD/lib/libqemu_block_rs.a")
@@ -34,7 +34,7 @@ tree() {
 
 case $cell in
 debian12) tree bookworm ;;
-debian13) tree trixie ;;
+debian13 | debian13-backports | debian13-forky) tree "trixie${cell#debian13}" ;;
 qemu-*)
     version=${cell#qemu-}
     builtin=''
@@ -43,7 +43,7 @@ qemu-*)
     QEMU=${version%-builtin} BUILTIN=$builtin SYSTEM=1 "$QBR_TOP/scripts/qemu.sh" > /dev/null
     [[ -n $builtin ]] || "$QBR_TOP/scripts/build/c-modules.sh" "$version" > /dev/null
     ;;
-*) die "there is no cell '$cell': debian12, debian13, qemu-VERSION or qemu-VERSION-builtin" ;;
+*) die "there is no cell '$cell': debian12, debian13, debian13-backports, debian13-forky, qemu-VERSION or qemu-VERSION-builtin" ;;
 esac
 [[ -z $only ]] || exit 0
 

@@ -14,9 +14,12 @@ ON_REQUEST = "on request"
 SETUP, QUICK, CHECK, CHECK_ONLY, ALL = (), TIERS, TIERS[1:], ("check",), ("check-all",)
 
 # The distribution's cells with their tree and their version of QEMU, and the cells that are built here.
-DEBIAN_CELLS = {"debian13": ("trixie", "10.0"), "debian12": ("bookworm", "7.2")}
-BUILT_CELLS = {"qemu-10.0": ALL, "qemu-7.2": ALL, "qemu-10.2": ALL, "qemu-10.0-builtin": ALL,
-               "qemu-7.2-builtin": (ON_REQUEST,), "qemu-10.2-builtin": (ON_REQUEST,)}
+DEBIAN_CELLS = {"debian13": ("trixie", "10.0"), "debian12": ("bookworm", "7.2"),
+                "debian13-backports": ("trixie-backports", "11.1"), "debian13-forky": ("trixie-forky", "10.0")}
+BUILT_CELLS = {"qemu-10.0": ALL, "qemu-7.2": ALL, "qemu-11.1": ALL, "qemu-10.0-builtin": ALL, "qemu-10.2": (ON_REQUEST,),
+               "qemu-7.2-builtin": (ON_REQUEST,), "qemu-10.2-builtin": (ON_REQUEST,), "qemu-11.1-builtin": (ON_REQUEST,)}
+# The versions of QEMU, with the tiers in which the adapters are compiled against them.
+VERSIONS = {"10.0": CHECK, "7.2": ALL, "11.1": ALL, "10.2": ALL}
 
 # The archive is a step of its own. Asking cargo again would wait for its lock.
 ABI = "QBR_ABI_NO_ARCHIVE=1 tests/abi/run.sh"
@@ -37,9 +40,10 @@ def steps(driver, host):
 
 
 def downloads():
-    for suite in ("trixie", "bookworm"):
-        yield Step(f"tree-{suite}", SETUP, 0.5, f"scripts/servers/root.sh create {suite}")
-    for version in ("10.0", "7.2", "10.2"):
+    for suite, _ in DEBIAN_CELLS.values():
+        needs = ("tree-trixie",) if suite.startswith("trixie-") else ()
+        yield Step(f"tree-{suite}", SETUP, 0.5, f"scripts/servers/root.sh create {suite}", needs)
+    for version in VERSIONS:
         yield Step(f"source-{version}", SETUP, 0.5, f"scripts/build/qemu-source.sh {version}")
 
 
@@ -69,7 +73,7 @@ def builds(host):
     # Link-time optimisation, which takes most of the time, has one thread.
     yield Step("archive", SETUP, 1, "scripts/build/archive.sh")
     for cell, (suite, version) in DEBIAN_CELLS.items():
-        needs = (f"tree-{suite}", f"source-{version}", *(("archive",) if suite == host else ()))
+        needs = (f"tree-{suite}", f"source-{version}", *(("archive",) if suite.removesuffix("-backports") == host else ()))
         yield Step(f"build@{cell}", SETUP, 1, f"scripts/test/cell.sh --prepare-only {cell}", needs)
     for cell in BUILT_CELLS:
         modular = cell.removesuffix("-builtin")
@@ -87,13 +91,15 @@ def qemu_tests(name, tiers, processors, cell, driver, suite, options, variables=
 
 
 def core():
-    """Each driver once, all with Debian 13's tree. Debian's programs can't load our quorum and replication."""
+    """Each driver once, all with Debian 13's tree. Debian's emulator has no clock that tests of quorum's events can set."""
     yield qemu_tests("rbd-core", CHECK_ONLY, 1.2, "debian13", "rbd", "trixie", "--core --jobs 3")
     # These need the qtest accelerator, which Debian's emulator does not have.
     yield qemu_tests("rbd-core", CHECK_ONLY, 1, "qemu-10.0", "rbd", "trixie", "--core --topic rbd_migration --topic rbd_threads")
     yield qemu_tests("gluster-core", CHECK_ONLY, 0.7, "debian13", "gluster", "trixie", "--core")
     yield qemu_tests("quorum-core", CHECK_ONLY, 1, "qemu-10.0", "quorum", "trixie", "--core --jobs 2", "QBR_QUORUM_TABLE=quick")
     yield qemu_tests("replication-core", CHECK_ONLY, 0.7, "qemu-10.0", "replication", "trixie", "--core --jobs 2")
+    yield qemu_tests("quorum-core", CHECK_ONLY, 0.5, "debian13", "quorum", "trixie", "--core --topic quorum_loader --topic quorum_loading")
+    yield qemu_tests("replication-core", CHECK_ONLY, 0.5, "debian13", "replication", "trixie", "--core --topic replication_failover")
 
 
 def others(driver, host):
@@ -109,9 +115,9 @@ def others(driver, host):
     yield Step("rustdoc", CHECK, 1, "scripts/test/rust.sh doc")
     yield Step("unit-oldest-rust", ALL, 1.5, f"scripts/test/rust.sh --in {host} test", tree)
     yield Step("rustdoc-oldest-rust", ALL, 1, f"scripts/test/rust.sh --in {host} doc", tree)
-    for version, tiers in (("10.0", CHECK), ("7.2", ALL), ("10.2", ALL)):
+    for version, tiers in VERSIONS.items():
         yield Step(f"adapters-{version}", tiers, 1, f"scripts/test/adapters.sh {version}", (f"source-{version}",))
-    for suite, tiers in (("trixie", CHECK), ("bookworm", ALL)):
+    for suite, tiers in (("trixie", CHECK), ("bookworm", ALL), ("trixie-forky", ALL)):
         yield Step(f"fake-rados-{suite}", tiers, 0.5, f"scripts/test/fake-rados.sh {suite}", (f"tree-{suite}",), drivers=("rbd",))
 
 
@@ -122,6 +128,9 @@ def cells(host):
         for driver in ("rbd", "gluster"):
             yield qemu_tests(f"{driver}-alone", tiers, 0.5, cell, driver, suite, "--part alone")
             yield qemu_tests(driver, tiers, 1.3, cell, driver, suite, "--part together --jobs 3")
-    for cell, tiers in BUILT_CELLS.items():
-        yield qemu_tests("quorum", tiers, 1, cell, "quorum", host, "--jobs 2")
-        yield qemu_tests("replication", tiers, 0.7, cell, "replication", host, "--jobs 2")
+    # The client of Ceph 18 with servers of Ceph 20.
+    yield qemu_tests("rbd-newer-servers", ALL, 1.2, "debian13", "rbd", "trixie-forky", "--core --jobs 3", "QBR_CEPH_OLD_KEYS=1")
+    # That cell differs from debian13 in Ceph and Gluster only.
+    for cell, tiers, suite in [row for row in every if row[0] != "debian13-forky"]:
+        yield qemu_tests("quorum", tiers, 1, cell, "quorum", suite, "--jobs 2")
+        yield qemu_tests("replication", tiers, 0.7, cell, "replication", suite, "--jobs 2")

@@ -46,7 +46,7 @@ class Emulator(Daemon):
 
     def _words(self, name):
         return ("-M", "none", "-nodefaults", "-display", "none", "-S",
-                "-chardev", f"socket,id=m,path={name},server=on,wait=off", "-mon", "chardev=m,mode=control")
+                "-chardev", f"socket,id=m,path={name},server=on,wait=off", "-qmp", "chardev:m")
 
 
 class Scratch(Cell):

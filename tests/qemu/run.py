@@ -6,11 +6,11 @@ usage: run.py --cell NAME [--driver NAME] [--topic NAME]... [--filter WORD]... [
 
 Prints `ok - NAME`, `not ok - NAME` (with the reason in lines that begin with `# `) or `skip - NAME # reason` for every
 test; exit status 1 when one failed. On a machine with too much to do a server or a program may answer too late: a test that fails is run
-once more, alone, and `ok - NAME` tells it if that helps. Wrong data is never excused. Cells: debian12 and debian13 (the distribution's own programs with the drop-in module), qemu-VERSION
-and qemu-VERSION-builtin (programs with our driver in them). Drivers: gluster, quorum, rbd, replication; default: all that the
-cell can have. --topic: the tests of test_NAME.py. --core: the tests of `make check`. --part: only the tests that are marked `alone`, or only the others; runs with
+once more, alone, and `ok - NAME` tells it if that helps. Wrong data is never excused. Cells: debian12, debian13, debian13-backports and debian13-forky (the distribution's own programs
+with the drop-in modules), qemu-VERSION and qemu-VERSION-builtin (programs with our driver in them). Drivers: gluster, quorum, rbd, replication;
+default: all. --topic: the tests of test_NAME.py. --core: the tests of `make check`. --part: only the tests that are marked `alone`, or only the others; runs with
 different cells, drivers or parts have servers of their own, and can run side by side. --servers: the Debian tree of the servers
-(bookworm or trixie); default: that of the programs, or of this machine.
+(bookworm, trixie or trixie-forky); default: that of the programs, or of this machine.
 """
 
 import argparse
@@ -38,7 +38,7 @@ from lib.rbd import Clusters  # noqa: E402
 
 TOPICS = ("loading", "images", "options", "translators", "uri", "io", "nbd_model", "reopen", "interop", "close", "failures",
           "gluster_writes", "gluster_outage", "conversions",
-          "quorum_loading", "quorum_options", "quorum_children", "quorum_io", "quorum_resize", "quorum_degraded", "quorum_discard",
+          "quorum_loading", "quorum_loader", "quorum_options", "quorum_children", "quorum_io", "quorum_resize", "quorum_degraded", "quorum_discard",
           "quorum_servers", "quorum_migration", "quorum_backends", "quorum_guest", "quorum_memory", "quorum_table",
           "rbd_loading", "rbd_names", "rbd_options", "rbd_formats", "rbd_create", "rbd_io", "rbd_model", "rbd_resize", "rbd_snapshots",
           "rbd_clones", "rbd_encryption", "rbd_boot", "rbd_space", "rbd_outside", "rbd_lock", "rbd_migration", "rbd_threads", "rbd_maintenance", "rbd_operator",
@@ -49,13 +49,18 @@ VOLUMES = (("plain", "plain"), ("replica3", "replica3"), ("shard", "shard"))
 PRINTING = threading.Lock()
 
 
+def label(cell):
+    """The cell's name, and that of the servers' tree if the programs are of another one."""
+    return cell.name if cell.suite in (None, cell.servers) else f"{cell.name}-{cell.servers}"
+
+
 def run_one(function, cell, gluster, clusters, number, is_second=False):
     """Run a test; whether it has passed, or None if it is worth a second try."""
     number = f"{number:03d}{'-again' if is_second else ''}"
-    work = os.path.join(BUILD, "tests", "qemu", cell.name, number)
+    work = os.path.join(BUILD, "tests", "qemu", label(cell), number)
     shutil.rmtree(work, ignore_errors=True)
     os.makedirs(work)
-    context = Context(cell, gluster, work, f"{cell.name}-{number}", clusters)
+    context = Context(Cell(cell.name, servers=cell.servers, driver=function.driver), gluster, work, f"{cell.name}-{number}", clusters)
     begin, reason, skip, is_final = time.monotonic(), None, None, is_second
     try:
         if function.needs_gluster and gluster.missing:
@@ -71,7 +76,7 @@ def run_one(function, cell, gluster, clusters, number, is_second=False):
         reason = traceback.format_exc()
     remove_folders(context.folders)
     seconds = time.monotonic() - begin
-    name = f"{cell.name} {function.title}"
+    name = f"{label(cell)} {function.title}"
     with PRINTING:
         if skip is not None:
             print(f"skip - {name} # {skip}")
@@ -97,7 +102,7 @@ def main():
     parser.add_argument("--filter", action="append", default=[])
     parser.add_argument("--core", action="store_true")
     parser.add_argument("--part", choices=("together", "alone"))
-    parser.add_argument("--servers", choices=("bookworm", "trixie"))
+    parser.add_argument("--servers", choices=sorted({suite for suite, _, _ in CELLS.values() if suite}))
     parser.add_argument("--jobs", type=int, default=4)
     parser.add_argument("--keep", action="store_true")
     parser.add_argument("--list", action="store_true")
@@ -108,7 +113,7 @@ def main():
     for topic in [topic for topic in TOPICS if topic in found] + sorted(found.difference(TOPICS)):
         importlib.import_module(f"test_{topic}")
     cell = Cell(args.cell, servers=args.servers)
-    drivers = [name for name in DRIVERS if args.driver in (None, name) and (name not in ("quorum", "replication") or cell.has_quorum())]
+    drivers = [name for name in DRIVERS if args.driver in (None, name)]
     tests = [(number, function) for number, function in enumerate(TESTS)
              if function.driver in drivers and (not args.core or function.core) and all(word in function.title for word in args.filter)
              and (not args.topic or function.topic in args.topic) and args.part in (None, "alone" if function.alone else "together")]
@@ -121,7 +126,7 @@ def main():
         return 1
 
     needs_gluster = any(function.needs_gluster for _, function in tests)
-    instance = "-".join(filter(None, ("check", cell.name.replace(".", "_"), args.driver, args.part)))
+    instance = "-".join(filter(None, ("check", label(cell).replace(".", "_"), args.driver, args.part)))
     gluster, clusters = Gluster(instance, cell.servers), Clusters(instance, cell.servers)
     status = 1
 

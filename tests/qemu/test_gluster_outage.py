@@ -11,20 +11,10 @@ from lib.qmp import Daemon
 from lib.virtio import FLUSH, READ, WRITE, Disk, Mix, QueueGuest, Request, run
 
 SHARD, UNIT, UNITS = 64 << 20, 16384, 24
-# The instructions HLT, and a jump back to it.
-HALT = b"\xf4\xeb\xfd"
 
 
-class HaltedGuest(QueueGuest):
-    """A guest for the distributions' emulators, which lack the accelerator qtest: its processor halts at once."""
-
-    def _words(self, name):
-        words = list(super()._words(name))
-        words[words.index("qtest")] = "tcg"
-        with open(words[words.index("-bios") + 1], "r+b") as firmware:
-            firmware.seek(0xFFF0)
-            firmware.write(HALT)
-        return words
+class PausingGuest(QueueGuest):
+    """A guest that QEMU pauses at an error of its disk."""
 
     def is_paused(self):
         return self.command("query-status")["status"] == "io-error"
@@ -66,7 +56,7 @@ def place(unit):
 def paused_machine_goes_on_after_two_of_three_bricks_were_killed(t):
     t.gluster.volume("virt", "replica3")
     t.gluster.volume_set("virt", "group", "virt")
-    with HaltedGuest(t.cell, t.work, 0) as guest:
+    with PausingGuest(t.cell, t.work, 0) as guest:
         busy = plug(t, guest, 0, "busy", "off")
         flushed = plug(t, guest, 1, "flushed", "on")
         unflushed = plug(t, guest, 2, "unflushed", "on", "report")

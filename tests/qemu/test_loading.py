@@ -5,7 +5,7 @@ import os
 import re
 
 from lib.harness import Skip, check, test
-from lib.qmp import Daemon, QmpError
+from lib.qmp import Daemon, Machine, QmpError
 
 
 def needs_module(t):
@@ -44,6 +44,16 @@ def strace_shows_our_module_being_opened(t):
     paths = [line.split('"')[1] for line in opened]
     check(paths and all(os.path.realpath(path) == os.path.realpath(module) for path in paths), f"opened: {opened}")
     t.note(opened[0])
+
+
+@test()
+def emulator_opens_a_drive_by_its_name(t):
+    """This needs no schema, so it works in Debian's QEMU 11.1 too."""
+    t.img("create", "-q", "-f", "raw", t.url(), "1M")
+    with Machine(t.cell, t.work, "-drive", f"if=none,id=disk,format=raw,file={t.url()}") as machine:
+        check("wrote" in machine.io("disk", "write -P 7 0 64k"), machine.output())
+        check(machine.quit() == 0, machine.output())
+    t.io(t.url(), "read -P 7 0 64k")
 
 
 def refusal(daemon, node):

@@ -12,7 +12,9 @@ def mapped_modules(t, cell):
     with Daemon(cell, t.work) as daemon:
         daemon.add(quorum_node(raw_children(t, 2), 1))
         with open(f"/proc/{daemon.pid}/maps", encoding="utf-8") as maps:
-            return {os.path.realpath(line.split(None, 5)[5].strip()) for line in maps if "block-quorum" in line}
+            paths = {line.split(None, 5)[5].strip() for line in maps if "block-quorum" in line}
+        # A program in a tree has the tree's folder before its paths.
+        return {os.path.realpath(path.removeprefix(os.readlink(f"/proc/{daemon.pid}/root").rstrip("/"))) for path in paths}
 
 
 @test(core=True)
@@ -31,8 +33,8 @@ def programs_of_the_comparison_have_the_c_driver_mapped(t):
     if is_self():
         raise Skip("this run compares the C driver with itself")
     mapped = mapped_modules(t, t.c_drivers)
-    check(mapped == {os.path.realpath(t.c_drivers.module("quorum"))}, mapped)
-    t.note(f"/proc/PID/maps: {mapped.pop()}")
+    # The distribution's programs have it built in.
+    check(mapped == (set() if t.cell.suite else {os.path.realpath(t.c_drivers.module("quorum"))}), mapped)
 
 
 @test()

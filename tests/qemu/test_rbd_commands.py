@@ -105,8 +105,8 @@ LEFT_TO_MIGRATION = ("migration abort", "migration commit", "migration execute",
 IRRELEVANT = {
     "only reads records, and tells no client": (
         "config global get", "config global list", "config image get", "config image list", "config pool get", "config pool list",
-        "group image list", "group list", "group snap list", "image-meta get", "image-meta list", "list", "mirror image status",
-        "mirror pool info", "mirror pool status", "namespace list", "pool stats", "trash list"),
+        "group image list", "group info", "group list", "group snap info", "group snap list", "image-meta get", "image-meta list", "list",
+        "mirror image status", "mirror pool info", "mirror pool status", "namespace list", "pool stats", "trash list"),
     "concerns no image": (
         "merge-diff", "mirror pool peer bootstrap create", "mirror pool peer bootstrap import", "mirror pool peer remove",
         "mirror pool peer set", "namespace create", "namespace remove", "pool init"),

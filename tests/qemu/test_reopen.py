@@ -88,7 +88,8 @@ def failed_reopens_leak_nothing_and_a_later_one_succeeds(t):
                 for _ in range(100):
                     must_fail(t, daemon)
                 after = daemon.descriptors(), len(daemon.threads())
-                check(after == before, f"descriptors and threads: {before}, then {after}")
+                # Gluster's client may end threads of its own meanwhile.
+                check(after[0] == before[0] and after[1] <= before[1], f"descriptors and threads: {before}, then {after}")
                 check(is_read_only(daemon), "still read-only")
                 check(client.read(0, 4096) == b"\5" * 4096, "read")
 

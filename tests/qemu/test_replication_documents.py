@@ -7,8 +7,8 @@ import re
 import shlex
 import signal
 
-from lib.harness import cases, check, test, wait_for
-from lib.qmp import Machine
+from lib.harness import Skip, cases, check, test, wait_for
+from lib.qmp import Machine, halting_firmware
 from lib.replication import children, free_port, image, status
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
@@ -32,12 +32,10 @@ def documented():
 
 
 class Pc(Machine):
-    """A PC whose processor never runs, with an empty firmware."""
+    """A PC whose processor never runs, or halts at once."""
 
     def _words(self, name):
-        firmware = os.path.join(self.work, "firmware")
-        with open(firmware, "wb") as blank:
-            blank.truncate(65536)
+        firmware = halting_firmware(os.path.join(self.work, f"firmware{self.tag}"))
         words = list(super()._words(name))
         words[words.index("none")] = "pc"
         return (*words, "-bios", firmware)
@@ -47,7 +45,7 @@ class Page:
     """The page's commands, for two processes of this machine."""
 
     def __init__(self, t, has_replication_node=False):
-        self._t = t
+        self._t, self.cell = t, t.cell
         self._primary, self._secondary, self.commands = documented()
         if has_replication_node:
             add, delete = self.commands["with a replication node"]
@@ -114,6 +112,8 @@ class Page:
             arguments = command.get("arguments", {})
             if arguments.get("position") == "id=rew0" and not self._has_rewriter:
                 del arguments["insert"], arguments["position"]
+            if "capabilities" in arguments and self.cell.version < (11, 0):
+                arguments["capabilities"].remove({"capability": "return-path", "state": True})
             machine.raw(command["execute"], arguments)
 
 
@@ -158,6 +158,8 @@ def follow(primary, secondary, pattern):
 
 def start_colo(page, secondary_folder, primary_folder):
     """A secondary, a primary that connects to it, and COLO."""
+    if page.cell.suite and page.cell.version < (11, 1):
+        raise Skip("COLO hangs in Debian's QEMU 7.2 and 10.0 with an emulated processor, also with QEMU's own drivers")
     secondary = page.secondary(secondary_folder, True)
     try:
         # It waits for the secondary before it answers.

@@ -15,12 +15,16 @@ BUILD = os.path.abspath(os.environ.get("QBR_BUILD") or os.path.join(TOP, "build"
 CELLS = {
     "debian12": ("bookworm", (7, 2), "in-bookworm/modules"),
     "debian13": ("trixie", (10, 0), "in-trixie/modules"),
+    "debian13-backports": ("trixie-backports", (11, 1), "in-trixie-backports/modules"),
+    "debian13-forky": ("trixie-forky", (10, 0), "in-trixie-forky/modules"),
     "qemu-7.2": (None, (7, 2), "qemu-7.2"),
     "qemu-7.2-builtin": (None, (7, 2), "qemu-7.2-builtin"),
     "qemu-10.0": (None, (10, 0), "qemu-10.0"),
     "qemu-10.0-builtin": (None, (10, 0), "qemu-10.0-builtin"),
     "qemu-10.2": (None, (10, 2), "qemu-10.2"),
     "qemu-10.2-builtin": (None, (10, 2), "qemu-10.2-builtin"),
+    "qemu-11.1": (None, (11, 1), "qemu-11.1"),
+    "qemu-11.1-builtin": (None, (11, 1), "qemu-11.1-builtin"),
 }
 
 
@@ -92,12 +96,12 @@ class Tree:
 
 
 class Cell:
-    """Runs the programs of one cell; stock() and with_c_drivers() have the C driver."""
+    """Runs the programs of one cell; stock() and with_c_drivers() have the C driver. `driver`: the one that is tested."""
 
-    def __init__(self, name, is_stock=False, is_c=False, servers=None):
+    def __init__(self, name, is_stock=False, is_c=False, servers=None, driver=None):
         suite, version, folder = CELLS[name]
         self.name, self.version, self.is_stock, self.is_c, self.prefix = name, version, is_stock, is_c, ()
-        self.folder = os.path.join(BUILD, folder)
+        self.folder, self.driver = os.path.join(BUILD, folder), driver
         self.suite, self.servers = suite, servers or suite or host_suite()
         if is_stock and suite is None:
             # An integrated build has no C driver; the distribution's programs are the reference.
@@ -105,11 +109,14 @@ class Cell:
             self.version = CELLS["debian12" if self.suite == "bookworm" else "debian13"][1]
 
     def stock(self):
-        return Cell(self.name, is_stock=True, servers=self.servers)
+        name = "debian13" if self.driver == "gluster" and not self.knows_gluster() else self.name
+        return Cell(name, is_stock=True, servers=self.servers)
 
     def with_c_drivers(self):
         """The very same programs with QEMU's own drivers as modules (scripts/build/c-modules.sh). Programs that have our drivers in
         them have no place for modules: then those of the build with modules of the same version."""
+        if self.suite:
+            return self.stock()
         return Cell(self.name.removesuffix("-builtin"), is_c=True, servers=self.servers)
 
     def behind(self, *words):
@@ -121,9 +128,14 @@ class Cell:
     def c_modules(self):
         return os.path.join(self.folder, "c-drivers")
 
-    def has_quorum(self):
-        """Whether quorum is ours here: the distribution's programs have their own in them."""
-        return self.suite is None
+    def knows_gluster(self):
+        """Whether the programs have gluster in their schema and in their table of modules."""
+        return self.suite is None or self.version < (11, 1)
+
+    def loader(self):
+        """The library that the programs need in LD_PRELOAD to use our driver, or None."""
+        is_unknown = self.driver in ("quorum", "replication") or (self.driver == "gluster" and not self.knows_gluster())
+        return os.path.join(self.folder, "qbr-loader.so") if self.suite and not self.is_stock and is_unknown else None
 
     def is_builtin(self):
         return self.name.endswith("-builtin")
@@ -154,6 +166,8 @@ class Cell:
         if self.suite:
             if not self.is_stock:
                 variables.setdefault("QEMU_MODULE_DIR", self.folder)
+            if self.loader():
+                variables.setdefault("LD_PRELOAD", self.loader())
             return Tree.get(self.suite).argv(cwd, variables, [*self.prefix, program, *args])
         path = os.path.join(self.folder, program)
         if self.is_c:

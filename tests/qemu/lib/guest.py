@@ -8,7 +8,7 @@ import sys
 import time
 
 from .cell import spawn
-from .qmp import Machine
+from .qmp import Machine, halting_firmware
 
 RAM = 32 << 20
 SLOT, PORTS = 5, 0xC000
@@ -33,9 +33,7 @@ class Guest(Machine):
 
     def _words(self, name):
         self.ram = os.path.join(self.work, f"ram{self.tag}")
-        firmware = os.path.join(self.work, "bios")
-        with open(firmware, "wb") as blank:
-            blank.truncate(65536)
+        firmware = halting_firmware(os.path.join(self.work, f"bios{self.tag}"))
         words = list(super()._words(name))
         words[words.index("none")] = "pc,memory-backend=ram"
         return (*words, "-m", str(RAM >> 20), "-bios", firmware, "-object",

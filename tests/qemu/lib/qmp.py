@@ -8,6 +8,11 @@ import socket
 import subprocess
 import time
 
+from .harness import Skip
+
+# The instructions HLT, and a jump back to it.
+HALT = b"\xf4\xeb\xfd"
+
 
 class QmpError(Exception):
     """A command was refused."""
@@ -39,6 +44,7 @@ class Daemon:
     program = "qemu-storage-daemon"
 
     def __init__(self, cell, work, *args, variables=None):
+        self.cell = cell
         for attempt in (1, 2, 3):
             self._start(cell, work, args, variables)
             try:
@@ -104,8 +110,11 @@ class Daemon:
         return self.raw(name, arguments, timeout)
 
     def raw(self, name, arguments, timeout=90):
+        text = json.dumps({"execute": name, "arguments": arguments})
+        if '"driver": "gluster"' in text and not self.cell.knows_gluster():
+            raise Skip("the schema of this QEMU has no gluster")
         self._socket.settimeout(timeout)
-        self._socket.sendall(json.dumps({"execute": name, "arguments": arguments}).encode() + b"\n")
+        self._socket.sendall(text.encode() + b"\n")
         while True:
             message = self._receive()
             if "error" in message:
@@ -233,24 +242,43 @@ class Daemon:
         return self.memory("VmRSS")
 
 
+_has_qtest = {}
+
+
 def has_machine(cell):
-    """Whether there is an emulator for Machine: the distribution's have no clock that a test can set."""
+    """Whether the emulator has the accelerator qtest, whose clock a test can set. The distribution's lack it."""
+    key = cell.suite or cell.folder
+    if key not in _has_qtest:
+        _has_qtest[key] = _starts_with_qtest(cell)
+    return _has_qtest[key]
+
+
+def _starts_with_qtest(cell):
     # The clock is a module in most builds, and `-accel help` speaks of loaded modules only.
     words = ("-M", "none", "-nodefaults", "-display", "none", "-accel", "qtest", "-monitor", "stdio")
     return cell.run("qemu-system-x86_64", *words, stdin="quit\n").status == 0
 
 
+def halting_firmware(path):
+    """Write a firmware that halts the processor at once, should it run; its path."""
+    with open(path, "wb") as firmware:
+        firmware.write((bytes(0xFFF0) + HALT).ljust(65536, b"\0"))
+    return path
+
+
 class Machine(Daemon):
     """qemu-system-x86_64 without a machine, whose clock only goes on when it is told to.
 
-    QEMU sends no more than one event of a kind per second, and here a second passes between any two requests.
+    QEMU sends no more than one event of a kind per second, and here a second passes between any two requests. Without the accelerator
+    qtest the clock is the real one, and a test that sets it is skipped.
     """
 
     program = "qemu-system-x86_64"
 
     def _words(self, name):
-        return ("-M", "none", "-nodefaults", "-display", "none", "-accel", "qtest", "-qtest", f"unix:{name}-clock,server=on,wait=off",
-                "-qtest-log", "none", "-chardev", f"socket,id=m,path={name},server=on,wait=off", "-mon", "chardev=m,mode=control")
+        accelerator = "qtest" if has_machine(self.cell) else "tcg"
+        return ("-M", "none", "-nodefaults", "-display", "none", "-accel", accelerator, "-qtest", f"unix:{name}-clock,server=on,wait=off",
+                "-qtest-log", "none", "-chardev", f"socket,id=m,path={name},server=on,wait=off", "-qmp", "chardev:m")
 
     def _start(self, cell, work, args, variables):
         super()._start(cell, work, args, variables)
@@ -259,6 +287,8 @@ class Machine(Daemon):
 
     def seconds_pass(self, seconds=5):
         """Let the clock run, so that whatever event was held back is sent and none of the next ones is."""
+        if not has_machine(self.cell):
+            raise Skip("this emulator has no clock that a test can set")
         self._clock.sendall(b"clock_step %d\n" % (seconds * 1000000000))
         answer = b""
         while not answer.endswith(b"\n"):
