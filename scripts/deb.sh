@@ -75,14 +75,12 @@ pack() {
 
 # The programs of the release take the package's modules: with one that doesn't load, virtual machines would not start.
 try_modules() {
-    local suite=$1 tree=$2 package=$3 module driver said
+    local suite=$1 tree=$2 package=$3 folder
     dpkg-deb -x "$package" "$tree/build/try"
-    for module in "$tree"/build/try/usr/lib/*/qemu-block-rs/*/block-*.so; do
-        driver=${module##*/block-}
-        driver=${driver%.so}
-        said=$("$QBR_TOP/scripts/servers/in-root" "$suite" "QEMU_MODULE_DIR=$(dirname "${module#"$tree"}")" qemu-img info "$driver:" 2>&1 || true)
-        [[ $said == *"Could not open '$driver:'"* && $said != *module* && $said != *"Unknown protocol"* ]] ||
-            die "QEMU in the $suite tree doesn't load $(basename "$module") of the package: $said"
+    for folder in "$tree"/build/try/usr/lib/*/qemu-block-rs/*/; do
+        cp "$folder/../qbr-loader.so" "$folder"
+        "$QBR_TOP/scripts/servers/in-root" "$suite" "$QBR_TOP/scripts/build/try-modules.sh" "${folder#"$tree"}" ||
+            die "QEMU in the $suite tree doesn't load the modules of the package"
     done
     rm -rf "$tree/build/try"
 }

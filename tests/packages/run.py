@@ -9,6 +9,7 @@ that fails is the last. A newer build of QEMU, and our package for it, are made 
 """
 
 import glob
+import json
 import os
 import re
 import shutil
@@ -52,11 +53,11 @@ class Emulator(Daemon):
 class Scratch(Cell):
     """A copy of a private tree, with the programs that are installed in it."""
 
-    def __init__(self, suite):
+    def __init__(self, suite, tree=None):
         # To Cell these are the distribution's programs, in a tree that is named by its folder.
         super().__init__({"bookworm": "debian12", "trixie": "debian13"}[suite], is_stock=True)
-        self.release = suite
-        self.base = os.path.join(BUILD, "packages", suite)
+        self.release = tree or suite
+        self.base = os.path.join(BUILD, "packages", self.release)
         self.suite = os.path.join(self.base, "root")
 
     def mount(self):
@@ -176,7 +177,7 @@ class Life:
 
     def modules_and_archive_do_not_tell_where_they_were_built(self):
         files = [*glob.glob(self.tree.path(f"{MODULES}-block-rs/*/*.so")), self.tree.path("/usr/lib/x86_64-linux-gnu/libqemu_block_rs.a")]
-        check(len(files) == 3, files)
+        check(len(files) == 5, files)
         for path in files:
             # Debian's Rust has its own folders of the same kind in what it adds.
             with open(path, "rb") as file:
@@ -266,23 +267,55 @@ class Life:
             check(len(modules) == 2 and all("/qemu-block-rs/" in module for module in modules), modules)
             virt.disks_change_while_the_domain_runs(domain, ("rbd", "rbd/b"))
 
+    def domain_of_libvirt_gets_our_quorum_by_one_line(self):
+        with virt.Domain(self.tree, self.ceph, self.gluster) as domain:
+            domain.start(f"<qemu:env name='LD_PRELOAD' value='{MODULES}-block-rs/qbr-loader.so'/>", sda=("rbd", "rbd/b"))
+            running = json.loads(self.tree.run("qemu-block-rs", "status", "--json", cwd="/").out)["running"]
+            (drivers,) = [entry["drivers"] for entry in running if entry["pid"] == domain.pid()]
+            providers = {driver: loaded["provider"] for driver, loaded in drivers.items()}
+            check(providers == dict.fromkeys(("quorum", "rbd", "replication"), "qemu-block-rs"), drivers)
+
     STEPS = (installed_package_is_used_and_changes_no_file_of_qemu, modules_and_archive_do_not_tell_where_they_were_built,
              example_compiles_against_the_installed_archive, installed_script_puts_the_drivers_into_a_qemu_tree,
              update_of_qemu_is_not_held_back, images_can_be_opened_in_the_middle_of_the_update, drivers_of_qemu_are_used_after_it,
              running_qemu_goes_on_after_it, rebuilt_package_is_used_at_once, running_qemu_survives_the_new_modules,
-             removed_package_leaves_nothing_behind, package_can_be_installed_again, domain_of_libvirt_uses_it_without_a_setting)
+             removed_package_leaves_nothing_behind, package_can_be_installed_again, domain_of_libvirt_uses_it_without_a_setting,
+             domain_of_libvirt_gets_our_quorum_by_one_line)
+
+
+def in_own_mount_namespace():
+    """Start this program again, unless that was done. What it mounts then goes when it ends."""
+    if os.environ.get("QBR_PACKAGES_INSIDE") != "1":
+        os.environ["QBR_PACKAGES_INSIDE"] = "1"
+        os.execvp("unshare", ["unshare", "--mount", "--propagation", "private", sys.executable, "-B", *sys.argv])
+
+
+def run_steps(title, prepare):
+    """Run the STEPS of what prepare() gives, up to the first that fails; the exit status."""
+    name = f"packages {title}: machine is prepared"
+    try:
+        steps = prepare()
+        for step in steps.STEPS:
+            name = f"packages {title}: {step.__name__.replace('_', ' ')}"
+            step(steps)
+            print(f"ok - {name}", flush=True)
+        return 0
+    except Skip as reason:
+        print(f"skip - {name} # {reason}")
+        return 0
+    except Exception as error:  # Whatever it is, it is this step that has failed.
+        reason = str(error) if isinstance(error, Failure) else traceback.format_exc()
+        print(f"not ok - {name}\n# " + reason.strip().replace("\n", "\n# "), flush=True)
+        return 1
 
 
 def main():
     (suite,) = sys.argv[1:]
-    if os.environ.get("QBR_PACKAGES_INSIDE") != "1":
-        # What is mounted goes when this ends.
-        os.environ["QBR_PACKAGES_INSIDE"] = "1"
-        os.execvp("unshare", ["unshare", "--mount", "--propagation", "private", sys.executable, "-B", __file__, *sys.argv[1:]])
+    in_own_mount_namespace()
     tree = Scratch(suite)
     ceph, gluster = Ceph(f"packages-{suite}", suite), Gluster(f"packages-{suite}", suite)
-    name = f"packages {suite}"
-    try:
+
+    def prepare():
         ceph.destroy()
         gluster.destroy()
         tree.mount()
@@ -294,20 +327,11 @@ def main():
         gluster.volume("vol", "plain")
         tree.run("qemu-img", "create", "-f", "raw", gluster.url("vol", "a.img"), "16M", cwd="/")
         life = Life(tree, ceph, gluster)
-        name = f"packages {suite}: machine is prepared"
         life.prepare()
-        for step in life.STEPS:
-            name = f"packages {suite}: {step.__name__.replace('_', ' ')}"
-            step(life)
-            print(f"ok - {name}", flush=True)
-        return 0
-    except Skip as reason:
-        print(f"skip - {name} # {reason}")
-        return 0
-    except Exception as error:  # Whatever it is, it is this step that has failed.
-        reason = str(error) if isinstance(error, Failure) else traceback.format_exc()
-        print(f"not ok - {name}\n# " + reason.strip().replace("\n", "\n# "))
-        return 1
+        return life
+
+    try:
+        return run_steps(suite, prepare)
     finally:
         kill_all()
         Tree.close_all()

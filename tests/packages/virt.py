@@ -20,10 +20,11 @@ dynamic_ownership = 0
 remember_owner = 0
 stdio_handler = "file"
 """
-DOMAIN = """<domain type='qemu'>
+DOMAIN = """<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'>
   <name>vm</name><memory unit='MiB'>64</memory><vcpu>1</vcpu>
   <os><type arch='x86_64'>hvm</type></os>
   <devices><emulator>/usr/bin/qemu-system-x86_64</emulator><controller type='scsi' model='virtio-scsi'/>{disks}</devices>
+  <qemu:commandline>{commandline}</qemu:commandline>
 </domain>
 """
 
@@ -97,9 +98,9 @@ class Domain:
         except (OSError, ValueError):
             return None
 
-    def start(self, **disks):
+    def start(self, commandline="", **disks):
         """Define and start it; each disk is TARGET=(PROTOCOL, NAME)."""
-        text = DOMAIN.format(disks="".join(self.disk(*source, target) for target, source in disks.items()))
+        text = DOMAIN.format(commandline=commandline, disks="".join(self.disk(*source, target) for target, source in disks.items()))
         self.virsh("define", self.write("/repo/vm.xml", text))
         self.virsh("start", "vm")
 

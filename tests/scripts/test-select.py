@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""packaging/debian/select: which module QEMU finds after which change. On folders of its own, with files in the place of modules."""
+"""packaging/tools/select: which module QEMU finds after which change. On folders of its own, with files in the place of modules."""
 
 import os
 import subprocess
@@ -8,7 +8,7 @@ import sys
 import tempfile
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-SCRIPT = os.path.join(TOP, "packaging", "debian", "select")
+SCRIPT = os.path.join(TOP, "packaging", "tools", "select")
 OLD, NEW = "a" * 40, "b" * 40
 DISTRIBUTION = "block-rbd.so.distrib"
 
@@ -28,7 +28,7 @@ class Bench:
         with open(SCRIPT, encoding="utf-8") as file:
             text = file.read()
         for path, here in (("/usr/lib/x86_64-linux-gnu/qemu-block-rs", self.ours), ("/usr/lib/x86_64-linux-gnu/qemu", self.modules),
-                           ("/etc/default/qemu-block-rs", self.settings)):
+                           ("/etc/default/qemu-block-rs", self.settings), ("/run/qemu-block-rs", os.path.join(folder, "run"))):
             assert path in text, path
             text = text.replace(path, here)
         self.script = os.path.join(folder, "select")
@@ -66,6 +66,27 @@ def own_module_of_qemu_is_chosen_for_another_build(bench):
     assert bench.chosen() == DISTRIBUTION
 
 
+def rebuilt_module_is_chosen_for_another_build(bench):
+    bench.install_qemu(NEW)
+    os.makedirs(os.path.join(bench.ours, "rebuilt", NEW))
+    bench.write(os.path.join(bench.ours, "rebuilt", NEW, "block-rbd.so"), "ours")
+    assert bench.select("--locked") == ""
+    assert bench.chosen() == f"../qemu-block-rs/rebuilt/{NEW}/block-rbd.so"
+
+
+def module_that_qemu_has_dropped_is_deselected_silently(bench):
+    bench.select()
+    os.remove(os.path.join(bench.modules, DISTRIBUTION))
+    assert bench.select() == ""
+    assert bench.chosen() == DISTRIBUTION
+
+
+def lock_that_cannot_be_made_stops_nothing(bench):
+    bench.write(os.path.join(bench.folder, "run"), "no folder")
+    assert bench.select() == ""
+    assert bench.chosen() != DISTRIBUTION
+
+
 def own_module_of_qemu_is_chosen_before_qemu_is_replaced(bench):
     bench.select()
     bench.select("--before-install", packages="/var/cache/apt/archives/qemu-utils_1_amd64.deb\n")
@@ -89,7 +110,9 @@ def file_that_is_no_link_stays(bench):
 
 
 TESTS = [our_module_of_the_same_build_is_chosen, own_module_of_qemu_is_chosen_for_another_build,
-         own_module_of_qemu_is_chosen_before_qemu_is_replaced, own_module_of_qemu_is_chosen_for_a_driver_that_is_not_wanted,
+         rebuilt_module_is_chosen_for_another_build, module_that_qemu_has_dropped_is_deselected_silently,
+         lock_that_cannot_be_made_stops_nothing, own_module_of_qemu_is_chosen_before_qemu_is_replaced,
+         own_module_of_qemu_is_chosen_for_a_driver_that_is_not_wanted,
          file_that_is_no_link_stays]
 
 

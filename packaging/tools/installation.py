@@ -1,0 +1,65 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""What `status` and `rebuild` know about this machine: its QEMU, our modules, the settings, and the last rebuild."""
+
+import json
+import os
+import re
+import subprocess
+
+TOOLS = "/usr/lib/qemu-block-rs"
+QEMU_MODULES = "/usr/lib/x86_64-linux-gnu/qemu"
+# One folder for each build of QEMU, named by its stamp. `select` and qbr-loader.c look in the same places, in the same order.
+OURS = "/usr/lib/x86_64-linux-gnu/qemu-block-rs"
+REBUILT = f"{OURS}/rebuilt"
+SETTINGS = "/etc/default/qemu-block-rs"
+RUN = "/run/qemu-block-rs"
+LAST_REBUILD = f"{RUN}/rebuild.json"
+DRIVERS = ("gluster", "quorum", "rbd", "replication")
+
+
+def read(path):
+    """The bytes of a file, or None if it can't be read."""
+    try:
+        with open(path, "rb") as file:
+            return file.read()
+    except OSError:
+        return None
+
+
+def stamp_of(path):
+    """The stamp of the QEMU build that a program or module belongs to, or None."""
+    found = re.search(rb"qemu_stamp_([0-9a-f]{40})", read(path) or b"")
+    return found and found[1].decode()
+
+
+def installed_stamp():
+    """The stamp of the installed package qemu-block-extra, or None."""
+    return stamp_of(f"{QEMU_MODULES}/block-rbd.so.distrib") or stamp_of(f"{QEMU_MODULES}/block-rbd.so")
+
+
+def package_version(package, field="Version"):
+    """A version field of an installed package, or None."""
+    done = subprocess.run(["dpkg-query", "-W", "-f", f"${{{field}}}", package], capture_output=True, text=True, check=False)
+    return done.stdout or None
+
+
+def module_for(stamp, driver):
+    """The path of our module of a driver for the build `stamp`, or None."""
+    paths = (f"{folder}/{stamp}/block-{driver}.so" for folder in (OURS, REBUILT))
+    return next((path for path in paths if os.path.exists(path)), None)
+
+
+def setting(name, without_file=""):
+    """The words of the lines NAME="..." in the settings, as `select` reads them."""
+    text = read(SETTINGS)
+    if text is None:
+        return without_file.split()
+    return " ".join(re.findall(rf'^{name}="(.*)"$', text.decode(errors="replace"), re.MULTILINE)).split()
+
+
+def last_rebuild():
+    """What `rebuild` did last since the boot: stamp, version (ours), result (running, done, failed, refused), reason, pid. Or {}."""
+    try:
+        return json.loads(read(LAST_REBUILD) or "{}")
+    except ValueError:
+        return {}
