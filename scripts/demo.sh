@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# make demo: a real disk image goes to Gluster and to Ceph and back, through our drivers in Debian's own unmodified QEMU.
+# make demo: a real disk image goes to Gluster and to Ceph and back, into a quorum and through a failover, with our four drivers
+# in Debian's own unmodified QEMU.
 #
 # Variables: DEMO_SUITE=bookworm|trixie (show it with the QEMU of Debian 12 or 13, in a private tree; default: the
 # installed QEMU where it is this release's own, else a private tree of this release), QBR_BUILD.
@@ -53,6 +54,7 @@ why_not_installed() {
     [[ $version == 1:${series}[.+]* && $version != *~bpo* ]] ||
         { echo "the installed QEMU ($version) is not Debian $release's own"; return; }
     package_installed qemu-block-extra || { echo "qemu-block-extra is not installed on this machine"; return; }
+    package_installed qemu-system-x86 || { echo "qemu-system-x86 is not installed on this machine"; return; }
     [[ $(command -v qemu-img) == /usr/bin/qemu-img ]] || echo "the first qemu-img in PATH is not the distribution's"
 }
 
@@ -76,12 +78,12 @@ typed() {
 
 # Show a command and run it there, in the demo's folder. Leaves what it prints in the file "output" and its time in $took.
 # With "stock" first, as it is without our module.
-took=0 url='' modules='' ceph_conf=''
+took=0 url='' modules='' loader='' ceph_conf=''
 on_debian() {
-    local ours=("QEMU_MODULE_DIR=$modules") prefix='' status=0
+    local ours=("QEMU_MODULE_DIR=$modules" "LD_PRELOAD=$loader") prefix='' status=0
     if [[ $1 == stock ]]; then
         shift
-        ours=() prefix='env -u QEMU_MODULE_DIR '
+        ours=() prefix="env -u QEMU_MODULE_DIR ${loader:+-u LD_PRELOAD }"
     fi
     shown "debian$release" "$prefix$(typed "$@")"
     rm -f "$DEMO/took"
@@ -146,7 +148,52 @@ rbd_tool() {
     ceph rbd "$@" > "$DEMO/output" 2>&1 || die "that command failed: $(tail -n 3 "$DEMO/output")"
 }
 
+# monitor MACHINE COMMAND [ARGUMENTS]: run a QMP command, whose arguments are JSON. The answer is in the file "output".
+monitor() {
+    python3 - "$@" > "$DEMO/output" 2>&1 << 'END' || die "$2 failed on the $1: $(tail -n 3 "$DEMO/output")"
+import json, socket, sys
+connection = socket.socket(socket.AF_UNIX)
+connection.settimeout(120)
+connection.connect(f"{sys.argv[1]}.qmp")
+stream = connection.makefile("rw")
+stream.readline()
+for command, arguments in (("qmp_capabilities", "{}"), (sys.argv[2], "".join(sys.argv[3:]) or "{}")):
+    print(json.dumps({"execute": command, "arguments": json.loads(arguments)}), file=stream, flush=True)
+    answer = next(message for message in map(json.loads, stream) if "event" not in message)
+    if "error" in answer:
+        sys.exit(answer["error"]["desc"])
+print(json.dumps(answer["return"]))
+END
+}
+
+# The same, and show it.
+on_monitor() {
+    shown "$1" "${*:2}"
+    monitor "$@"
+}
+
+# guest_writes MACHINE BYTE OFFSET: 1 MiB to the machine's disk.
+guest_writes() {
+    shown "$1" "qemu-io disk 'write -P $2 $3 1M'"
+    monitor "$1" human-monitor-command "{\"command-line\": \"qemu-io disk \\\"write -P $2 $3 1M\\\"\"}"
+}
+
+# start_machine NAME ARG...: an emulator without a guest, in the background.
+start_machine() {
+    local command=(qemu-system-x86_64 -M none -display none -qmp "unix:$1.qmp,server=on,wait=off" "${@:2}") where=(env)
+    [[ -z $tree ]] || where=("$QBR_TOP/scripts/servers/in-root" "$suite")
+    shown "debian$release" "$(typed "${command[@]}") &"
+    start_daemon "$DEMO/$1.pid" "$DEMO/$1.log" "${where[@]}" "LD_PRELOAD=$loader" "${command[@]}" || die "the $1 has ended"
+    until [[ -S $1.qmp ]]; do
+        daemon_pid "$1.pid" > /dev/null || die "the $1 has ended: $(< "$1.log")"
+        sleep 0.05
+    done
+    grep -qF "$modules/block-replication.so" "/proc/$(daemon_pid "$1.pid")/maps" || die "the $1 has not loaded our replication"
+}
+
 clean_up() {
+    stop_daemon "$DEMO/primary.pid" 1
+    stop_daemon "$DEMO/secondary.pid" 1
     gluster destroy > /dev/null 2>&1 || say "the servers could not be stopped: scripts/servers/gluster.sh destroy, with QBR_GLUSTER=demo"
     ceph destroy > /dev/null 2>&1 || say "the servers could not be stopped: scripts/servers/ceph.sh destroy, with QBR_CEPH=demo"
     rm -rf "$DEMO"
@@ -155,7 +202,7 @@ clean_up() {
 # --- set-up ------------------------------------------------------------------------------------------------------
 
 SECONDS=0
-printf '%sDebian %s, its own QEMU, a Gluster volume and a Ceph pool: our block drivers in place of the C ones%s\n\n' "$bold" "$release" "$plain"
+printf '%sDebian %s, its own QEMU, a Gluster volume and a Ceph pool: our four block drivers in place of the C ones%s\n\n' "$bold" "$release" "$plain"
 take_lock demo
 at_exit clean_up
 gluster destroy > /dev/null 2>&1 || true
@@ -180,8 +227,6 @@ else
     "$QBR_TOP/scripts/modules.sh" > /dev/null
     modules=$QBR_BUILD/modules
 fi
-QEMU=10.0 BUILTIN='' SYSTEM='' STOCK='' "$QBR_TOP/scripts/qemu.sh" > /dev/null
-integrated=$QBR_BUILD/qemu-10.0
 QBR_GLUSTER_SUITE=$suite gluster start > /dev/null
 gluster volume vol plain > /dev/null
 url=gluster://$(gluster host-port)/vol
@@ -326,33 +371,63 @@ on_debian stock qemu-img compare -f raw -F raw expected.img rbd:rbd/clone
 result "no parent any more; the C driver finds the snapshot's data and the guest's $(< writes) writes: $(< "$DEMO/output")"
 rm expected.img
 
-title "A QEMU with our driver in its source tree"
-grep -qaF qbr_gluster_open "$integrated/block-gluster.so" || die "$integrated/block-gluster.so is not ours"
-here "$integrated/qemu-img" --version
-sed -n '1s/^/    /p' "$DEMO/output"
-here "$integrated/qemu-img" convert -f raw -O raw "$url/disk.img" back.img
-same_hash back.img
-here "$integrated/qemu-img" convert -f raw -O raw disk.img "$url/integrated.img"
-here "$integrated/qemu-img" compare -f raw -F raw disk.img "$url/integrated.img"
-result "read: same SHA-256; written and compared: $(< "$DEMO/output")"
-
 title "Three copies of a disk, one on Gluster, and what happens when one of them goes bad"
-here "$integrated/qemu-img" convert -f raw -O raw disk.img copy-b.img
-here "$integrated/qemu-img" convert -f raw -O qcow2 disk.img copy-c.qcow2
-here "$integrated/qemu-io" -f raw -c 'write -P 0xbd 100M 2M' copy-b.img
+loader=$modules/qbr-loader.so
+shown "debian$release" "export $(typed "LD_PRELOAD=$loader")"
+on_debian qemu-img convert -f raw -O raw disk.img copy-b.img
+on_debian qemu-img convert -f raw -O qcow2 disk.img copy-c.qcow2
+on_debian qemu-io -f raw -c 'write -P 0xbd 100M 2M' copy-b.img
 address=$(gluster host-port)
 quorum="driver=quorum,vote-threshold=2,children.0.driver=gluster,children.0.volume=vol"
-quorum+=",children.0.path=integrated.img,children.0.server.0.type=inet,children.0.server.0.host=${address%:*}"
+quorum+=",children.0.path=disk.img,children.0.server.0.type=inet,children.0.server.0.host=${address%:*}"
 quorum+=",children.0.server.0.port=${address##*:}"
 quorum+=",children.1.driver=raw,children.1.file.filename=copy-b.img,children.2.driver=qcow2,children.2.file.filename=copy-c.qcow2"
-here "$integrated/qemu-img" compare --image-opts driver=raw,file.filename=disk.img "$quorum"
+on_debian qemu-img compare --image-opts driver=raw,file.filename=disk.img "$quorum"
 result "read as one quorum, with 2 MiB of the second copy overwritten: $(< "$DEMO/output") ($took)"
-here "$integrated/qemu-io" --image-opts "$quorum,rewrite-corrupted=on" -c 'read 96M 16M'
-same_hash copy-b.img
+on_debian qemu-io --image-opts "$quorum,rewrite-corrupted=on" -c 'read 96M 16M'
+[[ $(hash_of copy-b.img) == "$image_hash" ]] || die "the second copy was not repaired"
 result "repaired by reading it with rewrite-corrupted=on: SHA-256 ${image_hash:0:16}..., the same"
+on_debian qemu-img resize --image-opts "$quorum" 300M
+result "all three copies have grown to $(($(stat -c %s copy-b.img) >> 20)) MiB; QEMU's own quorum can't be resized"
+
+title "A disk is replicated to a second machine, which takes over when the first one dies"
+cp disk.img primary.img
+cp disk.img secondary.img
+on_debian qemu-img create -f qcow2 active.qcow2 256M
+on_debian qemu-img create -f qcow2 hidden.qcow2 256M
+top=if=none,id=disk,driver=quorum,read-pattern=fifo,vote-threshold=1
+replica=if=none,id=replica,driver=replication,mode=secondary,top-id=disk,file.driver=qcow2,file.file.filename=active.qcow2
+replica+=,file.backing.driver=qcow2,file.backing.file.filename=hidden.qcow2,file.backing.backing=base
+start_machine secondary -drive if=none,id=base,driver=raw,file.filename=secondary.img -drive "$replica" -drive "$top,children.0=replica"
+on_monitor secondary nbd-server-start '{"addr": {"type": "unix", "data": {"path": "nbd"}}}'
+on_monitor secondary nbd-server-add '{"device": "base", "writable": true}'
+on_monitor secondary xen-set-replication '{"enable": true, "primary": false}'
+start_machine primary -drive "$top,children.0.driver=raw,children.0.file.filename=primary.img" \
+    -blockdev node-name=replica,driver=replication,mode=primary,file.driver=nbd,file.server.type=unix,file.server.path=nbd,file.export=base
+on_monitor primary x-blockdev-change '{"parent": "disk", "node": "replica"}'
+on_monitor primary xen-set-replication '{"enable": true, "primary": true}'
+guest_writes primary 0xa1 100M
+on_monitor primary xen-colo-do-checkpoint
+on_monitor secondary xen-colo-do-checkpoint
+guest_writes primary 0xb2 110M
+guest_writes secondary 0xc3 120M
+shown here "kill -KILL $(daemon_pid primary.pid)"
+kill -KILL "$(daemon_pid primary.pid)"
+on_monitor secondary nbd-server-stop
+on_monitor secondary xen-set-replication '{"enable": false, "primary": false, "failover": true}'
+end=$((SECONDS + 120))
+while monitor secondary x-debug-query-block-graph && grep -q 'hidden disk' "$DEMO/output"; do
+    ((SECONDS < end)) || die "the failover does not end"
+    sleep 0.1
+done
+stop_daemon secondary.pid
+cp disk.img expected.img
+debian qemu-io -f raw -c 'write -P 0xa1 100M 1M' -c 'write -P 0xc3 120M 1M' expected.img > /dev/null
+on_debian stock qemu-img compare -f raw -F raw expected.img secondary.img
+result "the secondary's disk has the last checkpoint and its own guest's write, and not the primary's later one: $(< "$DEMO/output")"
 
 title "A quorum of three NBD servers: one dies, comes back, and is resynced"
-python3 "$QBR_TOP/scripts/demo-healing.py" "$integrated" disk.img || die "the quorum has not healed"
+debian "LD_PRELOAD=$loader" python3 "$QBR_TOP/scripts/demo-healing.py" /usr/bin disk.img || die "the quorum has not healed"
 
 mapfile -t servers < <(gluster pids && ceph pids)
 ((${#servers[@]})) || die "the servers have ended by themselves"
