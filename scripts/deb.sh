@@ -16,7 +16,7 @@ need_mounts
 (($#)) || set -- bookworm trixie
 OUT=$QBR_BUILD/deb
 SRC=${QBR_SRC:-$QBR_BUILD/src}
-need_packages xz-utils git
+need_packages xz-utils git python3
 need_rust
 take_lock deb
 mkdir -p "$OUT/cache"
