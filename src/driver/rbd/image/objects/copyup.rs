@@ -89,6 +89,8 @@ impl Copyup {
         miss: Miss,
     ) -> Result<(), Error> {
         let (object, pool) = (range.object, context.pool(miss.when_full));
+        // The copyup counts as in flight before the sender looks at the map.
+        let _in_flight = context.map.as_ref().map(|map| map.begin_one(object));
         let _range_guard = match miss.purpose {
             Purpose::Write => Some(self.locks.lock(rq, one(object)).await?),
             // The holder of the lock may be waiting for space. Then both requests copy the object, as two clients would.
@@ -150,8 +152,6 @@ impl Copyup {
         context: &WriteContext,
         object: u64,
     ) -> Result<(), Error> {
-        // The copyup counts as in flight before the sender looks at the map.
-        let _in_flight = context.map.as_ref().map(|map| map.begin_one(object));
         let generation = self.generation();
         if !self.chain.has_parent_data(object)
             || !context.is_absent(object) && self.state.data().exists(rq, object).await?
