@@ -537,6 +537,24 @@ TEST(rbd_rebuild_keeps_an_object_that_is_written_after_it_was_missing)
     close_owner(&bs);
 }
 
+/* The rebuild may find an object that the guest then discards. Its next write does not update the stored map. */
+TEST(rbd_valid_map_is_invalid_while_it_is_rebuilt)
+{
+    BlockDriverState bs = { 0 };
+    struct order order = order_rebuild();
+
+    owner_of(&bs, FAST);
+    ceph_mode(CEPH_STAT, CEPH_WHEN_RELEASED);
+    CHECK_INT(order_send(&order), 0);
+    ceph_wait_for_held(LANES);
+    CHECK_INT(ceph_flags(IMAGE), CEPH_INVALID);
+    ceph_mode(CEPH_STAT, CEPH_ON_THREAD);
+    ceph_release_all();
+    CHECK_INT(order_result(&order, 1), 0);
+    CHECK_INT(ceph_flags(IMAGE), 0);
+    close_owner(&bs);
+}
+
 TEST(rbd_rebuild_that_fails_leaves_the_map_invalid)
 {
     BlockDriverState bs = { 0 };

@@ -12,18 +12,21 @@ use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::image::state::WriteContext;
 use crate::errno::Errno;
 
-/// Looks at each object, stores the map, and flags it as valid.
+/// Flags the map as invalid, looks at each object, stores the map, and flags it as valid.
 pub(super) async fn run(task: Task<'_>) -> Result<(), Error> {
     let Task { rq, state, .. } = task;
     let mut guard = task.exclusive().await?;
     if !guard.features.contains(Features::OBJECT_MAP) {
         return Err(Errno::EINVAL.into());
     }
-    let Some(invalidations) = guard.map.as_ref().map(|map| map.invalidations()) else {
+    let Some(map) = guard.map.as_ref() else {
         // The map could not be loaded with the lock. To load it begins a new epoch.
         task.lock.load(rq, &mut guard).await?;
         return Err(if guard.map.is_some() { Error::Again } else { Errno::EIO.into() });
     };
+    // Until the commit the map in memory says more than the stored one, so writes may skip an update that the stored one needs.
+    map.invalidate(state.owner(), rq).await?;
+    let invalidations = map.invalidations();
     drop(guard);
     task.for_each_object(0..state.object_count(), verify).await?;
     let mut guard = task.exclusive().await?;
