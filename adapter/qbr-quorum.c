@@ -303,7 +303,7 @@ bool qbr_host_child_is_replication(BdrvChild *child)
 }
 
 /* The node at the bottom of the child's image; backing files don't count. */
-static BlockDriverState *qbr_protocol_node(BdrvChild *child)
+static inline BlockDriverState *qbr_protocol_node(BdrvChild *child)
 {
     BlockDriverState *bs = child->bs;
 
