@@ -54,7 +54,8 @@ if [[ -z ${STOCK:-} ]]; then
         mv "$tree.new" "$tree"
         qemu_source_version "$src" > "$mark"
     fi
-    step "$(python3 "$QBR_TOP/scripts/build/integrate.py" apply "$tree" --archive "$QBR_ARCHIVE")"
+    applied=$(python3 "$QBR_TOP/scripts/build/integrate.py" apply "$tree" --archive "$QBR_ARCHIVE")
+    step "$applied"
     flock -u 7
 fi
 
