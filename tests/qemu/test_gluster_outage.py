@@ -3,6 +3,7 @@
 
 import os
 import signal
+import time
 
 from lib.harness import check, check_equal, test, wait_for
 from lib.model import compare
@@ -15,6 +16,23 @@ SHARD, UNIT, UNITS = 64 << 20, 16384, 24
 
 class PausingGuest(QueueGuest):
     """A guest that QEMU pauses at an error of its disk."""
+
+    def resume_until(self, condition, what):
+        """As docs/gluster.md says for QEMU 7.2, where requests may stay queued after `cont`: there, `stop` and `cont` are repeated."""
+        self.command("cont")
+        deadline = time.monotonic() + 3
+
+        def is_reached():
+            nonlocal deadline
+            if condition():
+                return True
+            if self.is_old and time.monotonic() > deadline:
+                self.command("stop")
+                self.command("cont")
+                deadline = time.monotonic() + 3
+            return False
+
+        wait_for(is_reached, 60, what)
 
     def is_paused(self):
         return self.command("query-status")["status"] == "io-error"
@@ -82,17 +100,16 @@ def paused_machine_goes_on_after_two_of_three_bricks_were_killed(t):
         wait_for(lambda: work() and guest.is_paused(), 60, "the pause")
         flushed.submit(0, [Request(WRITE, SHARD + 4096, data=b"b" * 4096)])
         # Without a quorum the machine just pauses again.
-        guest.command("cont")
-        wait_for(lambda: work() and guest.is_paused(), 60, "the second pause")
+        guest.is_old = t.cell.version < (8, 0)
+        guest.resume_until(lambda: work() and guest.is_paused(), "the second pause")
         t.gluster.restart_bricks("virt")
         # As docs/gluster.md says: any earlier, Gluster may read from a brick that lacks writes.
         wait_for(lambda: reconnections(t) >= 2, 30, "the reconnection")
         wait_for(lambda: t.gluster.is_healed("virt"), 60, "healing")
         before = work()
-        guest.command("cont")
-        wait_for(lambda: work() >= before + 50, 30, "50 requests after the outage")
+        guest.resume_until(lambda: work() >= before + 50, "50 requests after the outage")
         mix.left = 0
-        wait_for(lambda: work() and not busy.in_flight(), 60, "the end of the requests")
+        guest.resume_until(lambda: work() and not busy.in_flight(), "the end of the requests")
         check_equal(finish(flushed)[0], 0)
         compare(b"a" * 4096 + b"b" * 4096, call(flushed, Request(READ, SHARD, 8192))[1], "the flushed disk")
         check(call(unflushed, Request(READ, SHARD, 4096))[0], "a disk goes on whose unflushed write may be lost")
