@@ -163,11 +163,14 @@ impl Quorum {
         self.has_lost_secondary.fetch_or(member.is_secondary(), Ordering::Relaxed);
         // A secondary may fail over, so it must not be resynced if it comes back.
         let key = (!member.is_secondary() && !child.is_replication()).then(|| key_of(child));
-        report_info(&format!(
-            "quorum node '{}': {} was removed, and is stale from now on",
-            bs.name(),
-            member.label()
-        ));
+        // The removal of a healthy child is as quiet as with the C driver.
+        if member.history().is_reported || self.missed.lacks(child, range) {
+            report_info(&format!(
+                "quorum node '{}': {} was removed, and is stale from now on",
+                bs.name(),
+                member.label()
+            ));
+        }
         if self.missed.note_removal(child, key, self.list(), range) {
             report_warning(&format!(
                 "quorum node '{}': {} was removed, and all other children have missed writes that it has; reads give the old \
