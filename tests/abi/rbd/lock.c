@@ -1290,3 +1290,17 @@ TEST(rbd_dead_owner_is_blocklisted_for_as_long_as_is_configured)
     CHECK_INT(ceph_log_count("for 86400 s"), 1);
     rbd_close(&bs);
 }
+
+TEST(rbd_lock_with_the_cookie_of_a_lost_watch_is_never_free_in_between)
+{
+    BlockDriverState bs = { 0 };
+    char cookie[] = "auto 123456";
+
+    locked_node(&bs);
+    ceph_lock_as(IMAGE, ceph_last_client(), cookie, TAG);
+    CHECK_INT(write_one(&bs), 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    CHECK_INT(ceph_log_count("break_lock"), 0);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
+    rbd_close(&bs);
+}

@@ -126,6 +126,15 @@ impl Owner {
             // The owner is alive, or has died so recently that its watch has not expired yet.
             return Ok(Next::Wait(RETRY));
         }
+        if self.header.is_own(owner_id.instance) {
+            // The lock of an earlier watch must never be free in between: an OSD may still execute a write of this client that has timed out.
+            let renew = lock::set_cookie(&owner.cookie, lock::AUTO_TAG, &lock::auto_cookie(watch));
+            *cookie = Some(watch);
+            return match self.header.call(rq, &renew).await {
+                Err(errno) if errno == Errno::EBUSY || errno == Errno::ENOENT => Ok(Next::Again),
+                renewed => Ok(renewed.map(|()| Next::Acquired)?),
+            };
+        }
         self.break_lock(rq, owner, &info).await
     }
 
@@ -162,18 +171,16 @@ impl Owner {
         if self.header.lock_info(rq).await? != *seen {
             return Ok(Next::Again);
         }
-        // The blocklist fences the owner's writes that are still in flight. An earlier watch of this client needs no fencing.
-        if !self.header.is_own(u64::try_from(owner.entity.number).unwrap_or(0)) {
-            let address = CString::new(owner.address.to_string()).map_err(|_| Errno::EIO)?;
-            let cluster = Arc::clone(self.header.pool.cluster());
-            let seconds = self.settings.config().blocklist_expire_seconds;
-            let blocklisted = spawn_blocking(rq, move || cluster.blocklist(&address, seconds)).await?;
-            blocklisted.map_err(|errno| Error::Blocklist {
-                image: self.header.text(),
-                holder: describe(owner),
-                errno,
-            })?;
-        }
+        // The blocklist fences the owner's writes that are still in flight.
+        let address = CString::new(owner.address.to_string()).map_err(|_| Errno::EIO)?;
+        let cluster = Arc::clone(self.header.pool.cluster());
+        let seconds = self.settings.config().blocklist_expire_seconds;
+        let blocklisted = spawn_blocking(rq, move || cluster.blocklist(&address, seconds)).await?;
+        blocklisted.map_err(|errno| Error::Blocklist {
+            image: self.header.text(),
+            holder: describe(owner),
+            errno,
+        })?;
         match self.header.call(rq, &lock::break_lock(owner.entity, &owner.cookie)).await {
             Err(errno) if errno != Errno::ENOENT => Err(errno.into()),
             _ => Ok(Next::Again),
