@@ -35,6 +35,8 @@ pub(crate) struct Requests {
 #[derive(Debug, Default)]
 struct State {
     running: HashSet<RequestId>,
+    /// The running requests whose requesters were told `ECANCELED`.
+    canceled: HashSet<RequestId>,
     /// The oldest first.
     results: VecDeque<(RequestId, Instant, Result<(), Errno>)>,
     /// The request of each [`Ticket`], and whether its operation needs the image's key.
@@ -91,11 +93,18 @@ impl Requests {
     }
 
     /// The results that have to be notified before the lock is released: those of the requests that need the image's key, and whose requesters
-    /// may still wait. An operation that has not ended has `ECANCELED`.
+    /// may still wait. An operation that has not ended has `ECANCELED`, and is canceled.
     pub(crate) fn results_before_release(&self) -> Vec<(RequestId, Result<(), Errno>)> {
-        let state = self.lock();
-        let with_key = state.tickets.iter().filter(|(_, needs_key)| *needs_key);
-        with_key.map(|(id, _)| (*id, state.result(*id).unwrap_or(Err(CANCELED)))).collect()
+        let state = &mut *self.lock();
+        let with_key = || state.tickets.iter().filter(|(_, needs_key)| *needs_key).map(|(id, _)| *id);
+        let results = with_key().map(|id| (id, state.result(id).unwrap_or(Err(CANCELED)))).collect();
+        state.canceled.extend(with_key().filter(|id| state.running.contains(id)));
+        results
+    }
+
+    /// Whether an operation has to end, even if this client has acquired the lock again.
+    pub(crate) fn is_canceled(&self, id: RequestId) -> bool {
+        self.lock().canceled.contains(&id)
     }
 
     /// Blocks until no operation runs.
@@ -127,6 +136,7 @@ impl Ticket {
             );
         let mut state = self.requests.lock();
         state.running.remove(&self.id);
+        state.canceled.remove(&self.id);
         self.is_running = false;
         // After these two a requester tries again with the same id, and then the operation has to run again.
         if !result.is_err_and(|errno| [libc::ERESTART, libc::ETIMEDOUT].contains(&errno.code())) {
@@ -145,6 +155,7 @@ impl Drop for Ticket {
         let mut state = self.requests.lock();
         if self.is_running {
             state.running.remove(&self.id);
+            state.canceled.remove(&self.id);
         }
         if let Some(index) = state.tickets.iter().position(|ticket| *ticket == (self.id, self.needs_key)) {
             state.tickets.swap_remove(index);
@@ -182,6 +193,18 @@ mod tests {
         admit(&requests, 1).unwrap().finish(Err(Errno::from_code(libc::ERESTART))).unwrap_err();
         assert!(admit(&requests, 1).unwrap().is_running());
         assert!(admit(&requests, 1).unwrap().is_running(), "a ticket that is dropped leaves nothing");
+    }
+
+    #[test]
+    fn request_whose_requester_was_told_of_a_cancellation_is_canceled() {
+        let requests = Arc::<Requests>::default();
+        let plain = admit(&requests, 1).unwrap();
+        let id = RequestId { number: 2, ..plain.id() };
+        let with_key = requests.admit(id, true);
+        assert_eq!(requests.results_before_release(), [(id, Err(CANCELED))]);
+        assert!(requests.is_canceled(id) && !requests.is_canceled(plain.id()));
+        drop(with_key);
+        assert!(!requests.is_canceled(id));
     }
 
     #[test]

@@ -80,7 +80,8 @@ impl<'a> Task<'a> {
     }
 
     fn may_go_on(self) -> bool {
-        !self.progress.is_remote() || self.state.owner().lock.is_serving()
+        let owner = self.state.owner();
+        self.progress.requester.is_none_or(|id| owner.lock.is_serving() && !owner.requests.is_canceled(id))
     }
 
     fn check<G>(self, guard: Option<G>) -> Result<G, Error> {
