@@ -432,12 +432,18 @@ void map_check_done(const struct op *op, bool existed)
 {
     bool is_creation = !existed && op->count == 1 && !strcmp(op->member[0].method, "object_map_resize");
     bool is_unlock = op->count == 1 && !strcmp(op->member[0].method, "unlock");
-    /* The next owner breaks the lock of the map before it reads that, and a snapshot whose map was not written in time does without. */
+    /*
+     * The next owner breaks the lock of the map before it reads that, and a snapshot whose map was not written in time does without. An
+     * owner whose lock of the map is broken late gets EBUSY, and acquires the lock again.
+     */
     bool may_be_late = !strcmp(op->member[0].method, "assert_locked") || !strcmp(op->member[0].method, "lock")
-        || (strlen(op->name) > 15 && strchr(op->name + 15, '.'));
+        || !strcmp(op->member[0].method, "break_lock") || (strlen(op->name) > 15 && strchr(op->name + 15, '.'));
 
     if (!strncmp(op->name, "rbd_object_map.", 15) && !is_creation && !is_unlock && !(op->late && may_be_late) && is_strangers(op)) {
-        ceph_violate("an object map was changed without the image's lock");
+        static char text[200];
+
+        snprintf(text, sizeof(text), "an object map was changed without the image's lock: %.60s%s", op->member[0].method, op->late ? ", late" : "");
+        ceph_violate(text);
     }
 }
 
