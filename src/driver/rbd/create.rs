@@ -305,6 +305,7 @@ impl Creator<'_> {
             size,
             snap_seq: 0,
             snapshots: Vec::new(),
+            is_migrating: false,
         };
         let (object, header) = (names::header1(self.name.to_bytes())?, header.encode());
         let insert = |names: &mut Directory1, name: &[u8]| {

@@ -6,6 +6,8 @@
 //! Nothing is guessed: a feature that isn't named in a table here is refused. Source: RBD format document, sections 4 and 22.
 
 use super::format::features::{Features, OpFeatures};
+use super::format::header::State;
+use super::format::migration::{Migration, Stage};
 use crate::errno::{Errno, ToErrno};
 
 /// What an image is opened for.
@@ -23,14 +25,21 @@ pub enum FeatureError {
     /// Unknown feature bits that a client must understand for this kind of access.
     #[error("the image has features that this driver does not know: {0}")]
     Unknown(Features),
-    /// A feature that rules out even reading.
-    #[error("images with the feature '{feature}' are not supported: {advice}")]
-    Unsupported {
-        /// Its name.
-        feature: &'static str,
-        /// What the user can do.
-        advice: &'static str,
-    },
+    /// The newest data is in librbd's persistent cache.
+    #[error("the image has the feature 'dirty-cache': a cache on another host holds newer data, write it back with 'rbd persistent-cache flush'")]
+    DirtyCache,
+    /// The data is in a stream or in another cluster.
+    #[error("the image is being imported, and this driver does not read the source of an import: copy the data with 'rbd migration execute'")]
+    Import,
+    /// The image is the target of a migration that is not prepared.
+    #[error("the migration to this image is not prepared: wait for 'rbd migration prepare', or undo it with 'rbd migration abort'")]
+    MigrationNotPrepared,
+    /// The image is the source of a migration, or the target of one that is being aborted.
+    #[error("the image is being migrated away and is read-only: use the target, or complete 'rbd migration abort'")]
+    MigratingAway,
+    /// An operation that needs all objects in the image itself.
+    #[error("the image is being migrated: run 'rbd migration execute' first")]
+    MigrationNotExecuted,
     /// A feature that rules out writing.
     #[error("images with the feature '{feature}' are only supported read-only: {advice}")]
     WriteUnsupported {
@@ -50,25 +59,14 @@ pub enum FeatureError {
 impl ToErrno for FeatureError {
     fn errno(&self) -> Errno {
         match self {
-            Self::Unknown(_) | Self::Unsupported { .. } | Self::WriteUnsupported { .. } => Errno::ENOTSUP,
-            Self::NonPrimary | Self::UnknownOperation(_) => Errno::EROFS,
+            Self::MigrationNotPrepared | Self::MigrationNotExecuted => Errno::EBUSY,
+            Self::Unknown(_) | Self::DirtyCache | Self::Import | Self::WriteUnsupported { .. } => {
+                Errno::ENOTSUP
+            }
+            Self::NonPrimary | Self::MigratingAway | Self::UnknownOperation(_) => Errno::EROFS,
         }
     }
 }
-
-/// The features that rule out even reading.
-const UNREADABLE: [(Features, &str, &str); 2] = [
-    (
-        Features::DIRTY_CACHE,
-        "dirty-cache",
-        "a cache on another host holds newer data, write it back with 'rbd persistent-cache flush'",
-    ),
-    (
-        Features::MIGRATING,
-        "migrating",
-        "end the migration with 'rbd migration commit' or 'rbd migration abort'",
-    ),
-];
 
 /// The features that rule out writing, in the order in which users should deal with them.
 const UNWRITABLE: [(Features, &str, &str); 1] = [(
@@ -77,16 +75,30 @@ const UNWRITABLE: [(Features, &str, &str); 1] = [(
     "open it read-only, or take the feature away with 'rbd feature disable IMAGE journaling'",
 )];
 
-/// Whether an image with these features can be opened. `incompatible` is the second word that `get_features` answered for this
-/// kind of access: the features that must be understood.
+/// Whether an image can be opened whose header was read for this kind of access.
 ///
 /// # Errors
-/// The first feature that rules out `access`.
-pub fn check_open(access: Access, features: Features, incompatible: Features) -> Result<(), FeatureError> {
-    for (bit, feature, advice) in UNREADABLE {
-        if features.contains(bit) {
-            return Err(FeatureError::Unsupported { feature, advice });
+/// The first thing that rules out `access`.
+pub fn check_open(access: Access, header: &State) -> Result<(), FeatureError> {
+    check_features(access, header.features, header.incompatible)?;
+    header.migration.as_ref().map_or(Ok(()), |migration| check_migration(access, migration))
+}
+
+fn check_migration(access: Access, migration: &Migration) -> Result<(), FeatureError> {
+    match migration {
+        Migration::Import(stage) if *stage != Stage::Executed => Err(FeatureError::Import),
+        Migration::Target(Stage::Preparing, _) => Err(FeatureError::MigrationNotPrepared),
+        Migration::Source | Migration::Target(Stage::Aborting, _) if access == Access::Write => {
+            Err(FeatureError::MigratingAway)
         }
+        _ => Ok(()),
+    }
+}
+
+/// `incompatible` is the second word that `get_features` answered for this kind of access: the features that must be understood.
+fn check_features(access: Access, features: Features, incompatible: Features) -> Result<(), FeatureError> {
+    if features.contains(Features::DIRTY_CACHE) {
+        return Err(FeatureError::DirtyCache);
     }
     if access == Access::Write {
         if features.contains(Features::NON_PRIMARY) {
@@ -125,6 +137,7 @@ pub fn check_maintenance(operations: OpFeatures) -> Result<(), FeatureError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::driver::rbd::format::migration::Source;
     use proptest::prelude::*;
 
     /// Checks an open with the incompatible features that a current cluster would report.
@@ -134,7 +147,7 @@ mod tests {
             Access::Read => Features::READ_INCOMPATIBLE,
             Access::Write => Features::KNOWN,
         };
-        check_open(access, features, Features::from_bits(features.bits() & mask.bits()))
+        check_features(access, features, Features::from_bits(features.bits() & mask.bits()))
     }
 
     #[test]
@@ -174,17 +187,34 @@ mod tests {
     }
 
     #[test]
-    fn dirty_cache_and_migration_are_refused_for_reading_too() {
-        for (features, name) in [(0x801, "dirty-cache"), (0x201, "migrating")] {
-            for access in [Access::Read, Access::Write] {
-                let error = open(access, features).unwrap_err();
-                assert!(
-                    matches!(error, FeatureError::Unsupported { feature, .. } if feature == name),
-                    "{name}"
-                );
-                assert_eq!(error.errno(), Errno::ENOTSUP);
-            }
+    fn dirty_cache_is_refused_for_reading_too() {
+        for access in [Access::Read, Access::Write] {
+            assert_eq!(open(access, 0x801), Err(FeatureError::DirtyCache));
         }
+    }
+
+    #[test]
+    fn import_is_refused_until_it_is_executed() {
+        assert_eq!(
+            check_migration(Access::Read, &Migration::Import(Stage::Copying)),
+            Err(FeatureError::Import)
+        );
+        assert_eq!(check_migration(Access::Write, &Migration::Import(Stage::Executed)), Ok(()));
+    }
+
+    #[test]
+    fn source_of_a_migration_is_read_only() {
+        assert_eq!(check_migration(Access::Read, &Migration::Source), Ok(()));
+        assert_eq!(check_migration(Access::Write, &Migration::Source), Err(FeatureError::MigratingAway));
+    }
+
+    #[test]
+    fn target_of_a_migration_is_refused_while_it_is_prepared() {
+        let (namespace, name, image_id, snapshots) = Default::default();
+        let source = Source { pool: 1, namespace, name, image_id, snapshots, overlap: 0, flatten: false };
+        let open = |stage| check_migration(Access::Write, &Migration::Target(stage, source.clone().into()));
+        assert_eq!(open(Stage::Preparing), Err(FeatureError::MigrationNotPrepared));
+        assert_eq!(open(Stage::Copying), Ok(()));
     }
 
     #[test]
@@ -199,7 +229,7 @@ mod tests {
         assert_eq!(open(Access::Write, 0x1001), Err(FeatureError::Unknown(Features::from_bits(0x1000))));
         assert_eq!(open(Access::Read, 0x1001), Ok(()));
         let bits = Features::from_bits(0x1000);
-        assert_eq!(check_open(Access::Read, bits, bits), Err(FeatureError::Unknown(bits)));
+        assert_eq!(check_features(Access::Read, bits, bits), Err(FeatureError::Unknown(bits)));
     }
 
     #[test]
@@ -220,7 +250,7 @@ mod tests {
         #[test]
         fn nothing_unknown_or_unsupported_is_ever_written(features: u64) {
             if open(Access::Write, features).is_ok() {
-                prop_assert_eq!(features & !0x1bf, 0);
+                prop_assert_eq!(features & !0x3bf, 0);
             }
         }
     }

@@ -16,6 +16,7 @@ use crate::driver::rbd::format::calls::Call;
 use crate::driver::rbd::format::features::{Features, OpFeatures};
 use crate::driver::rbd::format::header::{Identity, Snapshot, State};
 use crate::driver::rbd::format::lock::{self, Info};
+use crate::driver::rbd::format::migration::Source;
 use crate::driver::rbd::format::names::ImageId;
 use crate::driver::rbd::format::notify::{ClientId, Message};
 use crate::driver::rbd::format::records::ParentSpec;
@@ -53,10 +54,20 @@ impl Header {
     /// # Errors
     /// `ENOENT` without the pool; an invalid id or namespace.
     pub(crate) fn of_parent(cluster: &Arc<Cluster>, spec: &ParentSpec) -> Result<Self, Error> {
-        let namespace = CString::new(spec.namespace.clone()).map_err(|_| Errno::EINVAL)?;
-        let pool = PoolHandle::open_by_id(cluster, spec.pool)?.in_namespace(&namespace)?.also_when_full();
         let id = ImageId::parse(&spec.image_id)?;
-        Self::new(CString::new(id.as_str()).unwrap_or_default(), Kind::Format2(id), pool)
+        Self::new(CString::new(id.as_str()).unwrap_or_default(), Kind::Format2(id), pool_of(cluster, spec)?)
+    }
+
+    /// As [`Header::of_parent`], for the source of a migration, which may have format 1.
+    ///
+    /// # Errors
+    /// As [`Header::of_parent`].
+    pub(crate) fn of_source(cluster: &Arc<Cluster>, source: &Source) -> Result<Self, Error> {
+        if !source.image_id.is_empty() {
+            return Self::of_parent(cluster, &source.spec(None));
+        }
+        let name = CString::new(source.name.clone()).map_err(|_| Errno::EINVAL)?;
+        Self::new(name.clone(), Kind::Format1 { name }, pool_of(cluster, &source.spec(None))?)
     }
 
     /// The name of the image, for messages.
@@ -180,4 +191,10 @@ impl Header {
         }
         Ok(())
     }
+}
+
+/// The pool and the namespace with the header of a parent.
+fn pool_of(cluster: &Arc<Cluster>, spec: &ParentSpec) -> Result<PoolHandle, Errno> {
+    let namespace = CString::new(spec.namespace.clone()).map_err(|_| Errno::EINVAL)?;
+    Ok(PoolHandle::open_by_id(cluster, spec.pool)?.in_namespace(&namespace)?.also_when_full())
 }

@@ -14,6 +14,7 @@ use crate::driver::rbd::format::encoding::Time;
 use crate::driver::rbd::format::features::{Features, Flags, OpFeatures};
 use crate::driver::rbd::format::format1;
 use crate::driver::rbd::format::header::{Identity, IdentityReplies, Snapshot, State, StateReplies};
+use crate::driver::rbd::format::migration::{self, Migration};
 use crate::driver::rbd::format::names::{self, ImageId};
 use crate::driver::rbd::format::records::{ParentSpec, SnapshotInfo, SnapshotKind};
 use crate::driver::rbd::format::replies::{self, Pairs, Protection};
@@ -204,7 +205,10 @@ impl Lookup<'_> {
                 snapcontext: replies.bytes(3),
                 parent,
             };
-            let state = State::format2(identity, replies)?;
+            let mut state = State::format2(identity, replies)?;
+            if state.features.contains(Features::MIGRATING) {
+                state.migration = self.migration(header).await?;
+            }
             match self.snapshots(header, &state.snap_context).await {
                 // A snapshot was removed meanwhile. So the header has changed, and is read again.
                 Err(Error::Errno(errno)) if errno == Errno::ENOENT && tries < MAX_TRIES => {
@@ -254,6 +258,22 @@ impl Lookup<'_> {
             replies::parent(replies.bytes(4))?,
             Snapshot::decode(id, [0, 1, 2, 3].map(|member| replies.bytes(member)))?,
         ))
+    }
+
+    /// Reads the parent of a format 2 image as it is now, and the overlap in bytes.
+    ///
+    /// # Errors
+    /// `ENOENT` if the image is gone.
+    pub(crate) async fn parent(&self, header: &CStr) -> Result<(Option<ParentSpec>, Option<u64>), Error> {
+        Ok(self.ask_state(header, true, None).await?.1)
+    }
+
+    /// Reads the record of a live migration; `None` if the image has none any more, or is gone.
+    pub(crate) async fn migration(&self, header: &CStr) -> Result<Option<Migration>, Error> {
+        match self.ask(header, &[migration::get()]).await {
+            Err(errno) if errno == Errno::EINVAL || errno == Errno::ENOENT => Ok(None),
+            replies => Ok(Some(Migration::decode(replies?.bytes(0))?)),
+        }
     }
 
     /// The settings of the pool, which is given in its default namespace.

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use crate::backend::crypto::Cipher;
-use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::format::striping::Layout;
 use crate::errno::Errno;
 use crate::range::as_u64;
@@ -17,21 +16,20 @@ pub(crate) struct ChainCrypto {
     /// `None` if the driver decrypts nothing.
     pub(crate) own: Option<Arc<Crypto>>,
     /// The direct parent first; `None` for a plain parent.
-    pub(crate) parents: Vec<(ParentSpec, Option<Arc<Crypto>>)>,
+    pub(crate) parents: Vec<Option<Arc<Crypto>>>,
 }
 
 impl ChainCrypto {
-    /// The cipher of a parent. All snapshots of an image have the same.
+    /// The cipher of a generation: 0 for the image, 1 for its parent, and so on. A migration gives an image another id, but neither another
+    /// generation nor another key.
     ///
     /// # Errors
-    /// `ENOKEY` for an image that was not in the chain at the open.
-    pub(crate) fn of(&self, spec: &ParentSpec) -> Result<Option<Arc<Crypto>>, Errno> {
-        if self.own.is_none() {
-            return Ok(None);
+    /// `ENOKEY` for a generation that the chain did not have at the open.
+    pub(crate) fn of(&self, generation: usize) -> Result<Option<Arc<Crypto>>, Errno> {
+        match generation.checked_sub(1).filter(|_| self.own.is_some()) {
+            None => Ok(self.own.clone()),
+            Some(index) => self.parents.get(index).cloned().ok_or(Errno::from_code(libc::ENOKEY)),
         }
-        let image = |spec: &ParentSpec| (spec.pool, spec.namespace.clone(), spec.image_id.clone());
-        let known = self.parents.iter().find(|(known, _)| image(known) == image(spec));
-        known.map(|(_, crypto)| crypto.clone()).ok_or(Errno::from_code(libc::ENOKEY))
     }
 }
 

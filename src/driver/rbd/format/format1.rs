@@ -36,9 +36,6 @@ pub enum HeaderError {
     /// An unknown header version.
     #[error("the header has the unknown version '{0}'")]
     Version(String),
-    /// The image is being migrated.
-    #[error("the image is being migrated: end that with 'rbd migration commit' or 'rbd migration abort'")]
-    Migrating,
     /// The header names an encryption or compression, which Ceph never implemented.
     #[error("the image has the unknown encryption {encryption} or compression {compression}")]
     Coded {
@@ -56,7 +53,7 @@ impl ToErrno for HeaderError {
     fn errno(&self) -> Errno {
         match self {
             Self::NotAnImage => Errno::EIO,
-            Self::Version(_) | Self::Migrating | Self::Coded { .. } => Errno::ENOTSUP,
+            Self::Version(_) | Self::Coded { .. } => Errno::ENOTSUP,
             Self::Decode(error) => error.errno(),
         }
     }
@@ -86,6 +83,8 @@ pub struct Header {
     pub snap_seq: u64,
     /// The newest first.
     pub snapshots: Vec<Snapshot>,
+    /// Whether the image is the source of a migration. [`Header::encode`] ignores this.
+    pub is_migrating: bool,
 }
 
 impl Header {
@@ -96,12 +95,10 @@ impl Header {
     pub fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
         let mut decoder = Decoder::new("format 1 header", bytes);
         let text = decoder.raw("text", TEXT_SIZE)?;
-        if text.starts_with(MIGRATING_TEXT) {
-            return Err(HeaderError::Migrating);
-        }
+        let is_migrating = text.starts_with(MIGRATING_TEXT);
         let prefix = until_nul(decoder.raw("block_name", BLOCK_NAME_SIZE)?).to_vec();
         let signature: [u8; 4] = decoder.array("signature")?;
-        if !text.starts_with(TEXT) || signature != *SIGNATURE {
+        if !(text.starts_with(TEXT) || is_migrating) || signature != *SIGNATURE {
             return Err(HeaderError::NotAnImage);
         }
         let version: [u8; 8] = decoder.array("version")?;
@@ -117,7 +114,7 @@ impl Header {
         let size = decoder.u64("image_size")?;
         let snap_seq = decoder.u64("snap_seq")?;
         let snapshots = decode_snapshots(&mut decoder)?;
-        Ok(Self { prefix, order, size, snap_seq, snapshots })
+        Ok(Self { prefix, order, size, snap_seq, snapshots, is_migrating })
     }
 
     /// Writes the data of the object; a prefix of more than [`MAX_BLOCK_NAME`] bytes is cut.
@@ -228,6 +225,7 @@ mod tests {
 
     fn golden() -> Header {
         Header {
+            is_migrating: false,
             prefix: b"rb.0.105f.6b8b4567".to_vec(),
             order: 22,
             size: 12 << 20,
@@ -284,11 +282,10 @@ mod tests {
     }
 
     #[test]
-    fn header_of_a_migrating_image_is_refused() {
+    fn header_of_a_migrating_image_says_so() {
         let mut bytes = hex(GOLDEN);
         bytes[..MIGRATING_TEXT.len()].copy_from_slice(MIGRATING_TEXT);
-        let error = Header::decode(&bytes).unwrap_err();
-        assert_eq!((error.errno(), &error), (Errno::ENOTSUP, &HeaderError::Migrating));
+        assert!(Header::decode(&bytes).unwrap().is_migrating);
     }
 
     #[test]
@@ -354,7 +351,7 @@ mod tests {
             snapshots in proptest::collection::vec((any::<u64>(), any::<u64>(), proptest::collection::vec(1..=255u8, 0..9)), 0..9),
         ) {
             let snapshots = snapshots.into_iter().map(|(id, size, name)| Snapshot { id, size, name }).collect();
-            let header = Header { prefix, order, size, snap_seq, snapshots };
+            let header = Header { prefix, order, size, snap_seq, snapshots, is_migrating: false };
             prop_assert_eq!(Header::decode(&header.encode()), Ok(header));
         }
 

@@ -5,10 +5,13 @@
 //!
 //! Source: RBD format document, sections 3, 5.6 and 8.1.
 
+use std::sync::Arc;
+
 use super::calls::{self, Call, SnapContext};
 use super::error::FormatError;
 use super::features::{Features, Flags};
 use super::format1;
+use super::migration::{Migration, Source};
 use super::names::{DataNames, ImageId};
 use super::records::{ParentSpec, SnapshotInfo, SnapshotKind};
 use super::replies::{self, Protection};
@@ -97,6 +100,8 @@ pub struct State {
     pub parent: Option<ParentSpec>,
     /// How many bytes of the parent show through in the image.
     pub parent_overlap: Option<u64>,
+    /// The record of a live migration. It needs a call of its own, so the decoders here leave it out for format 2.
+    pub migration: Option<Migration>,
 }
 
 /// The replies to [`State::calls`], in their order.
@@ -148,6 +153,7 @@ impl State {
             snap_context: replies::snapcontext(from.snapcontext)?,
             parent: from.parent.0,
             parent_overlap: from.parent.1,
+            migration: None,
         })
     }
 
@@ -167,7 +173,14 @@ impl State {
             snap_context: header.snap_context()?,
             parent: None,
             parent_overlap: None,
+            migration: header.is_migrating.then_some(Migration::Source),
         })
+    }
+
+    /// The source of a live migration, as long as the image needs it.
+    #[must_use]
+    pub fn migration_source(&self) -> Option<&Arc<Source>> {
+        self.migration.as_ref()?.source()
     }
 }
 

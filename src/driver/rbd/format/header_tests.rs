@@ -105,6 +105,7 @@ fn state_is_asked_for_in_one_operation() {
 fn format1_image_has_identity_and_state() {
     let snapshot = |id| format1::Snapshot { id, size: 1 << 20, name: b"s".to_vec() };
     let header = format1::Header {
+        is_migrating: false,
         prefix: b"rb.0.105f.6b8b4567".to_vec(),
         order: 22,
         size: 12 << 20,

@@ -12,6 +12,7 @@ pub mod features;
 pub mod format1;
 pub mod header;
 pub mod lock;
+pub mod migration;
 pub mod mirror;
 pub mod names;
 pub mod notify;

@@ -142,6 +142,7 @@ impl Notification {
                 (Operation::Resize { size, allow_shrink: version < 4 || d.bool("allow_shrink")? }, id)
             }
             10 => (Operation::RebuildObjectMap, decode_request(d)?),
+            16 => (Operation::Migrate, decode_request(d)?),
             17 => {
                 let id = decode_request(d)?;
                 (Operation::Sparsify(d.u64("sparse_size")?), id)

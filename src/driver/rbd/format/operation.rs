@@ -30,6 +30,8 @@ pub enum Operation {
     Rollback(SnapshotName),
     /// Copies the parents' data into the image, and detaches the image from its parent.
     Flatten,
+    /// Copies the objects that the target of a live migration still lacks.
+    Migrate,
     /// Finds out which objects exist, and marks the object map as valid.
     RebuildObjectMap,
     /// Frees the blocks of this size that are zeroes.
@@ -91,6 +93,7 @@ impl fmt::Display for Operation {
             Self::TrashRemove(id) => write!(f, "snap rm --snap-id {id}"),
             Self::Rollback(snapshot) => write!(f, "snap rollback '{}'", shown(&snapshot.name)),
             Self::Flatten => f.write_str("flatten"),
+            Self::Migrate => f.write_str("migration execute"),
             Self::RebuildObjectMap => f.write_str("object-map rebuild"),
             Self::Sparsify(_) => f.write_str("sparsify"),
             Self::Rename(name) => write!(f, "rename to '{}'", shown(name)),

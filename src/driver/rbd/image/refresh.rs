@@ -16,7 +16,6 @@ use super::chain::{Ancestry, Chain, ParentLink, Parents, Revalidation, Sources};
 use super::state::{ImageState, WriteContext};
 use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::cluster::readiness::Reason;
-use crate::driver::rbd::cluster::run;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::header::{Snapshot, State};
@@ -26,7 +25,7 @@ use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::owner::lock::{Event, State as Lock};
 use crate::driver::rbd::refusal::{self, Access};
 use crate::errno::{Errno, ToErrno};
-use crate::host::{spawn_blocking, spawn_waiting, RangeLock, Request};
+use crate::host::{spawn_waiting, RangeLock, Request};
 
 /// How long the other clients have to acknowledge `HeaderUpdate`, in milliseconds.
 const NOTIFY_TIMEOUT: u64 = 5000;
@@ -141,7 +140,7 @@ impl Refresh {
         let mut overrides = Pairs::new();
         let (header, snapshots) = self.read_header_and(rq, Some(&mut overrides)).await?;
         state.settings().set_image_overrides(overrides);
-        refusal::check_open(state.access(), header.features, header.incompatible)?;
+        refusal::check_open(state.access(), &header)?;
         let link = self.parent_link(&header, &snapshots);
         self.chain.set_ancestry(self.open_ancestry(rq, &header, link).await?);
         if data.snapshot.is_none() && header.size < state.set_size(header.size) {
@@ -187,11 +186,12 @@ impl Refresh {
 
     /// The parent that the header names for the image, or for the snapshot that is read.
     fn parent_link(&self, header: &State, snapshots: &[Snapshot]) -> Option<ParentLink> {
-        let overlap = match self.state.data().snapshot {
-            None => header.parent_overlap,
-            Some(id) => snapshots.iter().find(|snapshot| snapshot.info.id == id)?.parent_overlap,
-        };
-        ParentLink::new(header.parent.as_ref(), overlap)
+        match self.state.data().snapshot {
+            None => ParentLink::of(header, None),
+            Some(id) => {
+                ParentLink::of(header, Some(snapshots.iter().find(|snapshot| snapshot.info.id == id)?))
+            }
+        }
     }
 
     /// The ancestry for a link. It has the open parents, unless they are outdated or the link names another parent, as after a migration.
@@ -207,12 +207,7 @@ impl Refresh {
         if let Some(old) = old.clone().filter(|parents| parents.outdated_for().is_none()) {
             return Ok(ancestry(old));
         }
-        let (cluster, crypto, first) =
-            (Arc::clone(self.state.header().pool.cluster()), Arc::clone(self.chain.crypto()), link.clone());
-        // Opening a pool blocks.
-        let mut opened =
-            spawn_blocking(rq, move || run(async |rq| Parents::open(rq, &cluster, &first, &crypto).await))
-                .await?;
+        let mut opened = self.chain.open_parents(rq, link.clone()).await;
         if opened.as_ref().is_ok_and(Parents::is_empty)
             && self.read_header(rq).await?.0.parent != header.parent
         {

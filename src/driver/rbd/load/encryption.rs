@@ -47,26 +47,30 @@ impl<'a> RawChain<'a> {
     /// What is wrong, and with which image.
     pub(super) async fn load(self, name: &str, passphrases: &[Passphrase]) -> Result<ChainCrypto, Error> {
         let Some(last) = passphrases.last() else { return Ok(ChainCrypto::default()) };
-        let specs: Vec<ParentSpec> =
-            self.parents.iter().flat_map(|parents| parents.specs().cloned()).collect();
-        let (given, images) = (passphrases.len(), specs.len().saturating_add(1));
+        // The source of a migration has the header and the key of its target.
+        let parents: Vec<(usize, &ParentSpec)> =
+            self.parents.iter().flat_map(|parents| parents.clone_parents()).collect();
+        let (given, images) = (passphrases.len(), parents.len().saturating_add(1));
         let failed = |source| Error::Encryption { image: name.to_owned(), source };
         if given > images {
             return Err(failed(EncryptionError::Layers { given, images }));
         }
         let (mut ciphers, mut child) = (Vec::new(), None);
-        for depth in 0..images {
+        for generation in 0..images {
+            let parent = generation.checked_sub(1).and_then(|index| parents.get(index));
+            let depth = parent.map_or(0, |(depth, _)| *depth);
             let loaded =
-                match self.load_one(depth, passphrases.get(depth).unwrap_or(last), child.as_ref()).await {
+                match self.load_one(depth, passphrases.get(generation).unwrap_or(last), child.as_ref()).await
+                {
                     // librbd takes this image and all its parents for plain, too.
-                    Ok(None) if depth >= given => break,
+                    Ok(None) if generation >= given => break,
                     Ok(None) => Err(EncryptionError::Plain),
                     loaded => loaded,
                 };
-            child = match (loaded, depth.checked_sub(1).and_then(|index| specs.get(index))) {
+            child = match (loaded, parent) {
                 (Ok(loaded), _) => loaded,
                 (Err(source), None) => return Err(failed(source)),
-                (Err(source), Some(spec)) => {
+                (Err(source), Some((_, spec))) => {
                     return Err(parent_error(self.rq, self.image.pool.cluster(), spec, &source).await);
                 }
             };
@@ -74,7 +78,7 @@ impl<'a> RawChain<'a> {
         }
         ciphers.resize(images, None);
         let mut ciphers = ciphers.into_iter();
-        Ok(ChainCrypto { own: ciphers.next().flatten(), parents: specs.into_iter().zip(ciphers).collect() })
+        Ok(ChainCrypto { own: ciphers.next().flatten(), parents: ciphers.collect() })
     }
 
     pub(super) fn walk(self) -> Walk<'a> {

@@ -62,7 +62,7 @@ pub(super) async fn load(
     let mut overrides = Pairs::new();
     let state = header.state(rq, &identity, access == Access::Read, Some(&mut overrides)).await;
     let (state, snapshots) = state.map_err(failed("reading its header"))?;
-    refusal::check_open(access, state.features, state.incompatible)?;
+    refusal::check_open(access, &state)?;
     let op_features = header.op_features(rq, state.features).await.map_err(failed("reading its header"))?;
     let pool = match identity.data_pool {
         Some(id) => {
@@ -77,11 +77,11 @@ pub(super) async fn load(
         Keys::Passphrases(_) => Arc::default(),
     };
     let mut data = DataObjects { identity, pool, snapshot: None, crypto: known.own.clone() };
-    let (mut size, mut overlap) = (state.size, state.parent_overlap);
+    let (mut size, mut link) = (state.size, ParentLink::of(&state, None));
     if let Some(wanted) = snapshot {
         let found = snapshots.iter().find(|snap| snap.is_users() && snap.info.name == wanted.to_bytes());
         let found = found.ok_or_else(|| Error::NoSnapshot { image: name.clone(), snapshot: text(wanted) })?;
-        overlap = found.parent_overlap;
+        link = ParentLink::of(&state, Some(found));
         size = check_size(found.info.size)?;
         data.pool = data.pool.at_snapshot(found.info.id)?;
         data.snapshot = Some(found.info.id);
@@ -91,11 +91,10 @@ pub(super) async fn load(
     if matches!(encryption, Keys::Known(old) if !is_same(old.state().data())) {
         return Err(replaced("another image or snapshot has its name now"));
     }
-    let link = ParentLink::new(state.parent.as_ref(), overlap);
     let mut parents = None;
     if let Some(link) = &link {
         let cluster = header.pool.cluster();
-        if parents.insert(Parents::open(rq, cluster, link, &known).await?).is_empty() {
+        if parents.insert(Parents::open(rq, &header, &data, link, &known).await?).is_empty() {
             return Err(parent_error(rq, cluster, &link.spec, &Errno::ENOENT).await);
         }
     }

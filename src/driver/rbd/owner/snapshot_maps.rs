@@ -14,7 +14,8 @@ use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::cluster::window::{join_each, WINDOW};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::calls;
-use crate::driver::rbd::format::header::Snapshot;
+use crate::driver::rbd::format::features::Features;
+use crate::driver::rbd::format::header::{Snapshot, State as HeaderState};
 use crate::driver::rbd::format::object_map::{self, ObjectMap, State};
 use crate::errno::Errno;
 use crate::host::Request;
@@ -132,8 +133,25 @@ pub(crate) async fn of_snapshot(
     load_unlocked(header, rq, &id.object_map(Some(snapshot.info.id))).await
 }
 
-/// Marks an object as existing in the maps of `snapshots` (ids, the oldest first), before a copyup creates it for them. The image's own map
-/// already has the object. A map that can't be updated is marked as invalid.
+/// As [`of_snapshot`], for an image as it is now that no client may write.
+pub(crate) async fn of_head(
+    header: &Header,
+    rq: &Request,
+    state: &HeaderState,
+) -> Result<Option<ObjectMap>, Error> {
+    match &header.kind {
+        Kind::Format2(id)
+            if state.features.contains(Features::OBJECT_MAP) && state.flags.object_map_is_valid() =>
+        {
+            load_unlocked(header, rq, &id.object_map(None)).await
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Marks an object as existing in the maps of `snapshots` before a copyup creates it for them: each has its id, and whether the object
+/// differs from that of the snapshot before; the oldest is first. The image's own map already has the object.
+/// A map that can't be updated is marked as invalid.
 ///
 /// A fast diff reports zeroes for an object that is in an older map and not in a newer map, although a clone shows its parent's data there.
 /// So with `fast_diff` the updates go out one after the other, the newest first. Once an update has failed on a map that a diff could use,
@@ -142,21 +160,24 @@ pub(crate) async fn of_snapshot(
 pub(crate) async fn before_copyup(
     header: &Header,
     rq: &Request,
-    snapshots: &[u64],
+    snapshots: &[(u64, bool)],
     object: u64,
     fast_diff: bool,
 ) -> Result<(), Error> {
     if !fast_diff {
-        let update = async |rq: &Request, id: &u64| match set(header, rq, *id, object, State::Exists).await {
-            Ok(()) => Ok(()),
-            Err(_) => invalidate_unless_removed(header, rq, *id).await,
-        };
+        let update =
+            async |rq: &Request, (id, _): &(u64, bool)| match set(header, rq, *id, object, State::Exists)
+                .await
+            {
+                Ok(()) => Ok(()),
+                Err(_) => invalidate_unless_removed(header, rq, *id).await,
+            };
         return join_each(rq, WINDOW, snapshots.iter(), update).await;
     }
     let mut is_newer_map_behind = false;
-    for (index, id) in snapshots.iter().enumerate().rev() {
+    for (id, differs) in snapshots.iter().rev() {
         if !is_newer_map_behind {
-            let state = if index == 0 { State::Exists } else { State::Clean };
+            let state = if *differs { State::Exists } else { State::Clean };
             let Err(errno) = set(header, rq, *id, object, state).await else { continue };
             // No diff uses a map that is missing, damaged or too short.
             is_newer_map_behind = ![libc::ENOENT, libc::EINVAL, libc::ERANGE].contains(&errno.code());

@@ -7,6 +7,7 @@
 
 mod existence;
 mod immutable;
+mod migration;
 mod parent;
 mod read;
 mod revalidation;
@@ -14,7 +15,8 @@ mod status;
 mod unlocked_map;
 mod walk;
 
-pub(crate) use parent::{parent_error, ParentLink, Parents};
+pub(crate) use migration::MigrationTarget;
+pub(crate) use parent::{parent_error, Parent, ParentLink, Parents};
 pub(crate) use read::{read_raw, read_start};
 pub(crate) use revalidation::Revalidation;
 pub use status::BlockStatus;
@@ -25,13 +27,14 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::state::{ImageState, WriteContext};
+use crate::driver::rbd::cluster::run;
 use crate::driver::rbd::cluster::window::ret_of;
 use crate::driver::rbd::config::Config;
 use crate::driver::rbd::data::ChainCrypto;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::object_map::ObjectMap;
 use crate::driver::rbd::format::striping::ObjectRange;
-use crate::host::{Buffer, Pool, Request};
+use crate::host::{spawn_blocking, Buffer, Pool, Request};
 use crate::iov::{ReadMemory, Span};
 use crate::range::ByteRange;
 use existence::ExistenceCache;
@@ -124,6 +127,17 @@ impl Chain {
         *parents = ancestry.parents;
     }
 
+    /// Opens the chain that begins with a link of this image, on another thread: opening a pool blocks.
+    ///
+    /// # Errors
+    /// As [`Parents::open`].
+    pub(super) async fn open_parents(&self, rq: &Request, link: ParentLink) -> Result<Parents, Error> {
+        let (state, crypto) = (Arc::clone(&self.state), Arc::clone(&self.crypto));
+        let open =
+            move || run(async |rq| Parents::open(rq, state.header(), state.data(), &link, &crypto).await);
+        spawn_blocking(rq, open).await?
+    }
+
     /// The overlap in bytes; 0 without a parent.
     pub(super) fn overlap(&self) -> u64 {
         u64::try_from(self.overlap.load(Ordering::Acquire)).unwrap_or(0)
@@ -132,6 +146,16 @@ impl Chain {
     /// Lowers the overlap to `size` bytes, as `set_size` does in the header. The caller has the exclusive guard.
     pub(super) fn limit_overlap(&self, size: i64) {
         self.overlap.fetch_min(size, Ordering::AcqRel);
+    }
+
+    /// Raises the overlap of a migration's target that has grown to `size` bytes: its header can't record that it was smaller. Returns the
+    /// range in which the source shows again. The caller has the exclusive guard.
+    pub(super) fn restore_migration_overlap(&self, size: i64) -> ByteRange {
+        let Some(source) = self.ancestry().migration().map(|target| target.source().overlap) else {
+            return ByteRange::EMPTY;
+        };
+        let overlap = size.min(i64::try_from(source).unwrap_or(i64::MAX));
+        ByteRange::between(self.overlap.fetch_max(overlap, Ordering::AcqRel).min(overlap), overlap)
     }
 
     /// Whether the parent shows in an object while the image lacks it.
@@ -177,6 +201,7 @@ impl Chain {
                 && data.crypto.is_none()
                 && !Source { data, parent: None, config }.is_cached(first.length)
                 && own.existence(first.object) == Existence::Possible
+                && ancestry.migration().is_none()
         };
         let mut first = None;
         if let Some((object, span)) =
@@ -217,7 +242,7 @@ impl Chain {
     }
 
     /// Reads what the parents show in ranges of the image, one range behind the other in `memory`, and the last range first. Returns the
-    /// holes, whose memory stays untouched. For an image that is open for writing.
+    /// holes, whose memory stays untouched. With `is_raw` nothing is decrypted. For an image that is open for writing.
     ///
     /// # Errors
     /// The cluster's; [`Error::ParentMoved`].
@@ -227,11 +252,17 @@ impl Chain {
         ancestry: &Ancestry,
         ranges: impl Iterator<Item = ByteRange>,
         memory: Span<'_>,
+        is_raw: bool,
     ) -> Result<Vec<Range<usize>>, Error> {
         let config = self.state.config();
         let context = Context { config: &config, caches: &self.caches, is_guests: false };
-        let mut reader =
-            Reader::new(ancestry.walk(self.state.data()), ReadMemory::Buffer(memory), (), Some(context));
+        let walk = ancestry.walk(self.state.data());
+        let mut reader = Reader::new(
+            if is_raw { walk.raw() } else { walk },
+            ReadMemory::Buffer(memory),
+            (),
+            Some(context),
+        );
         reader.collect_holes();
         let mut at: usize = 0;
         for range in ranges {
@@ -270,7 +301,7 @@ impl Chain {
             }
         } else if outcome.deepest == 0 {
             return Ok(false);
-        } else if outcome.deepest == 1 && self.state.is_watched() {
+        } else if outcome.deepest == 1 && self.state.is_watched() && ancestry.migration().is_none() {
             // The direct parent stays until the image is flattened, of which the watch tells.
             parents.check_not_outdated()?;
         } else {

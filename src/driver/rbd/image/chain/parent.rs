@@ -9,6 +9,9 @@
 //! - An object that a parent lacks is a hole only if the parents' headers are unchanged afterwards. The parent remembers such a hole.
 //! - A remembered hole hides a later flatten, and an OSD may answer a read of a removed snapshot with newer data. So reads of a grandparent
 //!   check the headers again after a deadline.
+//!
+//! The source of a live migration takes the place of its target's parent, and may be an image as it is now. It counts as changed once the
+//! target does not need it any more.
 
 use std::ffi::CString;
 use std::fmt::Display;
@@ -16,13 +19,17 @@ use std::iter;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use super::migration::MigrationTarget;
 use super::revalidation::Revalidation;
 use crate::backend::rados::{Cluster, PoolHandle};
 use crate::driver::rbd::cluster::header::Header;
+use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::cluster::lookup::Lookup;
-use crate::driver::rbd::data::{ChainCrypto, Crypto, DataObjects};
+use crate::driver::rbd::data::{ChainCrypto, DataObjects};
 use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::calls::NO_SNAPSHOT;
 use crate::driver::rbd::format::header::{Snapshot, State};
+use crate::driver::rbd::format::migration::Source;
 use crate::driver::rbd::format::object_map::{ObjectMap, State as ObjectState};
 use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::format::striping::check_size;
@@ -38,15 +45,38 @@ const MAX_PARENTS: usize = 256;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ParentLink {
     pub(crate) spec: ParentSpec,
-    /// How many bytes of the image, from its beginning, show the parent; above 0.
+    /// How many bytes of the image, from its beginning, show the parent; above 0 unless that is the source of a migration.
     pub(crate) overlap: i64,
+    /// The record of the migration, if the parent is its source.
+    pub(crate) migration: Option<Arc<Source>>,
 }
 
 impl ParentLink {
-    /// The link of an image or of a snapshot; `None` if it shows no parent.
+    /// The link of a clone, or of one of its snapshots; `None` if it shows no parent.
     pub(crate) fn new(spec: Option<&ParentSpec>, overlap: Option<u64>) -> Option<Self> {
         let overlap = i64::try_from(overlap?).unwrap_or(i64::MAX);
-        spec.filter(|_| overlap > 0).map(|spec| Self { spec: spec.clone(), overlap })
+        spec.filter(|_| overlap > 0).map(|spec| Self { spec: spec.clone(), overlap, migration: None })
+    }
+
+    /// The link of any image, or of one of its snapshots; `None` if it shows no parent.
+    pub(crate) fn of(header: &State, snapshot: Option<&Snapshot>) -> Option<Self> {
+        let Some(source) = header.migration_source() else {
+            let overlap = snapshot.map_or(header.parent_overlap, |snapshot| snapshot.parent_overlap);
+            return Self::new(header.parent.as_ref(), overlap);
+        };
+        let original = snapshot.and_then(|snapshot| source.original_of(snapshot.info.id));
+        let size = snapshot.map_or(header.size.unsigned_abs(), |snapshot| snapshot.info.size);
+        Some(Self::to_source(
+            source,
+            original,
+            if original.is_some() { size } else { size.min(source.overlap) },
+        ))
+    }
+
+    /// The link to the source of a migration at one of its snapshots; without an id, as it is now.
+    pub(crate) fn to_source(source: &Arc<Source>, snapshot: Option<u64>, overlap: u64) -> Self {
+        let overlap = i64::try_from(overlap).unwrap_or(i64::MAX);
+        Self { spec: source.spec(snapshot), overlap, migration: Some(Arc::clone(source)) }
     }
 
     /// The overlap of `child`, cut at the end of its parent.
@@ -55,7 +85,7 @@ impl ParentLink {
     }
 }
 
-/// One snapshot in the chain.
+/// One snapshot in the chain, or the source of a migration.
 #[derive(Debug)]
 pub(crate) struct Parent {
     header: Header,
@@ -64,6 +94,10 @@ pub(crate) struct Parent {
     size: i64,
     /// The link to the next parent. In the last parent it names a snapshot that is gone.
     link: Option<ParentLink>,
+    /// See [`ChainCrypto::of`].
+    generation: usize,
+    /// The child, if this is the source of its migration.
+    target: Option<MigrationTarget>,
     /// Whether the header counted clones of the snapshot at the open.
     had_clones: bool,
     /// Whether `objects` is the snapshot's object map.
@@ -84,7 +118,7 @@ pub(crate) struct Parents {
 }
 
 impl Parents {
-    /// Opens the chain that begins with `first`. Blocks on the network.
+    /// Opens the chain that begins with `first`, for the image with `header` and `data`. Blocks on the network.
     ///
     /// The chain ends at a snapshot that is gone, and may be empty. A flatten first detaches an image from its parent, which may remove the
     /// parent's snapshot and take minutes; only then it changes the image's header. No snapshot is removed while it has a clone, so an image that
@@ -94,11 +128,12 @@ impl Parents {
     /// [`Error::Parent`] for the first parent that can't be used; `ELOOP`.
     pub(crate) async fn open(
         rq: &Request,
-        cluster: &Arc<Cluster>,
+        header: &Header,
+        data: &DataObjects,
         first: &ParentLink,
         crypto: &ChainCrypto,
     ) -> Result<Self, Error> {
-        let revalidation = Revalidation::new(Instant::now());
+        let (cluster, revalidation) = (header.pool.cluster(), Revalidation::new(Instant::now()));
         let (mut chain, mut gone): (Vec<Parent>, Option<ParentSpec>) = (Vec::new(), None);
         loop {
             let next = chain.last().map_or(Some(first), |child| child.link.as_ref());
@@ -106,13 +141,14 @@ impl Parents {
             if chain.len() >= MAX_PARENTS {
                 return Err(Errno::from_code(libc::ELOOP).into());
             }
-            let opened = match crypto.of(&link.spec) {
-                Ok(crypto) => Parent::open(rq, cluster, &link.spec, crypto).await,
-                Err(errno) => Err(errno.into()),
-            };
-            match opened {
+            let child = chain
+                .last()
+                .map_or((header, data, 0), |child| (&child.header, &child.data, child.generation));
+            match Parent::open(rq, child, &link, crypto).await {
                 Ok(parent) => chain.push(parent),
-                Err(Error::NoSnapshot { .. }) => {
+                // The child is opened again, now without a source. The caller does so for the image itself.
+                Err(Error::ParentMoved) => drop(chain.pop().ok_or(Errno::ENOENT)?),
+                Err(Error::NoSnapshot { .. }) if link.migration.is_none() => {
                     gone = Some(link.spec);
                     // The child is opened again, as its object map may be from before its flatten.
                     chain.pop();
@@ -133,16 +169,21 @@ impl Parents {
         &self.spec
     }
 
-    /// All parents, as their children name them.
-    pub(crate) fn specs(&self) -> impl Iterator<Item = &ParentSpec> {
-        let children = self.chain.iter().take(self.chain.len().saturating_sub(1));
-        iter::once(&self.spec).chain(children.filter_map(|child| Some(&child.link.as_ref()?.spec)))
+    /// The parents that are no source of a migration: the depth of each, and how its child names it.
+    pub(crate) fn clone_parents(&self) -> impl Iterator<Item = (usize, &ParentSpec)> {
+        let specs = iter::once(&self.spec)
+            .chain(self.chain.iter().filter_map(|child| Some(&child.link.as_ref()?.spec)));
+        (1..)
+            .zip(specs)
+            .zip(&self.chain)
+            .filter(|(_, parent)| parent.target.is_none())
+            .map(|(found, _)| found)
     }
 
     /// Gives the parents their ciphers.
     pub(crate) fn set_crypto(&mut self, crypto: &ChainCrypto) {
-        for (parent, (_, crypto)) in self.chain.iter_mut().zip(&crypto.parents) {
-            parent.data.crypto.clone_from(crypto);
+        for parent in &mut self.chain {
+            parent.data.crypto = crypto.of(parent.generation).unwrap_or_default();
         }
     }
 
@@ -171,7 +212,7 @@ impl Parents {
     ///
     /// # Errors
     /// [`Error::ParentMoved`] if they aren't; the cluster's.
-    pub(super) async fn revalidate(&self, rq: &Request) -> Result<(), Error> {
+    pub(crate) async fn revalidate(&self, rq: &Request) -> Result<(), Error> {
         self.check_not_outdated()?;
         self.revalidation.check(async || self.compare_headers(rq).await).await?;
         self.check_not_outdated()
@@ -204,64 +245,116 @@ impl Parents {
 }
 
 impl Parent {
+    /// Opens the parent that `link` names. `child` is the header, the objects and the generation of the image with that link.
+    ///
+    /// # Errors
+    /// [`Error::ParentMoved`] for a source that its target does not need any more; why the parent can't be used.
     async fn open(
         rq: &Request,
-        cluster: &Arc<Cluster>,
-        spec: &ParentSpec,
-        crypto: Option<Arc<Crypto>>,
+        (header, data, generation): (&Header, &DataObjects, usize),
+        link: &ParentLink,
+        crypto: &ChainCrypto,
     ) -> Result<Self, Error> {
-        let header = Header::of_parent(cluster, spec)?;
-        let namespace = header.pool.namespace();
+        let cluster = header.pool.cluster();
+        let Some(source) = &link.migration else {
+            let generation = generation.saturating_add(1);
+            return Self::read(rq, Header::of_parent(cluster, &link.spec)?, link, generation, crypto).await;
+        };
+        let target = MigrationTarget::new(header, data, source)?;
+        let opened =
+            async { Self::read(rq, Header::of_source(cluster, source)?, link, generation, crypto).await };
+        let opened = opened.await;
+        // The object map of a source that is being removed says that its objects are holes.
+        if !target.needs_source(rq).await? {
+            return Err(Error::ParentMoved);
+        }
+        Ok(Self { target: Some(target), ..opened? })
+    }
+
+    /// Reads the header and the object map of a parent. Its snapshot may be in the trash.
+    async fn read(
+        rq: &Request,
+        header: Header,
+        link: &ParentLink,
+        generation: usize,
+        crypto: &ChainCrypto,
+    ) -> Result<Self, Error> {
+        let (id, namespace) = (link.spec.snapshot, header.pool.namespace());
+        let crypto = crypto.of(generation)?;
         let identity = header.lookup(rq).identity(&header.kind, &header.object).await?;
         let data_pool = match identity.data_pool {
-            Some(id) => PoolHandle::open_by_id(cluster, id)?.in_namespace(namespace)?,
+            Some(id) => PoolHandle::open_by_id(header.pool.cluster(), id)?.in_namespace(namespace)?,
             None => header.pool.in_namespace(namespace)?,
         };
-        let pool = data_pool.at_snapshot(spec.snapshot)?;
-        let data = DataObjects { identity, pool, snapshot: Some(spec.snapshot), crypto };
-        let objects = RwLock::default();
-        let mut parent =
-            Self { header, data, size: 0, link: None, had_clones: false, has_map: false, objects };
-        let (state, snapshot) = parent.read_header(rq).await?;
-        refusal::check_open(Access::Read, state.features, state.incompatible)?;
-        parent.size = check_size(snapshot.info.size)?;
-        parent.link = ParentLink::new(state.parent.as_ref(), snapshot.parent_overlap);
-        parent.had_clones = snapshot.info.child_count > 0;
-        let count = parent.data.layout().object_count(snapshot.info.size);
-        let map = snapshot_maps::of_snapshot(&parent.header, rq, &snapshot).await?;
+        let (state, snapshots) = header.state(rq, &identity, true, None).await?;
+        let snapshot = snapshots.iter().find(|snapshot| snapshot.info.id == id);
+        if snapshot.is_none() && id != NO_SNAPSHOT {
+            return Err(Error::NoSnapshot { image: header.text(), snapshot: id.to_string() });
+        }
+        refusal::check_open(Access::Read, &state)?;
+        let size = snapshot.map_or(Ok(state.size), |snapshot| check_size(snapshot.info.size))?;
+        let count = identity.layout.object_count(size.unsigned_abs());
+        let map = match snapshot {
+            Some(snapshot) => snapshot_maps::of_snapshot(&header, rq, snapshot).await?,
+            None => snapshot_maps::of_head(&header, rq, &state).await?,
+        };
         let map = map.filter(|map| map.len() >= count);
-        parent.has_map = map.is_some();
-        parent.objects = RwLock::new(map.unwrap_or_else(|| {
+        let unknown = || {
             let mut unknown = ObjectMap::default();
             // The map stays empty if the image has too many objects; the parent remembers no holes then.
             let _fits = unknown.resize(count, ObjectState::Exists);
             unknown
-        }));
-        Ok(parent)
-    }
-
-    /// Reads the header, and finds the snapshot, which may be in the trash.
-    async fn read_header(&self, rq: &Request) -> Result<(State, Snapshot), Error> {
-        let (state, snapshots) = self.header.state(rq, &self.data.identity, true, None).await?;
-        let found = snapshots.into_iter().find(|snapshot| Some(snapshot.info.id) == self.data.snapshot);
-        let found = found.ok_or_else(|| Error::NoSnapshot {
-            image: self.header.text(),
-            snapshot: self.data.snapshot.unwrap_or(0).to_string(),
-        })?;
-        Ok((state, found))
+        };
+        Ok(Self {
+            header,
+            data: DataObjects {
+                identity,
+                pool: data_pool.at_snapshot(id)?,
+                snapshot: snapshot.and(Some(id)),
+                crypto,
+            },
+            size,
+            link: ParentLink::of(&state, snapshot),
+            generation,
+            target: None,
+            had_clones: snapshot.is_some_and(|snapshot| snapshot.info.child_count > 0),
+            has_map: map.is_some(),
+            objects: RwLock::new(map.unwrap_or_else(unknown)),
+        })
     }
 
     /// Whether the header is as it was at the open. The count of clones matters, too: a flatten of the last clone lowers it and removes a
     /// snapshot in the trash before it changes the clone's header.
     async fn is_unchanged(&self, rq: &Request) -> Result<bool, Error> {
-        let id = self.data.snapshot.unwrap_or(0);
-        match self.header.lookup(rq).parent_and_snapshot(&self.header.object, id).await {
-            Ok((parent, snapshot)) => Ok(ParentLink::new(parent.as_ref(), snapshot.parent_overlap)
-                == self.link
-                && (snapshot.info.child_count > 0 || !self.had_clones)),
+        let (lookup, header) = (self.header.lookup(rq), &self.header.object);
+        let compare = async {
+            if let Some(target) = &self.target {
+                if !target.needs_source(rq).await? {
+                    return Ok(false);
+                }
+            }
+            let ((parent, overlap), has_clones) = match (&self.header.kind, self.data.snapshot) {
+                (Kind::Format1 { .. }, _) => return Ok(true),
+                (_, None) => (lookup.parent(header).await?, false),
+                (_, Some(id)) => {
+                    let (parent, snapshot) = lookup.parent_and_snapshot(header, id).await?;
+                    ((parent, snapshot.parent_overlap), snapshot.info.child_count > 0)
+                }
+            };
+            // The next parent in the chain answers for a link to the source of a migration.
+            let has_link = self.link.as_ref().is_some_and(|link| link.migration.is_some())
+                || ParentLink::new(parent.as_ref(), overlap) == self.link;
+            Ok::<_, Error>(has_link && (has_clones || !self.had_clones))
+        };
+        match compare.await {
             Err(error) if error.errno() == Errno::ENOENT => Ok(false),
-            Err(error) => Err(self.header.check_error(error)),
+            compared => compared.map_err(|error| self.header.check_error(error)),
         }
+    }
+
+    /// The child as the target of a migration, if this is its source.
+    pub(super) fn target(&self) -> Option<&MigrationTarget> {
+        self.target.as_ref()
     }
 
     pub(crate) fn header(&self) -> &Header {
@@ -278,12 +371,12 @@ impl Parent {
     }
 
     /// How many bytes of this parent show the next one.
-    pub(super) fn overlap(&self, next: &Self) -> i64 {
+    pub(crate) fn overlap(&self, next: &Self) -> i64 {
         self.link.as_ref().map_or(0, |link| link.overlap_with(&self.data, next))
     }
 
     /// Whether an object is known not to exist.
-    pub(super) fn is_absent(&self, object: u64) -> bool {
+    pub(crate) fn is_absent(&self, object: u64) -> bool {
         let objects = self.objects.read().unwrap_or_else(PoisonError::into_inner);
         objects.state(object) == Some(ObjectState::Absent)
     }

@@ -111,6 +111,8 @@ pub(super) struct Reader<'a, O> {
     walk: Walk<'a>,
     /// The part that was popped last, and its remaining objects.
     current: Option<(Part, Objects)>,
+    /// Objects of a migration's target whose deep copy may be incomplete.
+    unchecked: Vec<(Part, ObjectRange)>,
     memory: ReadMemory<'a>,
     own: O,
     /// `None` for plain reads from the primary OSD.
@@ -121,7 +123,7 @@ pub(super) struct Reader<'a, O> {
 impl<'a, O: OwnObjects> Reader<'a, O> {
     /// A reader without a range.
     pub(super) fn new(walk: Walk<'a>, memory: ReadMemory<'a>, own: O, context: Option<Context<'a>>) -> Self {
-        Self { walk, current: None, memory, own, context, outcome: Outcome::default() }
+        Self { walk, current: None, unchecked: Vec::new(), memory, own, context, outcome: Outcome::default() }
     }
 
     /// Has the reader list the holes in [`Outcome::holes`], and leave their memory untouched.
@@ -157,7 +159,11 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         loop {
             let mut round = Round::default();
             if !window.fill(|| self.next_uncached(&mut round)) && round.cached.is_empty() {
-                return Ok(());
+                if self.unchecked.is_empty() {
+                    return Ok(());
+                }
+                Box::pin(self.check_copied(rq)).await?;
+                continue;
             }
             let mut buffer =
                 if round.bounced > 0 { Some(buffers.borrow(rq, round.bounced).await?) } else { None };
@@ -184,6 +190,22 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     /// Ends the read.
     pub(super) fn finish(self) -> (Outcome, O) {
         (self.outcome, self.own)
+    }
+
+    /// Has each unchecked object read from the target of its migration if its deep copy is complete, and else from the source.
+    async fn check_copied(&mut self, rq: &Request) -> Result<(), Errno> {
+        let unchecked = std::mem::take(&mut self.unchecked);
+        let check = async |rq: &Request, (part, object): &(Part, ObjectRange)| {
+            self.walk.migration(part.depth).ok_or(Errno::EINVAL)?.check_copied(rq, object.object).await
+        };
+        for ((part, object), is_copied) in unchecked.iter().zip(rq.join_all(unchecked.iter(), check).await) {
+            if is_copied? {
+                pieces(*part, object).for_each(|piece| self.push(piece));
+            } else {
+                self.descend(*part, object);
+            }
+        }
+        Ok(())
     }
 
     /// The next task for the window. The tasks that go through the caches are added to `round`.
@@ -236,7 +258,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
 
     /// The next operation. `bounced` counts the bytes of the bounce buffer that are given out.
     fn next_task(&mut self, bounced: &mut usize) -> Option<Task> {
-        loop {
+        while self.unchecked.len() < WINDOW {
             let Some((part, object)) =
                 self.current.as_mut().and_then(|(part, objects)| Some((*part, objects.next()?)))
             else {
@@ -249,6 +271,15 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
                 Some(parent) if parent.is_absent(object.object) => Existence::Absent,
                 Some(_) => Existence::Possible,
             };
+            if existence != Existence::Absent
+                && self
+                    .walk
+                    .migration(part.depth)
+                    .is_some_and(|target| target.may_be_incomplete(object.object))
+            {
+                self.unchecked.push((part, object));
+                continue;
+            }
             if existence != Existence::Possible {
                 self.descend(part, &object);
             }
@@ -264,6 +295,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
             };
             return Some(Task { part, object, target });
         }
+        None
     }
 
     /// Whether the library can read into the request's memory. The guest must never see encrypted bytes there.
@@ -369,11 +401,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
 
     /// Goes on in the next parent for each piece of a missing object.
     fn descend(&mut self, part: Part, object: &ObjectRange) {
-        let bytes = |length: u64| i64::try_from(length).unwrap_or(i64::MAX);
-        for piece in object.pieces() {
-            let range = part.range.advance(bytes(piece.at)).truncate(bytes(piece.length));
-            self.push_missing(Part { range, at: part.at.saturating_add(as_len(piece.at)), ..part });
-        }
+        pieces(part, object).for_each(|piece| self.push_missing(piece));
     }
 
     fn hole(&mut self, at: usize, length: usize) {
@@ -383,6 +411,15 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
             None => self.memory.copy_in(at, &[], length),
         }
     }
+}
+
+/// The pieces of a part that one of its objects has.
+fn pieces(part: Part, object: &ObjectRange) -> impl Iterator<Item = Part> {
+    let bytes = |length: u64| i64::try_from(length).unwrap_or(i64::MAX);
+    object.pieces().map(move |piece| {
+        let range = part.range.advance(bytes(piece.at)).truncate(bytes(piece.length));
+        Part { range, at: part.at.saturating_add(as_len(piece.at)), ..part }
+    })
 }
 
 /// Reads a range of the image at `depth` as it is stored, for a LUKS header. Takes missing objects for holes without a check.

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use super::migration::MigrationTarget;
 use super::parent::{Parent, ParentLink, Parents};
 use crate::driver::rbd::config::Origin;
 use crate::driver::rbd::data::DataObjects;
@@ -29,6 +30,11 @@ impl Ancestry {
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         self.overlap == other.overlap
             && self.parents.as_ref().map(Arc::as_ptr) == other.parents.as_ref().map(Arc::as_ptr)
+    }
+
+    /// The image as the target of a migration, if its direct parent is the source.
+    pub(crate) fn migration(&self) -> Option<&MigrationTarget> {
+        self.parents.as_ref()?.get(1)?.target()
     }
 
     /// Whether this is the ancestry of `image` if its header has `link`.
@@ -88,6 +94,11 @@ impl<'a> Walk<'a> {
     /// The parent at a depth; `None` for depth 0.
     pub(super) fn parent(&self, depth: usize) -> Option<&'a Parent> {
         self.parents?.get(depth)
+    }
+
+    /// The image at a depth as the target of a migration, if the next parent is its source.
+    pub(super) fn migration(&self, depth: usize) -> Option<&'a MigrationTarget> {
+        self.parent(depth.saturating_add(1))?.target()
     }
 
     pub(super) fn data(&self, depth: usize) -> &'a DataObjects {

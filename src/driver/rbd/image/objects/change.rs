@@ -7,12 +7,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::extents::Extents;
-use super::new_object::NewObject;
+use super::new_object::{self, NewObject};
 use crate::backend::rados::{AllocHint, WriteOp};
 use crate::driver::rbd::data::DataObjects;
-use crate::driver::rbd::format::calls;
 use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::format::striping::ObjectRange;
+use crate::driver::rbd::format::{calls, migration};
 use crate::errno::Errno;
 use crate::iov::Span;
 use crate::range::as_len;
@@ -24,6 +24,8 @@ pub(crate) enum Change<'a> {
     Write(Span<'a>),
     /// Encrypts and writes generations of extents, the oldest first. The extents have offsets of their own.
     Extents(&'a [Arc<Extents>]),
+    /// A step of a deep copy: gives an object that has the stored bytes `old`, or is missing, the bytes `new`.
+    Version { old: &'a [u8], new: &'a [u8] },
     /// Truncates the object if the range reaches its end, and zeroes the range otherwise.
     Discard,
     /// Zeroes the range. Unlike a truncation this never makes an object longer.
@@ -57,6 +59,8 @@ pub(super) enum Condition {
     Exists,
     /// The object has this version: `ERANGE` or `EOVERFLOW`.
     Version(u64),
+    /// The object is missing, or no change with a snapshot context of this `seq` or more has reached it: `ERANGE`.
+    OlderThan(u64),
     /// The object is missing: `EEXIST`. The operation creates it with this content.
     Create(NewObject),
 }
@@ -74,8 +78,8 @@ impl Mutation<'_> {
     /// Which states in the object map allow the operation.
     pub(super) fn allowed_states(&self) -> &'static [State] {
         match self.change {
-            // The map may say that an object exists which doesn't, and a diff is only about content.
-            Some(Change::Remove | Change::Sparsify { .. } | Change::Trim) => {
+            // The map may say that an object exists which doesn't, and a diff is only about content. A version may be a snapshot's alone.
+            Some(Change::Version { .. } | Change::Remove | Change::Sparsify { .. } | Change::Trim) => {
                 &[State::Absent, State::Exists, State::Pending, State::Clean]
             }
             // A copyup alone does not change the content.
@@ -94,6 +98,10 @@ impl Mutation<'_> {
             Condition::None => WriteOp::new()?,
             Condition::Exists => WriteOp::new()?.assert_exists(),
             Condition::Version(version) => WriteOp::new()?.assert_version(version),
+            Condition::OlderThan(seq) => {
+                let call = migration::assert_older_than(seq);
+                WriteOp::new()?.exec(call.class, call.method, &call.input)
+            }
             Condition::Create(content) => content.finish(),
         };
         // After the condition, as a hint creates the object.
@@ -108,6 +116,7 @@ impl Mutation<'_> {
                     Ok::<_, Errno>(op.write(encrypted.as_deref().unwrap_or(bytes), offset))
                 })?
             }
+            Change::Version { old, new } => new_object::replace(op, old, new),
             Change::Discard if offset.saturating_add(length) == data.layout().object_size() => {
                 op.truncate(offset)
             }

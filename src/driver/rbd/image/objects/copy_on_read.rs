@@ -101,6 +101,10 @@ impl CopyOnRead {
 
     async fn copy(&self, rq: &Request, context: &WriteContext, object: u64) -> Result<(), Error> {
         let (objects, copyup) = (&*self.objects, self.objects.copyup());
+        if context.is_migrating {
+            // A deep copy waits for space. `rbd migration execute` copies the objects in any case.
+            return Ok(());
+        }
         let whole = ObjectRange::of(object, 0, objects.state().layout().object_size());
         // As a discard, this must not wait for a write that waits for space.
         let miss = Miss {

@@ -13,6 +13,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::change::{Change, Condition, Mutation};
+use super::deep_copy::DeepCopy;
 use super::generations::Generations;
 use super::new_object::NewObject;
 use super::sender::Sender;
@@ -52,6 +53,7 @@ pub(crate) struct Copyup {
     state: Arc<ImageState>,
     chain: Arc<Chain>,
     sender: Arc<Sender>,
+    deep_copy: DeepCopy,
     /// The objects that are being copied up.
     locks: RangeLock,
     generations: Generations,
@@ -62,7 +64,29 @@ pub(crate) struct Copyup {
 impl Copyup {
     pub(super) fn new(state: Arc<ImageState>, chain: Arc<Chain>, sender: Arc<Sender>) -> Self {
         let (locks, generations, buffers) = Default::default();
-        Self { state, chain, sender, locks, generations, buffers }
+        let deep_copy = DeepCopy::new(Arc::clone(&state), Arc::clone(&chain), Arc::clone(&sender));
+        Self { state, chain, sender, deep_copy, locks, generations, buffers }
+    }
+
+    pub(crate) fn deep_copy(&self) -> &DeepCopy {
+        &self.deep_copy
+    }
+
+    /// Completes the deep copies of objects side by side. That comes before every change of an object of a migration's target.
+    ///
+    /// # Errors
+    /// The cluster's; a restart.
+    pub(super) async fn deep_copy_all(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        objects: impl Iterator<Item = u64>,
+    ) -> Result<(), Error> {
+        let due = objects.filter(|object| self.deep_copy.is_due(context, *object));
+        join_each(rq, self.concurrency(), due, async |rq, object| {
+            self.deep_copy.complete(rq, context, object).await
+        })
+        .await
     }
 
     /// The number of the newest copyup.
@@ -152,6 +176,7 @@ impl Copyup {
         context: &WriteContext,
         object: u64,
     ) -> Result<(), Error> {
+        self.deep_copy.complete(rq, context, object).await?;
         let generation = self.generation();
         if !self.chain.has_parent_data(object)
             || !context.is_absent(object) && self.state.data().exists(rq, object).await?
@@ -239,7 +264,8 @@ impl Copyup {
     ) -> Result<(), Error> {
         if context.features.contains(Features::OBJECT_MAP) {
             let fast_diff = context.features.contains(Features::FAST_DIFF);
-            let snapshots = self.snapshots_with_parent_data(object);
+            let ids = self.snapshots_with_parent_data(object).into_iter();
+            let snapshots: Vec<_> = ids.enumerate().map(|(index, id)| (id, index == 0)).collect();
             snapshot_maps::before_copyup(self.state.header(), rq, &snapshots, object, fast_diff).await?;
         }
         let plain = &self.state.data().pool;
@@ -321,7 +347,7 @@ impl Copyup {
         let mut buffer = self.buffers.borrow(rq, length).await?;
         let lent = buffer.lend();
         let holes = match lent.span(0, length) {
-            Some(span) => self.chain.read_parents(rq, ancestry, ranges, span).await,
+            Some(span) => self.chain.read_parents(rq, ancestry, ranges, span, false).await,
             None => Err(Errno::EINVAL.into()),
         };
         lent.returned(rq).await;

@@ -59,7 +59,7 @@ impl Discard<'_> {
         let is_removed =
             |range: &ObjectRange| self.is_whole(range) && !self.objects.chain().has_parent_data(range.object);
         self.punch(purpose, || ranges().filter(|range| !is_removed(range))).await?;
-        self.remove(ranges().filter(is_removed).map(|range| range.object), WINDOW).await
+        self.remove(|| ranges().filter(is_removed).map(|range| range.object), WINDOW).await
     }
 
     fn is_whole(self, range: &ObjectRange) -> bool {
@@ -97,17 +97,20 @@ impl Discard<'_> {
         result
     }
 
-    /// Removes objects, which are in ascending order, with at most `concurrency` operations in flight.
+    /// Removes objects, with at most `concurrency` operations in flight. `objects` has to give the same ones at each call, in ascending order.
     ///
     /// # Errors
     /// The cluster's; a restart.
-    pub(crate) async fn remove(
+    pub(crate) async fn remove<O: Iterator<Item = u64>>(
         self,
-        objects: impl Iterator<Item = u64>,
+        objects: impl Fn() -> O,
         concurrency: usize,
     ) -> Result<(), Error> {
         let Self { rq, context, .. } = self;
         let (state, sender) = (self.objects.state(), self.objects.sender());
+        if context.is_migrating {
+            Box::pin(self.objects.copyup().deep_copy_all(rq, context, objects())).await?;
+        }
         let start = |object: &u64| {
             let range = ObjectRange::of(*object, 0, state.layout().object_size());
             let mutation = Mutation { range, condition: Condition::None, change: Some(Change::Remove) };
@@ -125,8 +128,8 @@ impl Discard<'_> {
             Ok(())
         };
         let may_exist = |object: &u64| !context.is_absent(*object);
-        let Some(map) = &context.map else { return remove_all(&mut objects.filter(may_exist)).await };
-        for run in runs(objects.filter(may_exist)) {
+        let Some(map) = &context.map else { return remove_all(&mut objects().filter(may_exist)).await };
+        for run in runs(objects().filter(may_exist)) {
             let remove = async |_| remove_all(&mut run.clone().filter(may_exist)).await;
             map.remove(state.owner(), rq, run.clone(), remove).await?;
         }

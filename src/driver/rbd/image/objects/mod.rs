@@ -11,6 +11,7 @@
 //! - [`CopyOnRead`](copy_on_read::CopyOnRead) copies up what a guest has read.
 //! - [`Objects`] runs the steps of every change: object map, operation, copyup.
 //! - [`Copyup`](copyup::Copyup) gives an object its parent's data.
+//! - [`DeepCopy`](deep_copy::DeepCopy) gives an object of a migration's target the source's data, with all snapshots.
 //! - [`Sender`](sender::Sender) submits an operation. No other code changes a data object.
 
 mod batches;
@@ -18,6 +19,7 @@ mod buffer_pool;
 mod change;
 mod copy_on_read;
 mod copyup;
+mod deep_copy;
 mod discard;
 mod extents;
 mod generations;

@@ -77,6 +77,34 @@ impl NewObject {
     }
 }
 
+/// Adds the steps that turn an object with the bytes `old` into one with the bytes `new`. Blocks that are equal stay shared with snapshots.
+pub(super) fn replace(op: WriteOp, old: &[u8], new: &[u8]) -> WriteOp {
+    let differs = |range: &Range<usize>| {
+        let old = old.get(range.start..range.end.min(old.len())).unwrap_or_default();
+        let (common, rest) =
+            new.get(range.clone()).and_then(|new| new.split_at_checked(old.len())).unwrap_or_default();
+        common != old || !is_zero(rest)
+    };
+    let is_hole = |range: &Range<usize>| is_zero(new.get(range.clone()).unwrap_or_default());
+    let op = runs_of(0..new.len(), |range| differs(range) && is_hole(range))
+        .into_iter()
+        .fold(op.create(), |op, run| op.zero(as_u64(run.start), as_u64(run.len())));
+    let written = runs_of(0..new.len(), |range| differs(range) && !is_hole(range));
+    written.into_iter().rev().fold(op, |op, run| write(op, new, run, 0)).truncate(as_u64(new.len()))
+}
+
+/// The bytes without the blocks of zeroes at their end.
+pub(super) fn trim_zeroes(bytes: &[u8]) -> &[u8] {
+    let blocks =
+        bytes.chunks(BLOCK).rposition(|block| !is_zero(block)).map_or(0, |last| last.saturating_add(1));
+    bytes.get(..blocks.saturating_mul(BLOCK)).unwrap_or(bytes)
+}
+
+/// Whether a block, or a part of one, is zeroes.
+fn is_zero(block: &[u8]) -> bool {
+    ZEROES.get(..block.len()) == Some(block)
+}
+
 /// Writes a range of `bytes`, which begin at `start` in the object, in aligned pieces, the last one first.
 fn write(op: WriteOp, bytes: &[u8], range: Range<usize>, start: usize) -> WriteOp {
     const PIECE: usize = 1 << 20;
@@ -93,12 +121,17 @@ fn write(op: WriteOp, bytes: &[u8], range: Range<usize>, start: usize) -> WriteO
 
 /// The runs of blocks that are not zeroes, within a range.
 fn runs(bytes: &[u8], range: Range<usize>) -> Vec<Range<usize>> {
+    runs_of(range, |block| !is_zero(bytes.get(block.clone()).unwrap_or_default()))
+}
+
+/// The runs of the blocks within a range that `is_wanted` accepts.
+fn runs_of(range: Range<usize>, is_wanted: impl Fn(&Range<usize>) -> bool) -> Vec<Range<usize>> {
     let mut runs: Vec<Range<usize>> = Vec::new();
     for block in range.start / BLOCK..range.end.div_ceil(BLOCK) {
         let block = block.saturating_mul(BLOCK);
         let (start, end) = (block.max(range.start), block.saturating_add(BLOCK).min(range.end));
         match runs.last_mut() {
-            _ if ZEROES.get(..end.saturating_sub(start)) == bytes.get(start..end) => {}
+            _ if !is_wanted(&(start..end)) => {}
             Some(last) if last.end == start => last.end = end,
             _ => runs.push(start..end),
         }

@@ -121,6 +121,10 @@ impl Objects {
         ranges: impl Fn() -> R,
         change: impl Fn(&ObjectRange, usize) -> Result<Change<'a>, Errno>,
     ) -> Result<(), Error> {
+        // Rare branches are on the heap, which keeps the future of a write small.
+        if context.is_migrating {
+            Box::pin(self.copyup.deep_copy_all(rq, context, ranges().map(|range| range.object))).await?;
+        }
         // A wrong guess reads a parent's object for nothing, so only a write of one object guesses. With a map there is no need to.
         let may_guess = || {
             options.when_missing == WhenMissing::Create && context.map.is_none() && ranges().nth(1).is_none()
@@ -129,7 +133,6 @@ impl Objects {
         let needs_update = |range: &ObjectRange| {
             context.needs_pre_update(range.object) && matches!(step(range), Step::Send { .. })
         };
-        // Rare branches are on the heap, which keeps the future of a write small.
         if ranges().any(|range| needs_update(&range)) {
             Box::pin(self.pre_update(rq, context, ranges().filter(needs_update).map(|range| range.object)))
                 .await?;
@@ -244,12 +247,14 @@ impl Objects {
             && (range.length != self.state.layout().object_size() || context.has_snapshots())
     }
 
-    /// Whether an object has parent data, and is not known to exist. Only a hint: a change needs its guard in any case.
+    /// Whether an object needs a deep copy, or has parent data and is not known to exist. The second is only a hint: a change needs its guard
+    /// in any case.
     pub(crate) fn may_need_copyup(&self, context: &WriteContext, object: u64) -> bool {
-        self.chain.has_parent_data(object)
-            && context
-                .valid_map()
-                .map_or_else(|| !self.chain.has_existed(object), |map| map.is_absent(object))
+        self.copyup.deep_copy().is_due(context, object)
+            || self.chain.has_parent_data(object)
+                && context
+                    .valid_map()
+                    .map_or_else(|| !self.chain.has_existed(object), |map| map.is_absent(object))
     }
 
     /// Marks objects as existing in the object map, before they are changed. `objects` are in ascending order.
@@ -322,7 +327,7 @@ impl Objects {
     /// change of a missing object ends with `ENOENT`.
     ///
     /// # Errors
-    /// [`Error::Again`] if the object is not in the map; the library's.
+    /// [`Error::Again`] if the object is not in the map, or needs a deep copy; the library's.
     pub(crate) fn change_detached(
         &self,
         context: &WriteContext,
@@ -330,6 +335,9 @@ impl Objects {
         change: Change<'_>,
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Result<(), Error> {
+        if self.copyup.deep_copy().is_due(context, range.object) {
+            return Err(Error::Again);
+        }
         let is_guarded = self.is_guarded(context, &range);
         let condition = if is_guarded { Condition::Exists } else { Condition::None };
         self.sender.start_detached(context, Mutation { range, condition, change: Some(change) }, ended)?;

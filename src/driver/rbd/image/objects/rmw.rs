@@ -82,6 +82,7 @@ async fn unchanged(
     context: &WriteContext,
     object: u64,
 ) -> Result<Condition, Error> {
+    objects.copyup().deep_copy().complete(rq, context, object).await?;
     let mut stat = objects.state().data().stat(rq, object);
     match (&mut stat).await.and_then(Errno::check) {
         Ok(_) => Ok(Condition::Version(stat.version())),

@@ -28,6 +28,7 @@ pub(crate) async fn sparsify(discard: Discard<'_>, object: u64, block: u64) -> R
     if context.is_absent(object) {
         return Ok(());
     }
+    objects.copyup().deep_copy().complete(rq, context, object).await?;
     let remove_empty = !objects.chain().has_parent_data(object);
     let range = ObjectRange::of(object, 0, objects.state().layout().object_size());
     let mutation = Mutation {

@@ -39,11 +39,7 @@ pub(super) async fn run(task: Task<'_>) -> Result<Option<ParentSpec>, Error> {
 
 async fn detach(task: Task<'_>, context: &WriteContext) -> Result<Option<ParentSpec>, Error> {
     let (rq, header) = (task.rq, task.state.header());
-    if let Some(mut luks) = own_luks_header(task).await? {
-        // Without a parent librbd only accepts the magic of LUKS. With a parent it accepts both, so this step comes first.
-        restore_magic(&mut luks);
-        task.objects.write_raw(rq, context, 0, &luks).await?;
-    }
+    restore_luks_magic(task, context).await?;
     let is_last_link = context.features.contains(Features::DEEP_FLATTEN)
         || task.state.snapshots().iter().all(|snapshot| snapshot.parent_overlap.is_none());
     let orphan = if is_last_link { detach_child(rq, header, context).await? } else { None };
@@ -51,8 +47,15 @@ async fn detach(task: Task<'_>, context: &WriteContext) -> Result<Option<ParentS
     Ok(orphan)
 }
 
+/// Gives a clone with a key of its own the magic of LUKS, before the clone loses its parent. Without a parent librbd accepts no other magic.
+pub(super) async fn restore_luks_magic(task: Task<'_>, context: &WriteContext) -> Result<(), Error> {
+    let Some(mut luks) = own_luks_header(task).await? else { return Ok(()) };
+    restore_magic(&mut luks);
+    task.objects.write_raw(task.rq, context, 0, &luks).await
+}
+
 /// The LUKS header of a clone that has a key of its own, without the key slots.
-async fn own_luks_header(task: Task<'_>) -> Result<Option<Vec<u8>>, Errno> {
+pub(super) async fn own_luks_header(task: Task<'_>) -> Result<Option<Vec<u8>>, Errno> {
     let read =
         async |length| read_start(task.rq, task.chain.ancestry().walk(task.state.data()), 0, length).await;
     let start = read(START_SIZE).await?;

@@ -10,6 +10,7 @@ mod detach;
 mod disk_usage;
 mod features;
 mod flatten;
+mod migrate;
 mod mirror;
 mod rebuild;
 mod rename;
@@ -101,7 +102,7 @@ fn queue_of(operation: &Operation) -> Option<Queue> {
         | Operation::SnapCreate(..)
         | Operation::Rollback(_)
         | Operation::UpdateFeatures { .. } => Some(Queue::Size),
-        Operation::Flatten => Some(Queue::Flatten),
+        Operation::Flatten | Operation::Migrate => Some(Queue::Flatten),
         Operation::RebuildObjectMap => Some(Queue::Rebuild),
         Operation::Sparsify(_) => Some(Queue::Sparsify),
         Operation::SnapRemove(_)
@@ -142,6 +143,7 @@ async fn run(task: Task<'_>, operation: &Operation) -> Result<Option<ParentSpec>
             }
         }
         Operation::Rollback(name) => rollback::run(task, &mut *task.exclusive().await?, name).await?,
+        Operation::Migrate => migrate::run(task).await?,
         Operation::RebuildObjectMap => rebuild::run(task).await?,
         Operation::Sparsify(block) => {
             if !block.is_power_of_two()

@@ -81,7 +81,7 @@ pub(super) async fn set_raw_size(task: Task<'_>, context: &WriteContext, size: u
             }
             shrink.lower_overlap(task).await?;
             task.discard(context)
-                .remove(shrink.objects.clone().filter(|object| shrink.is_gone(task, *object)), WINDOW)
+                .remove(|| shrink.objects.clone().filter(|object| shrink.is_gone(task, *object)), WINDOW)
                 .await?;
         }
         commit(task, context, size).await
@@ -109,11 +109,13 @@ async fn shrink_beside_guest(task: Task<'_>, shrink: Shrink) -> Result<(), Error
     let mut rest = shrink.objects.clone();
     while !rest.is_empty() {
         let guard = task.shared().await?;
+        // An object that a migration's target lacks may still have versions for the snapshots.
+        let may_exist = |object: &u64| guard.is_migrating || !guard.is_absent(*object);
         let end = rest.end.min(rest.start.saturating_add(OBJECTS_PER_GUARD));
         let mut some = rest.start..end;
-        let gone = some.by_ref().filter(|object| shrink.is_gone(task, *object) && !guard.is_absent(*object));
+        let gone = some.by_ref().filter(|object| shrink.is_gone(task, *object) && may_exist(object));
         let gone: Vec<u64> = gone.take(task.concurrency().saturating_mul(WINDOWS_PER_GUARD)).collect();
-        task.discard(&guard).remove(gone.into_iter(), task.concurrency()).await?;
+        task.discard(&guard).remove(|| gone.iter().copied(), task.concurrency()).await?;
         drop(guard);
         rest.start = some.start;
         task.notify_progress(&shrink.objects, rest.start).await;
@@ -141,6 +143,11 @@ async fn commit(task: Task<'_>, context: &WriteContext, size: u64) -> Result<(),
         state.header().change(rq, op).await?;
         state.set_size(new);
         task.chain.limit_overlap(new);
+    }
+    if new > old && context.is_migrating {
+        // DIVERGES: what a shrink has cut off a migration's target reads as zeroes when the image grows again.
+        let shown = task.chain.restore_migration_overlap(new);
+        task.discard(context).zero(|| state.layout().objects(shown)).await?;
     }
     // Also if an earlier attempt has set the size: the kernel's client refuses a map that is too long.
     let Some(map) = &context.map else { return Ok(()) };

@@ -16,10 +16,12 @@ use crate::driver::rbd::format::operation::SnapshotName;
 use crate::driver::rbd::image::chain::{read_start, Ancestry, ParentLink, Parents};
 use crate::driver::rbd::image::state::{WhenFull, WriteContext};
 use crate::driver::rbd::owner::snapshot_maps;
+use crate::driver::rbd::refusal::FeatureError;
 use crate::errno::Errno;
 use crate::host::run_parallel;
 
 /// Gives the image the size and the objects of the snapshot with that name.
+// DIVERGES: the target of a migration is not rolled back before the migration is executed.
 // DIVERGES: going to a snapshot asks for the lock; the C driver fails while another client has it.
 pub(super) async fn run(
     task: Task<'_>,
@@ -28,6 +30,10 @@ pub(super) async fn run(
 ) -> Result<(), Error> {
     let Task { rq, state, .. } = task;
     let snapshot = snapshot::find(state, name).ok_or(Errno::ENOENT)?;
+    if context.is_migrating {
+        // An object that the rollback removes would show the source as it is now.
+        return Err(FeatureError::MigrationNotExecuted.into());
+    }
     let (id, overlap) = (snapshot.info.id, snapshot.parent_overlap.unwrap_or(0));
     let ancestry = open_parents(task, context, &snapshot).await?;
     check_encryption(task, &snapshot, &ancestry).await?;
@@ -62,7 +68,7 @@ async fn open_parents(
         |link: &ParentLink| state.data().crypto.is_some() || link.overlap.unsigned_abs() > chain.overlap();
     let link = ParentLink::new(context.parent.as_ref(), snapshot.parent_overlap);
     let Some(link) = link.filter(is_read) else { return Ok(Ancestry::default()) };
-    let parents = Parents::open(rq, state.header().pool.cluster(), &link, chain.crypto()).await?;
+    let parents = Parents::open(rq, state.header(), state.data(), &link, chain.crypto()).await?;
     if !parents.is_empty() {
         return Ok(Ancestry::new(state.data(), &link, Arc::new(parents)));
     }

@@ -35,6 +35,8 @@ pub(crate) struct WriteContext {
     pub(crate) parent: Option<ParentSpec>,
     /// Whether the image itself has that parent, and not only its snapshots.
     pub(crate) is_attached: bool,
+    /// Whether the image is the target of a migration, and still needs its source.
+    pub(crate) is_migrating: bool,
     /// The object map, while this client owns the exclusive lock.
     pub(crate) map: Option<LockedMap>,
 }
@@ -55,6 +57,7 @@ impl WriteContext {
             flags: header.flags,
             parent: header.parent.clone(),
             is_attached: header.parent_overlap.is_some(),
+            is_migrating: header.migration_source().is_some(),
             map: None,
         })
     }
@@ -75,6 +78,7 @@ impl WriteContext {
         }
         (self.features, self.op_features, self.flags) = (header.features, op_features, header.flags);
         (self.parent, self.is_attached) = (header.parent.clone(), header.parent_overlap.is_some());
+        self.is_migrating = header.migration_source().is_some();
         if !header.features.contains(Features::EXCLUSIVE_LOCK) {
             self.map = None;
         }

@@ -29,7 +29,12 @@ const LOG_PERIOD: Duration = Duration::from_secs(60);
 /// Begins to serve a request, and returns the result for its acknowledgement. Does not block.
 pub(super) fn accept(image: Arc<Image>, id: RequestId, operation: Operation) -> Result<(), Errno> {
     let needs_key = image.state.data().crypto.is_some()
-        && matches!(operation, Operation::Flatten | Operation::Resize { .. });
+        && match operation {
+            Operation::Flatten | Operation::Resize { .. } => true,
+            // Source and target have one key, but a parent may have another one.
+            Operation::Migrate => !image.crypto().parents.is_empty(),
+            _ => false,
+        };
     let mut ticket = match image.state.owner().requests.admit(id, needs_key) {
         Admission::Serve(ticket) => ticket,
         Admission::Answer(result) => return result,

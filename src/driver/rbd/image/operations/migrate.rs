@@ -1,0 +1,34 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Executing a live migration beside the guest. The requester records the progress and the result in the headers. Source: RBD format
+//! document, section 22.1.
+
+use super::flatten::{own_luks_header, restore_luks_magic};
+use super::task::Task;
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::image::state::WriteContext;
+use crate::errno::Errno;
+
+/// Completes the deep copy of every object that the source has in any version.
+pub(super) async fn run(task: Task<'_>) -> Result<(), Error> {
+    let Task { state, chain, .. } = task;
+    drop(task.exclusive().await?);
+    let ancestry = chain.ancestry();
+    let (parents, target) = ancestry.parents.as_ref().zip(ancestry.migration()).ok_or(Errno::EINVAL)?;
+    let (record, has_key) = (target.source(), state.data().crypto.is_some());
+    let has_other_layout = parents.get(1).is_some_and(|source| source.data().layout() != state.layout());
+    let copies_parent = parents.get(2).is_some() && (record.flatten || has_other_layout);
+    if copies_parent && !has_key && own_luks_header(task).await?.is_some() {
+        return Err(Error::FlattenWithoutKey);
+    }
+    let copy = async |task: Task<'_>, context: &WriteContext, object| {
+        task.objects.copyup().deep_copy().complete(task.rq, context, object).await
+    };
+    let size = task.objects.copyup().deep_copy().largest_size(task.rq, record).await?;
+    task.for_each_object(0..state.layout().object_count(size), copy).await?;
+    if record.flatten && has_key {
+        restore_luks_magic(task, &*task.exclusive().await?).await?;
+    }
+    Ok(())
+}
