@@ -277,6 +277,14 @@ impl Span<'_> {
         Some(bytes)
     }
 
+    /// Fills `target` with the bytes from `at` on, as far as the span has them.
+    pub fn copy_to(&self, at: usize, target: &mut [u8]) {
+        let Some(part) = self.part(at, target.len().min(self.length.saturating_sub(at))) else { return };
+        // SAFETY: source and target have `part.length` bytes, and a span is never a Rust slice. The guest may race with us, as with any
+        // device.
+        unsafe { target.as_mut_ptr().copy_from_nonoverlapping(part.start, part.length) }
+    }
+
     /// Whether all bytes are zeroes now.
     #[must_use]
     pub fn is_zero(&self) -> bool {

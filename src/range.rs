@@ -43,6 +43,13 @@ impl ByteRange {
         Self { offset, bytes: end.max(offset).saturating_sub(offset) }
     }
 
+    /// The smallest range that contains all `ranges`; empty without any.
+    #[must_use]
+    pub fn hull(ranges: impl Iterator<Item = Self>) -> Self {
+        let join = |a: Self, b: Self| Self::between(a.offset.min(b.offset), a.end().max(b.end()));
+        ranges.reduce(join).unwrap_or(Self::EMPTY)
+    }
+
     /// First byte.
     #[must_use]
     pub fn offset(self) -> i64 {

@@ -34,7 +34,7 @@ packages() {
     echo qemu-system-x86 busybox-static kmod
     echo qemu-utils qemu-block-extra
     echo glusterfs-server glusterfs-client libglusterfs-dev
-    echo ceph-mon ceph-osd ceph-mgr ceph-common ceph-immutable-object-cache librados-dev libradospp-dev python3-rados python3-rbd rbd-nbd
+    echo ceph-mon ceph-osd ceph-mgr ceph-common ceph-immutable-object-cache librados-dev libradospp-dev python3-rados python3-rbd rbd-mirror rbd-nbd
     echo libcryptsetup-dev libssl-dev
     echo gcc g++ make pkg-config meson ninja-build libclang-dev libglib2.0-dev zlib1g-dev dpkg-dev patch flex bison
     case $1 in

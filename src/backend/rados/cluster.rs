@@ -14,8 +14,8 @@ use super::queue::SubmitQueue;
 use crate::errno::Errno;
 use crate::sys::rados::{
     rados_blocklist_add, rados_conf_get, rados_conf_parse_argv, rados_conf_read_file, rados_conf_set,
-    rados_connect, rados_create, rados_get_instance_id, rados_get_min_compatible_osd, rados_shutdown,
-    rados_t, rados_wait_for_latest_osdmap,
+    rados_connect, rados_create, rados_get_instance_id, rados_get_min_compatible_osd, rados_pool_list,
+    rados_shutdown, rados_t, rados_wait_for_latest_osdmap,
 };
 
 /// The settings that make the library block the submitting thread; 0 means no limit. The library reads them once, when it connects.
@@ -194,6 +194,26 @@ impl Cluster {
         // SAFETY: as above.
         let ret = unsafe { rados_wait_for_latest_osdmap(self.raw.as_ptr()) };
         Errno::check(ret.into()).map(drop)
+    }
+
+    /// The names of all pools, by the newest OSD map. Blocks on a monitor.
+    ///
+    /// # Errors
+    /// The monitor's.
+    pub fn pool_names(&self) -> Result<Vec<CString>, Errno> {
+        // SAFETY: the cluster is valid (type invariant).
+        Errno::check(unsafe { rados_wait_for_latest_osdmap(self.raw.as_ptr()) }.into())?;
+        let mut names = vec![0_u8; 1024];
+        loop {
+            // SAFETY: as above; the library writes at most `names.len()` bytes.
+            let ret = unsafe { rados_pool_list(self.raw.as_ptr(), names.as_mut_ptr().cast(), names.len()) };
+            let needed = usize::try_from(Errno::check(ret.into())?).map_err(|_| Errno::EIO)?;
+            if needed <= names.len() {
+                let names = names.split(|byte| *byte == 0).take_while(|name| !name.is_empty());
+                return Ok(names.filter_map(|name| CString::new(name).ok()).collect());
+            }
+            names = vec![0; needed];
+        }
     }
 
     /// The raw handle, for the other modules of this wrapper.

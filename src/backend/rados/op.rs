@@ -19,7 +19,7 @@ use crate::sys::rados::{
     rados_aio_read_op_operate, rados_aio_write_op_operate, rados_buffer_free,
     rados_checksum_type_t_LIBRADOS_CHECKSUM_TYPE_XXHASH64, rados_create_read_op, rados_create_write_op,
     rados_read_op_assert_exists, rados_read_op_checksum, rados_read_op_exec, rados_read_op_read,
-    rados_release_read_op, rados_release_write_op, rados_write_op_assert_exists,
+    rados_release_read_op, rados_release_write_op, rados_write_op_append, rados_write_op_assert_exists,
     rados_write_op_assert_version, rados_write_op_create, rados_write_op_exec, rados_write_op_remove,
     rados_write_op_set_alloc_hint2, rados_write_op_truncate, rados_write_op_write, rados_write_op_write_full,
     rados_write_op_zero, LIBRADOS_ALLOC_HINT_FLAG_COMPRESSIBLE, LIBRADOS_ALLOC_HINT_FLAG_INCOMPRESSIBLE,
@@ -379,6 +379,14 @@ impl WriteOp {
     pub fn write(self, bytes: &[u8], offset: u64) -> Self {
         // SAFETY: the operation is ours, and the library copies the bytes.
         unsafe { rados_write_op_write(self.0.as_ptr(), bytes.as_ptr().cast(), bytes.len(), offset) }
+        self
+    }
+
+    /// Appends a copy of `bytes` to the object, which is created if it is missing.
+    #[must_use]
+    pub fn append(self, bytes: &[u8]) -> Self {
+        // SAFETY: the operation is ours, and the library copies the bytes.
+        unsafe { rados_write_op_append(self.0.as_ptr(), bytes.as_ptr().cast(), bytes.len()) }
         self
     }
 

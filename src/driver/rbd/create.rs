@@ -16,16 +16,19 @@ use super::config::value;
 use super::create_options::CreateOptions;
 use super::defaults::Defaults;
 use super::encryption::EncryptionError;
-use super::error::{ignore, is_refusal, Error};
+use super::error::{ignore, is_refusal, unless_gone, Error};
 use super::format::calls::{self, Call};
 use super::format::directory::{self, Directory1};
 use super::format::features::Features;
 use super::format::format1;
 use super::format::header::NewHeader;
+use super::format::journal::header::{Layout as JournalLayout, ORDERS};
+use super::format::mirror;
 use super::format::names::{self, ImageId};
 use super::format::object_map;
 use super::format::replies;
 use super::format::striping::{check_size, Layout, DEFAULT_ORDER};
+use super::journal;
 use super::new_encryption::NewEncryption;
 use super::open::enter_namespace;
 use super::options::Options;
@@ -36,6 +39,8 @@ use crate::host::{spawn_blocking, Request};
 
 /// How often the directory of format 1 images is read again because another client has changed it.
 const MAX_TRIES: u32 = 100;
+/// How long `rbd-mirror` has to acknowledge a new image, in milliseconds.
+const NOTIFY_TIMEOUT: u64 = 5000;
 
 /// Creates an image. Never replaces an existing image, and leaves nothing behind on failure.
 ///
@@ -128,7 +133,8 @@ async fn create_in(
         }
         return creator.create1(order, options.size).await;
     }
-    let data = data_pool(rq, cluster, &defaults, &options.location.pool).await?;
+    let data =
+        other_pool(rq, cluster, defaults.text(c"rbd_default_data_pool"), &options.location.pool).await?;
     let data = data.as_ref();
     let unit = defaults.number(c"rbd_default_stripe_unit", value::size).unwrap_or(0);
     let count = defaults.number(c"rbd_default_stripe_count", value::uint).unwrap_or(0);
@@ -137,6 +143,19 @@ async fn create_in(
         None => Features::DEFAULT,
     };
     let layout = Layout::for_create(order, unit, count)?;
+    let mut journal = None;
+    if features.contains(Features::JOURNALING) {
+        let order = defaults.number(c"rbd_journal_order", value::uint).filter(|order| ORDERS.contains(order));
+        let splay_width = defaults.number(c"rbd_journal_splay_width", value::positive);
+        let (order, splay_width) = order.zip(splay_width).ok_or_else(|| {
+            creator.failed(
+                "rbd_journal_order has to be from 12 to 26, and rbd_journal_splay_width from 1 to 255",
+            )(Errno::from_code(libc::EDOM))
+        })?;
+        let pool =
+            other_pool(rq, cluster, defaults.text(c"rbd_journal_pool"), &options.location.pool).await?;
+        journal = Some(JournalLayout { order, splay_width, pool: pool.map(|pool| pool.id()) });
+    }
     let encryption = match (&options.encryption, passphrase) {
         (Some(_), Some(_)) if features.contains(Features::JOURNALING) => {
             return Err(failed(EncryptionError::Journal));
@@ -162,26 +181,25 @@ async fn create_in(
             .map_err(creator.failed("checking that the pool can hold it"))?;
     }
     let in_namespace = !options.location.namespace.is_empty();
-    let Some(encryption) = encryption else { return creator.create2(&new, in_namespace, 0).await };
+    let Some(encryption) = encryption else { return creator.create2(&new, journal, in_namespace, 0).await };
     // As in every other step, a full pool is an error at once.
     let data = data.unwrap_or(pool).in_namespace(&options.location.namespace)?.also_when_full();
     let names = new.names()?;
     encryption.write(rq, &data, &names).await.map_err(creator.failed("writing its encryption header"))?;
-    let made = creator.create2(&new, in_namespace, encryption.object_count()).await;
+    let made = creator.create2(&new, None, in_namespace, encryption.object_count()).await;
     if made.is_err() {
         encryption.remove(rq, &data, &names).await;
     }
     made
 }
 
-/// The configured data pool, if it differs from the image's pool.
-async fn data_pool(
+/// The pool that a setting names, if it differs from the image's pool.
+async fn other_pool(
     rq: &Request,
     cluster: &Arc<Cluster>,
-    defaults: &Defaults<'_>,
+    name: Option<CString>,
     pool: &CStr,
 ) -> Result<Option<PoolHandle>, Error> {
-    let name = defaults.text(c"rbd_default_data_pool");
     let Some(name) = name.filter(|name| !name.is_empty() && name.as_c_str() != pool) else { return Ok(None) };
     let cluster = Arc::clone(cluster);
     spawn_blocking(rq, move || pool_named(&cluster, &name).map(Some)).await?
@@ -201,7 +219,13 @@ impl Creator<'_> {
     }
 
     /// Creates a format 2 image, of which the first `written` objects are there already.
-    async fn create2(&self, new: &NewHeader, in_namespace: bool, written: u64) -> Result<(), Error> {
+    async fn create2(
+        &self,
+        new: &NewHeader,
+        journal: Option<JournalLayout>,
+        in_namespace: bool,
+        written: u64,
+    ) -> Result<(), Error> {
         let (create, stripes) = new.calls()?;
         let features = new.features.for_create(!new.layout.is_plain(), new.pools.is_some())?;
         let objects = new.layout.object_count(new.size);
@@ -223,6 +247,12 @@ impl Creator<'_> {
                 Err((failed(errno), reached(errno, Made::Nothing, Made::Entry)))
             }
         };
+        let done = match (done, journal) {
+            (Ok(()), Some(layout)) => {
+                self.create_journal(&new.id, layout).await.map_err(|error| (error, Made::Journal))
+            }
+            (done, _) => done,
+        };
         if let Err((error, made)) = done {
             self.undo_create2(&new.id, made).await;
             return Err(error);
@@ -230,9 +260,27 @@ impl Creator<'_> {
         Ok(())
     }
 
+    /// Creates the journal of a new image, and has the image mirrored if its pool mirrors all such images.
+    async fn create_journal(&self, id: &ImageId, layout: JournalLayout) -> Result<(), Error> {
+        let Lookup { rq, pool } = self.lookup;
+        let mode = unless_gone(self.lookup.ask(mirror::DIRECTORY, &[mirror::mode_get()]).await);
+        let mode = mode.map_err(self.failed("asking whether its pool is mirrored"))?;
+        journal::create(self.lookup, id, layout).await.map_err(self.failed("creating its journal"))?;
+        if mode.is_some_and(|mode| mirror::is_pool_mode(mode.last())) {
+            let (call, message) = mirror::enable(id, &random_uuid());
+            self.lookup.call(mirror::DIRECTORY, &call).await.map_err(self.failed("having it mirrored"))?;
+            // An `rbd-mirror` that misses this lists the images again when its watch is back.
+            drop(pool.notify(rq, mirror::DIRECTORY, message, NOTIFY_TIMEOUT).await);
+        }
+        Ok(())
+    }
+
     /// Undoes the creation of a format 2 image up to `made`, in the order in which images are removed. Errors are ignored.
     async fn undo_create2(&self, id: &ImageId, made: Made) {
         let (name, id_bytes) = (self.name.to_bytes(), id.as_str().as_bytes());
+        if made >= Made::Journal {
+            journal::remove_new(self.lookup, id).await;
+        }
         if made >= Made::Header {
             ignore(self.remove(&id.header()).await);
         }
@@ -429,6 +477,8 @@ enum Made {
     Header,
     /// The object map may have been created.
     Map,
+    /// The journal may have been created.
+    Journal,
 }
 
 /// How far the creation may have got when a step fails: a step whose reply was lost may have been applied.
@@ -454,4 +504,10 @@ fn is_race(errno: Errno) -> bool {
 fn random() -> u32 {
     let number = std::collections::hash_map::RandomState::new().build_hasher().finish();
     u32::try_from(number & u64::from(u32::MAX)).unwrap_or(0)
+}
+
+/// A random UUID of version 4, as text.
+fn random_uuid() -> String {
+    let [a, b, c, d] = [(); 4].map(|()| random());
+    format!("{a:08x}-{:04x}-4{:03x}-{:04x}-{:04x}{d:08x}", b >> 16, b & 0xfff, (c >> 18) | 0x8000, c & 0xffff)
 }

@@ -186,6 +186,17 @@ pub enum Error {
     /// Another request has changed what this one relied on, such as an entry of the object map. The request starts again.
     #[error("the image has changed meanwhile")]
     Again,
+    /// The journal has to be replayed first. The request starts again after that.
+    #[error("the journal of the image has to be replayed first")]
+    ReplayDue,
+    /// The journal is damaged.
+    #[error("rbd image '{image}' can't be written, as its journal can't be replayed: {what}. No entry was applied. 'rbd journal reset' or 'rbd feature disable IMAGE journaling' discards the entries; a mirror needs 'rbd mirror image resync' then")]
+    Journal {
+        /// The image.
+        image: String,
+        /// What is damaged.
+        what: String,
+    },
     /// A flatten would copy the parent's data without encrypting it with the clone's key.
     #[error("the clone has an encryption key of its own, and the node was opened without it; run 'rbd flatten' with the passphrase when the image is closed")]
     FlattenWithoutKey,
@@ -200,7 +211,8 @@ impl ToErrno for Error {
             Self::Options(error) => error.errno(),
             Self::Format(error) => error.errno(),
             Self::Feature(error) => error.errno(),
-            Self::Secret(_) | Self::Again => Errno::EIO,
+            Self::Secret(_) | Self::Again | Self::ReplayDue => Errno::EIO,
+            Self::Journal { .. } => Errno::from_code(libc::EBADMSG),
             Self::Encryption { source, .. } => source.errno(),
             Self::Conf { errno, .. }
             | Self::Setting { errno, .. }
@@ -261,7 +273,7 @@ from_format!(
 impl Error {
     /// Whether this is no failure, but asks the dispatcher to start the request again.
     pub(super) fn is_restart(&self) -> bool {
-        matches!(self, Self::LockLost | Self::ParentMoved | Self::Again)
+        matches!(self, Self::LockLost | Self::ParentMoved | Self::Again | Self::ReplayDue)
     }
 
     /// What to add to the message.

@@ -42,15 +42,17 @@ pub(crate) enum Job {
     Measure,
     /// Acquire the exclusive lock again after another client has released it.
     Reacquire,
-    /// Look for changes of the settings, and update the times of access and modification.
+    /// Look for changes of the settings, update the times of access and modification, and commit the journal's position.
     Poll,
+    /// Remove the entries of the journal that no client needs any more.
+    TrimJournal,
     /// Copy up objects for which the parent was read.
     CopyOnRead,
 }
 
 impl Job {
     /// All jobs, in the order in which the worker runs them.
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::NotifyAcquired,
         Self::Release,
         Self::ReleaseStale,
@@ -60,6 +62,7 @@ impl Job {
         Self::Measure,
         Self::Reacquire,
         Self::Poll,
+        Self::TrimJournal,
         Self::CopyOnRead,
     ];
 

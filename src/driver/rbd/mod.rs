@@ -21,6 +21,7 @@ mod encryption;
 mod error;
 mod image;
 mod jobs;
+mod journal;
 mod load;
 mod new_encryption;
 mod node;

@@ -40,16 +40,8 @@ pub enum FeatureError {
     /// An operation that needs all objects in the image itself.
     #[error("the image is being migrated: run 'rbd migration execute' first")]
     MigrationNotExecuted,
-    /// A feature that rules out writing.
-    #[error("images with the feature '{feature}' are only supported read-only: {advice}")]
-    WriteUnsupported {
-        /// Its name.
-        feature: &'static str,
-        /// What the user can do.
-        advice: &'static str,
-    },
     /// A non-primary mirror image, which no client may write.
-    #[error("the image is a mirror's copy ('non-primary') and is read-only: promote it with 'rbd mirror image promote'")]
+    #[error("the image is not primary, as it is demoted or a mirror's copy, and is read-only: promote it with 'rbd mirror image promote'")]
     NonPrimary,
     /// The image has unknown op features: I/O is allowed, maintenance operations are not.
     #[error("the image has operations that this driver does not know ({0:#x}): resize and snapshots need a newer one")]
@@ -60,20 +52,11 @@ impl ToErrno for FeatureError {
     fn errno(&self) -> Errno {
         match self {
             Self::MigrationNotPrepared | Self::MigrationNotExecuted => Errno::EBUSY,
-            Self::Unknown(_) | Self::DirtyCache | Self::Import | Self::WriteUnsupported { .. } => {
-                Errno::ENOTSUP
-            }
+            Self::Unknown(_) | Self::DirtyCache | Self::Import => Errno::ENOTSUP,
             Self::NonPrimary | Self::MigratingAway | Self::UnknownOperation(_) => Errno::EROFS,
         }
     }
 }
-
-/// The features that rule out writing, in the order in which users should deal with them.
-const UNWRITABLE: [(Features, &str, &str); 1] = [(
-    Features::JOURNALING,
-    "journaling",
-    "open it read-only, or take the feature away with 'rbd feature disable IMAGE journaling'",
-)];
 
 /// Whether an image can be opened whose header was read for this kind of access.
 ///
@@ -100,15 +83,8 @@ fn check_features(access: Access, features: Features, incompatible: Features) ->
     if features.contains(Features::DIRTY_CACHE) {
         return Err(FeatureError::DirtyCache);
     }
-    if access == Access::Write {
-        if features.contains(Features::NON_PRIMARY) {
-            return Err(FeatureError::NonPrimary);
-        }
-        for (bit, feature, advice) in UNWRITABLE {
-            if features.contains(bit) {
-                return Err(FeatureError::WriteUnsupported { feature, advice });
-            }
-        }
+    if access == Access::Write && features.contains(Features::NON_PRIMARY) {
+        return Err(FeatureError::NonPrimary);
     }
     // Unknown bits are refused: for reading those in `incompatible`, for writing those in either mask.
     let must_know = match access {
@@ -164,26 +140,8 @@ mod tests {
     }
 
     #[test]
-    fn journal_is_refused_with_what_to_do() {
-        let error = open(Access::Write, 0x7d).unwrap_err();
-        assert_eq!(
-            error.to_string(),
-            "images with the feature 'journaling' are only supported read-only: open it read-only, or take the feature away with \
-             'rbd feature disable IMAGE journaling'"
-        );
-        assert_eq!(error.errno(), Errno::ENOTSUP);
-    }
-
-    #[test]
-    fn every_writing_refusal_names_its_feature_and_reading_is_allowed() {
-        for (features, name) in [(0x45, "journaling"), (0x7d, "journaling")] {
-            let error = open(Access::Write, features).unwrap_err();
-            assert!(
-                matches!(error, FeatureError::WriteUnsupported { feature, .. } if feature == name),
-                "{name}"
-            );
-            assert_eq!(open(Access::Read, features), Ok(()), "{name}");
-        }
+    fn image_with_a_journal_can_be_written() {
+        assert_eq!(open(Access::Write, 0x7d), Ok(()));
     }
 
     #[test]
@@ -250,7 +208,7 @@ mod tests {
         #[test]
         fn nothing_unknown_or_unsupported_is_ever_written(features: u64) {
             if open(Access::Write, features).is_ok() {
-                prop_assert_eq!(features & !0x3bf, 0);
+                prop_assert_eq!(features & !0x3ff, 0);
             }
         }
     }

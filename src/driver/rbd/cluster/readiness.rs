@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// A reason why no write may go out. Only one component sets and clears each reason.
+/// A reason why no write may go out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub(crate) enum Reason {
@@ -17,6 +17,9 @@ pub(crate) enum Reason {
     NeedsRefresh = 4,
     /// The image has an exclusive lock, and this client does not hold it. Owner: the exclusive lock.
     NotLocked = 8,
+    /// The image has a journal that may have entries which are not applied. Whoever abandons the journal or finds the feature sets this.
+    /// Only the replay clears it, and a refresh that finds the feature gone.
+    NeedsReplay = 16,
 }
 
 /// All reasons that hold now.
@@ -32,6 +35,11 @@ impl Readiness {
     /// Whether no reason holds except `reason`.
     pub(crate) fn is_ready_but_for(&self, reason: Reason) -> bool {
         self.0.load(Ordering::Acquire) & !(reason as u32) == 0
+    }
+
+    /// Whether no reason holds except some of `reasons`.
+    pub(crate) fn is_ready_but_for_any(&self, reasons: impl Iterator<Item = Reason>) -> bool {
+        reasons.fold(self.0.load(Ordering::Acquire), |rest, reason| rest & !(reason as u32)) == 0
     }
 
     /// Whether a reason holds.

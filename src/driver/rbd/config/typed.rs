@@ -28,6 +28,7 @@ pub(crate) struct Config {
     /// Constant while the image is open, as in librbd.
     pub(crate) cache: CacheConfig,
     pub(crate) qos: Qos,
+    pub(crate) journal: JournalConfig,
     /// The size of the blocks that a discard frees, in bytes; 0 if discards are exact.
     pub(crate) discard_granularity: u64,
     /// Whether OSDs are told the size that an object will have.
@@ -67,6 +68,17 @@ pub(crate) struct CacheConfig {
     pub(crate) writethrough_until_flush: bool,
 }
 
+/// The settings of a journal that exists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct JournalConfig {
+    /// How often the commit position is stored at most.
+    pub(crate) commit_age: Duration,
+    /// The most bytes in an event; longer writes become several.
+    pub(crate) max_payload: usize,
+    /// By how many sets of objects a mirror may lag before it is disconnected; 0 for any number.
+    pub(crate) max_concurrent_object_sets: u64,
+}
+
 /// How data is read. The default has plain reads from the primary OSD.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ReadPolicy {
@@ -104,6 +116,14 @@ impl Config {
         let config = Self {
             cache: CacheConfig::new(resolver, circumstances.is_cached),
             qos: Qos::new(resolver),
+            journal: JournalConfig {
+                commit_age: resolver.get(c"rbd_journal_commit_age", seconds, Duration::from_secs(5)),
+                max_payload: match resolver.get(c"rbd_journal_max_payload_bytes", size, 16 << 10) {
+                    0 => usize::MAX,
+                    bytes => as_len(bytes),
+                },
+                max_concurrent_object_sets: resolver.get(c"rbd_journal_max_concurrent_object_sets", uint, 0),
+            },
             discard_granularity: discard_granularity(resolver),
             enable_alloc_hint: resolver.get(c"rbd_enable_alloc_hint", boolean, true),
             compression_hint: resolver.get(c"rbd_compression_hint", one_of(&COMPRESSION_HINTS), None),

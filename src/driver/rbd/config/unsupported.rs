@@ -14,6 +14,8 @@ enum Standard {
     Bool(bool),
     Uint(u64),
     Size(u64),
+    /// Seconds, and 0 by default.
+    NoTime,
     Text(&'static str),
 }
 
@@ -24,13 +26,24 @@ impl Standard {
             Self::Bool(default) => value::boolean(text)? == default,
             Self::Uint(default) => value::uint(text)? == default,
             Self::Size(default) => value::size(text)? == default,
+            Self::NoTime => value::seconds(text)?.is_zero(),
             Self::Text(default) => text == default,
         })
     }
 }
 
 /// Why settings are not followed, and the settings.
-const UNSUPPORTED: [(&str, &[(&CStr, Standard)]); 8] = [
+const UNSUPPORTED: [(&str, &[(&CStr, Standard)]); 9] = [
+    (
+        "the driver appends to a journal at once, and merges entries only while their object is busy",
+        &[
+            (c"rbd_journal_object_writethrough_until_flush", Standard::Bool(true)),
+            (c"rbd_journal_object_flush_interval", Standard::Uint(0)),
+            (c"rbd_journal_object_flush_bytes", Standard::Size(1 << 20)),
+            (c"rbd_journal_object_flush_age", Standard::NoTime),
+            (c"rbd_journal_object_max_in_flight_appends", Standard::Uint(0)),
+        ],
+    ),
     (
         "the driver's read-ahead adapts to the guest by itself",
         &[
@@ -88,7 +101,15 @@ const UNSUPPORTED: [(&str, &[(&CStr, Standard)]); 8] = [
 ];
 
 /// The prefixes of settings for other programs or other occasions: creating, removing and mirroring images.
-const IRRELEVANT: [&str; 5] = ["rbd_default_", "rbd_validate_", "rbd_move_", "rbd_mirror", "rbd_journal_"];
+const IRRELEVANT: [&str; 7] = [
+    "rbd_default_",
+    "rbd_validate_",
+    "rbd_move_",
+    "rbd_mirror",
+    "rbd_journal_order",
+    "rbd_journal_splay_width",
+    "rbd_journal_pool",
+];
 
 /// Adds the warnings. The resolver has looked up all settings that are followed.
 pub(super) fn check(resolver: &mut Resolver<'_>) {

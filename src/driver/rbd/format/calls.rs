@@ -266,6 +266,24 @@ pub fn snapshot_get_limit() -> Call {
     Call::rbd(c"snapshot_get_limit", Encoder::new())
 }
 
+/// Sets how many snapshots the image may have: `ERANGE` if it has more.
+#[must_use]
+pub fn snapshot_set_limit(limit: u64) -> Call {
+    Call::rbd(c"snapshot_set_limit", Encoder::new().u64(limit))
+}
+
+/// Renames a user's snapshot: `EEXIST` if the name is taken.
+#[must_use]
+pub fn snapshot_rename(id: u64, name: &[u8]) -> Call {
+    Call::rbd(c"snapshot_rename", Encoder::new().u64(id).bytes(name))
+}
+
+/// Sets the protection of a snapshot; `status` is the number of a [`Protection`](super::replies::Protection).
+#[must_use]
+pub fn set_protection_status(id: u64, status: u8) -> Call {
+    Call::rbd(c"set_protection_status", Encoder::new().u64(id).u8(status))
+}
+
 /// Sets those features that are in `mask`.
 #[must_use]
 pub fn set_features(features: Features, mask: Features) -> Call {

@@ -28,6 +28,12 @@ pub fn remove_child(parent: &ParentSpec, child: &[u8]) -> Call {
     Call::rbd(c"remove_child", parent.bytes(child))
 }
 
+/// For `rbd_children`: the v1 clones of a snapshot in that pool; `ENOENT` if there is none.
+#[must_use]
+pub fn get_children(parent: &ParentSpec) -> Call {
+    Call::rbd(c"get_children", Encoder::new().i64(parent.pool).bytes(&parent.image_id).u64(parent.snapshot))
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::hex::hex;

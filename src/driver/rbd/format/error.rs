@@ -57,6 +57,6 @@ mod tests {
         assert_eq!((error.to_string(), error.errno()), (size.to_string(), Errno::EFBIG));
         assert_eq!(FormatError::from(NameError::Empty("x")).errno(), Errno::EINVAL);
         assert_eq!(FormatError::from(HeaderError::Version(String::new())).errno(), Errno::ENOTSUP);
-        assert_eq!(FormatError::from(ConfiguredFeatureError::Journaling).errno(), Errno::ENOTSUP);
+        assert_eq!(FormatError::from(ConfiguredFeatureError::JournalWithoutLock).errno(), Errno::EINVAL);
     }
 }

@@ -139,8 +139,8 @@ impl Features {
                 set = set.union(feature);
             }
         }
-        if set.contains(Self::JOURNALING) {
-            return Err(ConfiguredFeatureError::Journaling);
+        if set.contains(Self::JOURNALING) && !set.contains(Self::EXCLUSIVE_LOCK) {
+            return Err(ConfiguredFeatureError::JournalWithoutLock);
         }
         if set.contains(Self::OBJECT_MAP) && !set.contains(Self::EXCLUSIVE_LOCK) {
             return Err(ConfiguredFeatureError::ObjectMapWithoutLock);
@@ -200,18 +200,17 @@ pub enum ConfiguredFeatureError {
     /// An object map can't be kept without the lock.
     #[error("rbd_default_features: object-map needs exclusive-lock")]
     ObjectMapWithoutLock,
-    /// Journals can't be set up.
-    #[error(
-        "rbd_default_features: images with journaling can't be created here, take it out or use 'rbd create'"
-    )]
-    Journaling,
+    /// Nor can a journal.
+    #[error("rbd_default_features: journaling needs exclusive-lock")]
+    JournalWithoutLock,
 }
 
 impl ToErrno for ConfiguredFeatureError {
     fn errno(&self) -> Errno {
         match self {
-            Self::Name(_) | Self::Bits(_) | Self::ObjectMapWithoutLock => Errno::EINVAL,
-            Self::Journaling => Errno::ENOTSUP,
+            Self::Name(_) | Self::Bits(_) | Self::ObjectMapWithoutLock | Self::JournalWithoutLock => {
+                Errno::EINVAL
+            }
         }
     }
 }
@@ -316,12 +315,11 @@ mod tests {
     }
 
     #[test]
-    fn for_create_refuses_a_map_without_its_lock_and_journals() {
+    fn for_create_refuses_a_map_or_a_journal_without_the_lock() {
         let map = Features::OBJECT_MAP.for_create(false, false);
         assert_eq!(map, Err(ConfiguredFeatureError::ObjectMapWithoutLock));
-        let journal = Features::from_bits(0x44).for_create(false, false);
-        assert_eq!(journal, Err(ConfiguredFeatureError::Journaling));
-        assert_eq!(journal.unwrap_err().errno(), Errno::ENOTSUP);
+        let journal = Features::JOURNALING.for_create(false, false);
+        assert_eq!(journal, Err(ConfiguredFeatureError::JournalWithoutLock));
     }
 
     #[test]

@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The state of an image that goes with a primary mirror snapshot: what `rbd-mirror` copies beside the data. Source: RBD format document,
-//! section 22.3.
+//! The state of an image that goes with a primary mirror snapshot: what `rbd-mirror` copies beside the data. And the list of a
+//! pool's mirrored images. Source: RBD format document, section 22.3.
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 
 use super::calls::Call;
 use super::encoding::Encoder;
@@ -75,4 +75,28 @@ pub fn state_object(image: &ImageId, snapshot: u64, index: usize) -> CString {
 #[must_use]
 pub fn set_complete(snapshot: u64) -> Call {
     Call::rbd(c"mirror_image_snapshot_set_copy_progress", Encoder::new().u64(snapshot).bool(true).u64(0))
+}
+
+/// The object in which a pool, or a namespace, lists its mirrored images.
+pub const DIRECTORY: &CStr = c"rbd_mirroring";
+
+/// For [`DIRECTORY`]: the mode of mirroring.
+#[must_use]
+pub fn mode_get() -> Call {
+    Call::rbd(c"mirror_mode_get", Encoder::new())
+}
+
+/// Whether the reply to [`mode_get`] says that every image with a journal is mirrored.
+#[must_use]
+pub fn is_pool_mode(reply: &[u8]) -> bool {
+    reply == 2_u32.to_le_bytes()
+}
+
+/// For [`DIRECTORY`]: the call that has an image mirrored by its journal, and the notification that tells `rbd-mirror`.
+#[must_use]
+pub fn enable(image: &ImageId, global_id: &str) -> (Call, Vec<u8>) {
+    let (image, global_id) = (image.as_str().as_bytes(), global_id.as_bytes());
+    let record = Encoder::new().bytes(image).versioned(2, 1, |e| e.bytes(global_id).u8(1).u8(0));
+    let message = Encoder::new().versioned(1, 1, |e| e.u32(1).u32(1).bytes(image).bytes(global_id));
+    (Call::rbd(c"mirror_image_set", record), message.finish())
 }

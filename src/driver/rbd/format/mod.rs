@@ -11,6 +11,7 @@ pub mod encryption;
 pub mod features;
 pub mod format1;
 pub mod header;
+pub mod journal;
 pub mod lock;
 pub mod migration;
 pub mod mirror;

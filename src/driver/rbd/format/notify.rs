@@ -158,6 +158,12 @@ impl Notification {
                 (Operation::SnapCreate(name, quiesce), id)
             }
             9 => (Operation::SnapRemove(snapshot(d)?), decode_request(d)?),
+            11 => {
+                let (id, name) = (d.u64("snap_id")?, snapshot(d)?.name);
+                (Operation::SnapRename { id, name, old: Vec::new() }, decode_request(d)?)
+            }
+            12 => (Operation::SnapProtect(snapshot(d)?), decode_request(d)?),
+            13 => (Operation::SnapUnprotect(snapshot(d)?), decode_request(d)?),
             14 => (Operation::Rename(d.text("image_name")?.to_vec()), decode_request(d)?),
             15 => {
                 let features = Features::from_bits(d.u64("features")?);

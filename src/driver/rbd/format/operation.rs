@@ -26,6 +26,21 @@ pub enum Operation {
     SnapRemove(SnapshotName),
     /// Removes the snapshot with this id from the trash, unless it has a clone or is gone.
     TrashRemove(u64),
+    /// Gives the snapshot with this id another name.
+    SnapRename {
+        /// The snapshot's id.
+        id: u64,
+        /// The new name.
+        name: Vec<u8>,
+        /// The name so far, for the journal; may be empty.
+        old: Vec<u8>,
+    },
+    /// Protects a snapshot from its removal.
+    SnapProtect(SnapshotName),
+    /// Ends that protection, unless the snapshot has clones of format 1.
+    SnapUnprotect(SnapshotName),
+    /// Sets how many snapshots the image may have.
+    SnapLimit(u64),
     /// Gives the image the content and the size of a snapshot.
     Rollback(SnapshotName),
     /// Copies the parents' data into the image, and detaches the image from its parent.
@@ -91,6 +106,10 @@ impl fmt::Display for Operation {
             Self::SnapCreate(snapshot, _) => write!(f, "snap create '{}'", shown(&snapshot.name)),
             Self::SnapRemove(snapshot) => write!(f, "snap rm '{}'", shown(&snapshot.name)),
             Self::TrashRemove(id) => write!(f, "snap rm --snap-id {id}"),
+            Self::SnapRename { name, .. } => write!(f, "snap rename to '{}'", shown(name)),
+            Self::SnapProtect(snapshot) => write!(f, "snap protect '{}'", shown(&snapshot.name)),
+            Self::SnapUnprotect(snapshot) => write!(f, "snap unprotect '{}'", shown(&snapshot.name)),
+            Self::SnapLimit(limit) => write!(f, "snap limit set {limit}"),
             Self::Rollback(snapshot) => write!(f, "snap rollback '{}'", shown(&snapshot.name)),
             Self::Flatten => f.write_str("flatten"),
             Self::Migrate => f.write_str("migration execute"),

@@ -45,6 +45,11 @@ impl Image {
             match attempt().await {
                 // Rare branches are on the heap, which keeps the future of a request small.
                 Err(Error::ParentMoved) => Box::pin(self.refresh.reopen_parents(rq)).await?,
+                Err(Error::ReplayDue) => {
+                    Box::pin(self.operations.replay().run(rq))
+                        .await
+                        .map_err(|error| self.state.header().check_error(error))?;
+                }
                 Err(error) if error.is_restart() => {}
                 result => return result.map_err(|error| self.state.header().check_error(error)),
             }
@@ -88,8 +93,16 @@ impl Image {
         }
         let dirty = self.cache.read(rq, range).await?;
         if !dirty.covers(range.len()) {
+            let (replay, chain) = (self.operations.replay(), &self.chain);
             let attempt = async || {
-                let sources = self.chain.read(rq, range, ReadMemory::Guest(iov), &config).await?;
+                let replays = replay.count();
+                if replay.is_due_for_read() {
+                    return Err(Box::pin(replay.run_for_read(rq)).await);
+                }
+                let sources = chain.read(rq, range, ReadMemory::Guest(iov), &config).await?;
+                if replay.count() != replays {
+                    return Err(Error::Again);
+                }
                 if sources.ancestry.is_some() {
                     self.writer.copy_on_read().record(range);
                 }
@@ -151,9 +164,7 @@ impl Image {
         self.write_back_range(rq, range).await?;
         let attempt = async || {
             let guard = self.guard_for(rq, range).await?;
-            Discard { rq, objects: &self.objects, context: &guard }
-                .zero(|| self.state.layout().objects(range))
-                .await
+            Discard { rq, objects: &self.objects, context: &guard }.zero_blocks(range, 0).await
         };
         self.restart(rq, attempt).await
     }
@@ -283,8 +294,16 @@ impl Image {
         }
         self.state.check_not_removed()?;
         self.write_back_range(rq, inside).await?;
+        let replay = self.operations.replay();
         let attempt = async || {
+            let replays = replay.count();
+            if replay.is_due_for_read() {
+                return Err(replay.run_for_read(rq).await);
+            }
             let (status, sources) = self.chain.block_status(rq, want_zero, inside).await?;
+            if replay.count() != replays {
+                return Err(Error::Again);
+            }
             self.refresh.validate(rq, sources).await.map(|()| status)
         };
         let status = self.restart(rq, attempt).await?;

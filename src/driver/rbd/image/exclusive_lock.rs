@@ -5,8 +5,10 @@
 //! section 12.
 //!
 //! After an acquisition the header and the object map are read again. Before a release all dirty bytes are written, and no operation is on its
-//! way to an OSD. The lock order is: the write context, then the cookie of the exclusive lock.
+//! way to an OSD. While a journal has to be replayed, only the replay gets guards; others get [`Error::ReplayDue`].
+//! The lock order is: the write context, then the cookie of the exclusive lock.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -15,10 +17,11 @@ use super::objects::Objects;
 use super::refresh::Refresh;
 use super::state::{ExclusiveGuard, ImageState, Purpose, SharedGuard, WriteContext};
 use crate::driver::rbd::cluster::readiness::Reason;
-use crate::driver::rbd::error::Error;
+use crate::driver::rbd::error::{ignore, Error};
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::notify::Message;
 use crate::driver::rbd::jobs::Job;
+use crate::driver::rbd::journal::JournalHeader;
 use crate::driver::rbd::owner::acquire::Next;
 use crate::driver::rbd::owner::lock::{Event, State};
 use crate::driver::rbd::owner::object_map::LockedMap;
@@ -41,6 +44,8 @@ pub(super) struct ExclusiveLock {
     objects: Arc<Objects>,
     cache: Arc<Cache>,
     refresh: Arc<Refresh>,
+    /// How often this client has acquired the lock.
+    ownership: AtomicU64,
     /// The last message about why nothing can be written.
     reported: Mutex<Option<String>>,
 }
@@ -52,7 +57,7 @@ impl ExclusiveLock {
         cache: Arc<Cache>,
         refresh: Arc<Refresh>,
     ) -> Self {
-        Self { state, objects, cache, refresh, reported: Mutex::new(None) }
+        Self { state, objects, cache, refresh, ownership: AtomicU64::new(0), reported: Mutex::new(None) }
     }
 
     fn owner(&self) -> &Arc<Owner> {
@@ -88,9 +93,11 @@ impl ExclusiveLock {
         while is_needed() {
             self.state.header().check_not_blocklisted()?;
             let guard = self.state.context().shared(rq, purpose).await?;
-            if readiness.is_ready()
-                || has_refreshed && readiness.is_ready_but_for(Reason::WatchLost)
-                || purpose == Purpose::Discard && self.refresh.can_be_skipped(rq, &guard).await
+            let allowed =
+                [(purpose == Purpose::Replay, Reason::NeedsReplay), (has_refreshed, Reason::WatchLost)];
+            if readiness.is_ready_but_for_any(
+                allowed.into_iter().filter_map(|(is_allowed, reason)| is_allowed.then_some(reason)),
+            ) || purpose == Purpose::Discard && self.refresh.can_be_skipped(rq, &guard).await
             {
                 return Ok(Some(guard));
             }
@@ -99,7 +106,7 @@ impl ExclusiveLock {
             if !is_needed() {
                 break;
             }
-            self.make_ready(rq, &mut guard).await?;
+            self.make_ready(rq, &mut guard, purpose).await?;
             has_refreshed = true;
         }
         Ok(None)
@@ -114,6 +121,7 @@ impl ExclusiveLock {
     pub(super) async fn exclusive_if(
         &self,
         rq: &Request,
+        purpose: Purpose,
         is_needed: impl Fn() -> bool,
     ) -> Result<Option<ExclusiveGuard<'_>>, Error> {
         if self.state.access() == Access::Read {
@@ -127,10 +135,13 @@ impl ExclusiveLock {
             // Another client may have changed the header, and its notification may not have arrived yet.
             self.state.require_refresh();
         }
-        self.make_ready(rq, &mut guard).await?;
-        refusal::check_maintenance(guard.op_features)?;
-        self.refresh.write_back(rq, &mut guard).await?;
-        self.cache.check_not_lost()?;
+        self.make_ready(rq, &mut guard, purpose).await?;
+        // Dirty bytes are newer than all entries of the journal.
+        if purpose != Purpose::Replay {
+            refusal::check_maintenance(guard.op_features)?;
+            self.refresh.write_back(rq, &mut guard).await?;
+            self.cache.check_not_lost()?;
+        }
         self.objects.sender().wait_for_timed_out(rq).await?;
         Ok(Some(guard))
     }
@@ -143,7 +154,7 @@ impl ExclusiveLock {
         while self.cache.is_dirty() {
             // Unless this client owns the lock, another one may have shrunk the image.
             if self.owner().lock.state() != State::Locked {
-                self.make_ready(rq, context).await?;
+                self.make_ready(rq, context, Purpose::Write).await?;
             }
             match self.refresh.write_back(rq, context).await {
                 Err(Error::LockLost) => {}
@@ -154,12 +165,23 @@ impl ExclusiveLock {
     }
 
     /// Refreshes and acquires the lock, as far as that is needed.
-    async fn make_ready(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
+    async fn make_ready(
+        &self,
+        rq: &Request,
+        context: &mut WriteContext,
+        purpose: Purpose,
+    ) -> Result<(), Error> {
         self.state.header().check_not_blocklisted()?;
         if self.state.header().readiness.has(Reason::WatchLost) {
             self.state.require_refresh();
         }
         self.refresh.refresh_if_required(rq, context).await.inspect_err(|error| self.report(error))?;
+        let check_replayed = || match self.state.needs_replay() && purpose != Purpose::Replay {
+            true => Err(Error::ReplayDue),
+            false => Ok(()),
+        };
+        // The replay acquires the lock itself, unless the journal says that the image is not primary.
+        check_replayed()?;
         if self.owner().lock.state().allows_writes() {
             return Ok(());
         }
@@ -170,11 +192,16 @@ impl ExclusiveLock {
         }
         self.owner().lock.set_wanted(true);
         *self.reported.lock().unwrap_or_else(PoisonError::into_inner) = None;
-        Ok(())
+        check_replayed()
+    }
+
+    /// How often this client has acquired the lock. While the number stays, no other client has had the lock.
+    pub(super) fn ownership(&self) -> u64 {
+        self.ownership.load(Ordering::Acquire)
     }
 
     /// Tells the user once why nothing can be written, as a request only returns an errno.
-    fn report(&self, error: &Error) {
+    pub(super) fn report(&self, error: &Error) {
         if matches!(error, Error::Errno(_) | Error::Blocklisted(_)) {
             return;
         }
@@ -234,6 +261,8 @@ impl ExclusiveLock {
 
     /// Reads the header and the object map as the last owner has left them, and then allows writes.
     async fn post_acquire(&self, rq: &Request, context: &mut WriteContext) -> Result<Next, Error> {
+        self.ownership.fetch_add(1, Ordering::AcqRel);
+        context.journal.iter().for_each(|journal| journal.abandon());
         // This may take long, so the cookie is unlocked meanwhile. The lock has to name a new watch soon, or other clients take this one for dead.
         let loaded = self.load(rq, context).await;
         let owner = self.owner();
@@ -364,9 +393,21 @@ impl ExclusiveLock {
     /// there was no lock, or if the cluster may still have it; then the worker tries again.
     pub(super) async fn unlock(&self, rq: &Request, context: &mut WriteContext) -> bool {
         let owner = self.owner();
-        owner.transition(Event::Release);
+        let was_owner = owner.transition(Event::Release) == State::Locked;
         owner.complete_requests_with_key(rq).await;
-        let timed_out = self.objects.sender().wait_for_timed_out(rq).await;
+        let mut timed_out = self.objects.sender().wait_for_timed_out(rq).await;
+        if let Some(journal) = &context.journal {
+            // The position of an earlier ownership would undo the commits of other clients.
+            if was_owner && !self.state.needs_replay() {
+                // After an error the next owner replays some more entries.
+                ignore(journal.commit(rq).await.map(drop));
+            }
+            journal.abandon();
+            timed_out = timed_out.and(journal.settle(rq).await);
+        } else if context.features.contains(Features::JOURNALING) {
+            // The commit of a replay may have timed out.
+            timed_out = timed_out.and(async { JournalHeader::of(&owner.header)?.settle(rq).await }.await);
+        }
         if let Some(map) = context.map.take_if(|_| timed_out.is_ok()) {
             // As in `post_acquire`, slow steps run while the cookie is unlocked.
             map.unlock(owner, rq).await;

@@ -7,15 +7,15 @@
 //! | --- | --- |
 //! | [`worker`] | the image's threads and notifications; open, reopen, migration and close |
 //! | [`dispatch`] | the way of each request through the layers; the one loop that starts a request again |
-//! | [`operations`] | resize, snapshots, flatten and other maintenance |
+//! | [`operations`] | resize, snapshots, flatten and other maintenance; the replay of a journal |
 //! | [`exclusive_lock`] | guards under which the image may be changed; acquire and release |
 //! | [`refresh`] | reading the header again; validating reads |
 //! | [`cache`] | write-back and write-around |
-//! | [`objects`] | changes of data objects, with object map and copyup |
+//! | [`objects`] | changes of data objects, with journal, object map, copyup and deep copy |
 //! | [`chain`] | reads and block status of the image and its parents |
 //! | [`state`] | the header as it was last read; the write context and its guards |
 //!
-//! A layer that needs the lock, or new parents, returns an error for which [`Error::is_restart`](super::error::Error::is_restart) is true.
+//! A layer that needs the lock, new parents or a replay, returns an error for which [`Error::is_restart`](super::error::Error::is_restart) is true.
 
 mod cache;
 mod chain;
@@ -42,7 +42,7 @@ use cache::Cache;
 use chain::Chain;
 use exclusive_lock::ExclusiveLock;
 use objects::{Objects, Writer};
-use operations::{DiskUsage, Operations};
+use operations::{DiskUsage, Operations, Replay};
 use refresh::Refresh;
 
 /// An open image, or a snapshot of one.
@@ -54,7 +54,7 @@ pub(crate) struct Image {
     writer: Writer,
     cache: Arc<Cache>,
     refresh: Arc<Refresh>,
-    lock: ExclusiveLock,
+    lock: Arc<ExclusiveLock>,
     usage: DiskUsage,
     operations: Operations,
     node: NodeState,
@@ -87,16 +87,24 @@ impl Image {
         let objects = Arc::new(Objects::new(Arc::clone(&state), Arc::clone(&chain)));
         let cache = Arc::new(Cache::new(Arc::clone(&state), Arc::clone(&objects)));
         let refresh = Arc::new(Refresh::new(Arc::clone(&state), Arc::clone(&chain), Arc::clone(&cache)));
+        let lock = Arc::new(ExclusiveLock::new(
+            Arc::clone(&state),
+            Arc::clone(&objects),
+            Arc::clone(&cache),
+            Arc::clone(&refresh),
+        ));
+        let replay = Replay::new(
+            Arc::clone(&state),
+            Arc::clone(&chain),
+            Arc::clone(&objects),
+            Arc::clone(&cache),
+            Arc::clone(&refresh),
+            Arc::clone(&lock),
+        );
         Self {
             writer: Writer::new(Arc::clone(&objects)),
-            lock: ExclusiveLock::new(
-                Arc::clone(&state),
-                Arc::clone(&objects),
-                Arc::clone(&cache),
-                Arc::clone(&refresh),
-            ),
             usage: DiskUsage::new(Arc::clone(&state), Arc::clone(&chain)),
-            operations: Operations::default(),
+            operations: Operations::new(replay),
             node: NodeState {
                 reported_size: AtomicI64::new(state.size()),
                 was_active: AtomicBool::new(false),
@@ -107,6 +115,7 @@ impl Image {
             objects,
             cache,
             refresh,
+            lock,
         }
     }
 

@@ -149,6 +149,9 @@ impl Refresh {
         }
         let op_features = state.header().op_features(rq, header.features).await?;
         context.update(data, &header, op_features)?;
+        if context.journal.is_none() {
+            state.header().readiness.set(Reason::NeedsReplay, header.features.contains(Features::JOURNALING));
+        }
         // A removed snapshot goes to the trash before its objects are removed.
         if !self.has_snapshot(&snapshots) {
             state.set_removed();
@@ -257,9 +260,12 @@ impl Refresh {
     /// Writes all dirty bytes back, for a caller with the exclusive guard. Such a caller can't restart, so this reopens the parents in place.
     ///
     /// # Errors
-    /// The cluster's; [`Error::LockLost`]. What could not be written stays dirty.
+    /// The cluster's; [`Error::LockLost`]; [`Error::ReplayDue`]. What could not be written stays dirty.
     pub(super) async fn write_back(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
         while self.cache.is_dirty() {
+            if self.state.needs_replay() {
+                return Err(Error::ReplayDue);
+            }
             match Box::pin(WriteBack::all(&self.cache, rq, context)).await {
                 // Objects that have failed before may be left.
                 Ok(()) => {}

@@ -23,6 +23,7 @@ use super::format::striping::check_size;
 use super::image::{
     parent_error, read_start, Ancestry, Image, ImageState, ParentLink, Parents, WriteContext,
 };
+use super::journal;
 use super::owner::Owner;
 use super::refusal::{self, Access};
 use crate::backend::rados::PoolHandle;
@@ -63,6 +64,9 @@ pub(super) async fn load(
     let state = header.state(rq, &identity, access == Access::Read, Some(&mut overrides)).await;
     let (state, snapshots) = state.map_err(failed("reading its header"))?;
     refusal::check_open(access, &state)?;
+    if access == Access::Write && state.features.contains(Features::JOURNALING) {
+        journal::check_primary(rq, &header).await?;
+    }
     let op_features = header.op_features(rq, state.features).await.map_err(failed("reading its header"))?;
     let pool = match identity.data_pool {
         Some(id) => {

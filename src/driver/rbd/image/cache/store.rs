@@ -110,12 +110,12 @@ impl Cache {
             return Admission::Accepted;
         }
         let is_idle = || self.bytes().saturating_add(range.len()) <= self.settings.max_dirty / 4;
-        // A part of a sector can't be encrypted without the rest.
-        let may_copy = (range.len() < LARGE || is_idle())
+        // With a journal a write-through is copied, too. A part of a sector can't be encrypted without the rest.
+        let may_copy = (range.len() < LARGE || is_idle() || guard.journal.is_some())
             && self.state.data().is_aligned(range)
             && !self.arounds.overlaps(self.state.layout().objects(range));
         if may_copy {
-            self.copy(iov, range)
+            self.copy(guard, iov, range)
         } else {
             Admission::WriteThrough
         }
@@ -133,7 +133,7 @@ impl Cache {
         let may_fail = self.objects.is_guarded(guard, &target)
             || guard.needs_pre_update(target.object)
             || data.pool.cluster().has_op_timeout();
-        if may_fail || self.dirty.has(target.object) {
+        if may_fail || guard.journal.is_some() || self.dirty.has(target.object) {
             return None;
         }
         let write = {
@@ -172,7 +172,7 @@ impl Cache {
     }
 
     /// Makes the bytes of a write dirty, if there is room.
-    fn copy(&self, iov: &GuestIov<'_>, range: ByteRange) -> Admission {
+    fn copy(&self, guard: &SharedGuard<'_>, iov: &GuestIov<'_>, range: ByteRange) -> Admission {
         // A quarter of the cache, in whole MiB, is reserved for write-arounds.
         let reserved = (self.settings.max_dirty / 4) >> 20 << 20;
         let room = self.lock_room();
@@ -194,7 +194,11 @@ impl Cache {
             // The end of a write-around wakes no request that waits for room.
             Taken::No if has_failed || around > reserved => Admission::WriteThrough,
             // Such a write can go out at once, and needs no copy.
-            Taken::No if self.as_one_operation(iov, range).is_some() && !self.overlaps(range) => {
+            Taken::No
+                if guard.journal.is_none()
+                    && self.as_one_operation(iov, range).is_some()
+                    && !self.overlaps(range) =>
+            {
                 Admission::WriteThrough
             }
             Taken::No => Admission::NoRoom,

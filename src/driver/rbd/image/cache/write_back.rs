@@ -54,8 +54,9 @@ impl<'a> WriteBack<'a> {
         let rest = self.objects.get(window.saturating_mul(WINDOW)..).unwrap_or_default();
         let (now, later) = rest.split_at_checked(WINDOW).unwrap_or((rest, &[]));
         // Later windows begin now as far as they need no waiting, or a large flush would take a round trip for each window.
-        let is_prepared =
-            |object: &u64| !guard.needs_pre_update(*object) && !self.may_need_copyup(&guard, *object);
+        let is_prepared = |object: &u64| {
+            !guard.needs_pre_update(*object) && self.cache.objects().may_detach(&guard, *object)
+        };
         let ahead: Vec<_> = later.iter().copied().take(MAX_DETACHED_OPS).filter(is_prepared).collect();
         for sending in self.cache.dirty().take_detached(&ahead, self.last, || guard.share()) {
             // After an error the bytes are dirty again, and their window writes them.
@@ -70,10 +71,6 @@ impl<'a> WriteBack<'a> {
             }
         }
         Ok(false)
-    }
-
-    fn may_need_copyup(&self, context: &WriteContext, object: u64) -> bool {
-        self.cache.objects().may_need_copyup(context, object)
     }
 
     /// Tries each dirty object once, for a caller with the exclusive guard.
@@ -100,7 +97,7 @@ impl<'a> WriteBack<'a> {
         cache.begin_making_room();
         let Some(guard) = cache.state().try_shared() else { return false };
         let mut due = cache.dirty().due();
-        due.retain(|object| !cache.objects().may_need_copyup(&guard, *object));
+        due.retain(|object| cache.objects().may_detach(&guard, *object));
         let taken = cache.dirty().take_detached(&due, u64::MAX, || guard.share());
         cache.objects().pre_update(rq, &guard, taken.iter().map(Sending::object)).await.is_ok()
             && taken

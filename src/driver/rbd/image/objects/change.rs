@@ -24,6 +24,8 @@ pub(crate) enum Change<'a> {
     Write(Span<'a>),
     /// Encrypts and writes generations of extents, the oldest first. The extents have offsets of their own.
     Extents(&'a [Arc<Extents>]),
+    /// As [`Change::Extents`], with the bytes as they are to be stored.
+    Stored(&'a [Arc<Extents>]),
     /// A step of a deep copy: gives an object that has the stored bytes `old`, or is missing, the bytes `new`.
     Version { old: &'a [u8], new: &'a [u8] },
     /// Truncates the object if the range reaches its end, and zeroes the range otherwise.
@@ -44,10 +46,38 @@ impl Change<'_> {
     /// The bytes of the object that the change overwrites; empty unless they are contiguous.
     pub(super) fn replaced(self, range: &ObjectRange) -> Range<usize> {
         match self {
-            Self::Extents([extents]) => extents.range().unwrap_or_default(),
-            Self::Extents(_) => 0..0,
+            Self::Extents([extents]) | Self::Stored([extents]) => extents.range().unwrap_or_default(),
+            Self::Extents(_) | Self::Stored(_) => 0..0,
             _ => as_len(range.offset)..as_len(range.offset.saturating_add(range.length)),
         }
+    }
+
+    /// The bytes of a write as they are to be stored, in memory that does not change.
+    ///
+    /// # Errors
+    /// `ENOMEM`; `EINVAL` for a change that is no write.
+    pub(super) fn to_stored(
+        self,
+        data: &DataObjects,
+        range: &ObjectRange,
+    ) -> Result<Vec<Arc<Extents>>, Errno> {
+        let mut stored = Extents::default();
+        match self {
+            Self::Write(span) => {
+                stored.put(range.offset, span.length(), |from, to| span.copy_to(from, to))?
+            }
+            Self::Extents(generations) if data.crypto.is_some() => {
+                for (offset, bytes) in generations.iter().flat_map(|extents| extents.iter()) {
+                    stored.put_bytes(
+                        offset,
+                        &data.encrypted(range.object, offset, bytes)?.unwrap_or_default(),
+                    )?;
+                }
+            }
+            Self::Extents(generations) | Self::Stored(generations) => return Ok(generations.to_vec()),
+            _ => return Err(Errno::EINVAL),
+        }
+        Ok(vec![Arc::new(stored)])
     }
 }
 
@@ -116,6 +146,10 @@ impl Mutation<'_> {
                     Ok::<_, Errno>(op.write(encrypted.as_deref().unwrap_or(bytes), offset))
                 })?
             }
+            Change::Stored(generations) => generations
+                .iter()
+                .flat_map(|extents| extents.iter())
+                .fold(op, |op, (offset, bytes)| op.write(bytes, offset)),
             Change::Version { old, new } => new_object::replace(op, old, new),
             Change::Discard if offset.saturating_add(length) == data.layout().object_size() => {
                 op.truncate(offset)

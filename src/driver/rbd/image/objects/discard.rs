@@ -8,6 +8,7 @@ use super::copyup::one;
 use super::request::{runs, Objects, Options, WhenMissing};
 use crate::driver::rbd::cluster::window::{for_each, WINDOW};
 use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::journal::event::Event;
 use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::state::{Purpose, WhenFull, WriteContext};
@@ -31,15 +32,47 @@ impl Discard<'_> {
     /// # Errors
     /// The cluster's; a restart.
     pub(crate) async fn blocks(self, range: ByteRange) -> Result<(), Error> {
-        let (state, layout) = (self.objects.state(), self.objects.state().layout());
+        let state = self.objects.state();
         // The rest of an encrypted sector could not be decrypted.
         let range = state.data().inner_sectors(range.truncate(state.size().saturating_sub(range.offset())));
-        let granularity = state.config().discard_granularity;
-        let blocks = |range| whole_blocks(range, layout.object_size(), granularity);
-        self.unmap(Purpose::Discard, || layout.objects(range).filter_map(blocks)).await
+        self.record(Purpose::Discard, range, state.config().discard_granularity).await
     }
 
-    /// Frees ranges of objects, which read as zeroes afterwards. `ranges` has to give the same ranges at each call, in ascending order.
+    /// Zeroes the whole blocks of `granularity` bytes in a range of the image; with 0, all of the range.
+    ///
+    /// # Errors
+    /// The cluster's; a restart.
+    pub(crate) async fn zero_blocks(self, range: ByteRange, granularity: u64) -> Result<(), Error> {
+        self.record(Purpose::Write, range, granularity).await
+    }
+
+    /// Appends a discard to the journal, if the image has one, and frees the whole blocks.
+    async fn record(self, purpose: Purpose, range: ByteRange, granularity: u64) -> Result<(), Error> {
+        let layout = self.objects.state().layout();
+        let blocks = || {
+            layout
+                .objects(range)
+                .filter_map(move |range| whole_blocks(range, layout.object_size(), granularity))
+        };
+        let Some(journal) = &self.context.journal else { return self.unmap(purpose, blocks).await };
+        // The events have the exact ranges, so a mirror zeroes the same bytes whatever its version and its settings are.
+        let mut exact: Vec<ByteRange> = blocks()
+            .flat_map(|block| layout.image_ranges(block.object, block.offset, block.length))
+            .collect();
+        exact.sort_unstable_by_key(|range| range.offset());
+        exact.dedup_by(|next, last| {
+            let continues = last.end() == next.offset();
+            if continues {
+                *last = ByteRange::between(last.offset(), next.end());
+            }
+            continues
+        });
+        let events = exact.into_iter().map(|range| Event::Discard(range, 0));
+        Box::pin(journal.record(self.rq, range, events, async || self.unmap(purpose, blocks).await)).await
+    }
+
+    /// Frees ranges of objects for an operation, which has its own event in a journal. They read as zeroes afterwards. `ranges`
+    /// has to give the same ranges at each call, in ascending order.
     ///
     /// # Errors
     /// The cluster's; a restart.
@@ -73,7 +106,7 @@ impl Discard<'_> {
         ranges: impl Fn() -> R,
     ) -> Result<(), Error> {
         let attempt = async |when_full, when_missing, part: Change<'static>, whole: Change<'static>| {
-            let options = Options { purpose, when_full, when_missing, outcome: None };
+            let options = Options { purpose, when_full, when_missing, is_new_write: false, outcome: None };
             let change = |range: &ObjectRange, _| Ok(if self.is_whole(range) { whole } else { part });
             self.objects.change(self.rq, self.context, options, &ranges, change).await
         };

@@ -82,6 +82,16 @@ impl Extents {
         self.put_with(&BufferPool::default(), offset, length, copy)
     }
 
+    /// As [`Extents::put`], with a copy of `bytes`.
+    ///
+    /// # Errors
+    /// As for [`Extents::put`].
+    pub(crate) fn put_bytes(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
+        self.put(offset, bytes.len(), |from, to| {
+            to.copy_from_slice(bytes.get(from..from.saturating_add(to.len())).unwrap_or_default())
+        })
+    }
+
     /// As [`Extents::put`], with a buffer from `pool` if one fits.
     ///
     /// # Errors

@@ -41,7 +41,7 @@ impl Hints {
                 self.forget(object);
                 return None;
             }
-            Some(Change::Write(_) | Change::Extents(_) | Change::Version { .. }) => {}
+            Some(Change::Write(_) | Change::Extents(_) | Change::Stored(_) | Change::Version { .. }) => {}
             _ if creates => {}
             _ => return None,
         }

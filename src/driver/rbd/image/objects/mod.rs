@@ -9,7 +9,7 @@
 //! - [`Writer`] brings a guest's write into shape: it merges, encrypts, and reads the rest of a sector.
 //! - [`Discard`] chooses between removing, truncating and zeroing.
 //! - [`CopyOnRead`](copy_on_read::CopyOnRead) copies up what a guest has read.
-//! - [`Objects`] runs the steps of every change: object map, operation, copyup.
+//! - [`Objects`] runs the steps of every change: journal, object map, operation, copyup.
 //! - [`Copyup`](copyup::Copyup) gives an object its parent's data.
 //! - [`DeepCopy`](deep_copy::DeepCopy) gives an object of a migration's target the source's data, with all snapshots.
 //! - [`Sender`](sender::Sender) submits an operation. No other code changes a data object.
@@ -36,6 +36,6 @@ pub(super) use buffer_pool::BufferPool;
 pub(super) use change::Change;
 pub(super) use discard::Discard;
 pub(super) use extents::Extents;
-pub(super) use request::Objects;
+pub(super) use request::{Objects, Stored};
 pub(super) use sparsify::sparsify;
 pub(super) use write::Writer;

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The steps of every change of data objects: update the object map, send the operations, and copy up the objects that a clone lacks.
+//! The steps of every change of data objects: append a write to the journal, update the object map, send the operations, and copy up the objects that a clone lacks.
 
 use std::cell::RefCell;
 use std::iter;
@@ -14,9 +14,11 @@ use super::extents::Extents;
 use super::sender::Sender;
 use crate::driver::rbd::cluster::window::{for_each, join_each, WINDOW};
 use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::journal::event::Event;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::chain::Chain;
 use crate::driver::rbd::image::state::{ImageState, Purpose, WhenFull, WriteContext};
+use crate::driver::rbd::journal::Journal;
 use crate::errno::Errno;
 use crate::host::{Buffer, Request};
 use crate::range::{as_len, as_u64, ByteRange};
@@ -38,6 +40,8 @@ pub(super) struct Options<'a> {
     pub(super) purpose: Purpose,
     pub(super) when_full: WhenFull,
     pub(super) when_missing: WhenMissing,
+    /// Whether the change is a write that the journal does not have yet. The caller records other changes itself.
+    pub(super) is_new_write: bool,
     /// Gets the number of each object that was tried, and whether it was changed. With this a failed object doesn't stop the others.
     pub(super) outcome: Option<&'a dyn Fn(u64, bool)>,
 }
@@ -47,6 +51,7 @@ impl Options<'_> {
         purpose: Purpose::Write,
         when_full: WhenFull::Wait,
         when_missing: WhenMissing::Create,
+        is_new_write: true,
         outcome: None,
     };
 
@@ -75,6 +80,9 @@ enum Step {
 
 /// A range of an object, and how many bytes the ranges before it have in the request.
 type Item = (ObjectRange, usize);
+
+/// An object, and generations of extents with its new bytes as they are to be stored.
+pub(crate) type Stored = (u64, Vec<Arc<Extents>>);
 
 /// The data objects of an image, as something to change.
 #[derive(Debug)]
@@ -124,6 +132,14 @@ impl Objects {
         // Rare branches are on the heap, which keeps the future of a write small.
         if context.is_migrating {
             Box::pin(self.copyup.deep_copy_all(rq, context, ranges().map(|range| range.object))).await?;
+        }
+        if let Some(journal) = context.journal.as_deref().filter(|_| options.is_new_write) {
+            // The guest may change its memory at any time, and journal and object have to get the same bytes.
+            let stored = |(range, at): Item| {
+                Ok((range.object, change(&range, at)?.to_stored(self.state.data(), &range)?))
+            };
+            let objects = with_offsets(ranges()).map(stored).collect::<Result<Vec<_>, Errno>>()?;
+            return Box::pin(self.write_journaled(rq, context, journal, options, &objects)).await;
         }
         // A wrong guess reads a parent's object for nothing, so only a write of one object guesses. With a map there is no need to.
         let may_guess = || {
@@ -249,7 +265,7 @@ impl Objects {
 
     /// Whether an object needs a deep copy, or has parent data and is not known to exist. The second is only a hint: a change needs its guard
     /// in any case.
-    pub(crate) fn may_need_copyup(&self, context: &WriteContext, object: u64) -> bool {
+    pub(super) fn may_need_copyup(&self, context: &WriteContext, object: u64) -> bool {
         self.copyup.deep_copy().is_due(context, object)
             || self.chain.has_parent_data(object)
                 && context
@@ -283,17 +299,84 @@ impl Objects {
         objects: &[(u64, &[Arc<Extents>])],
         outcome: &dyn Fn(u64, bool),
     ) -> Result<(), Error> {
-        let range = |(object, generations): &(u64, &[Arc<Extents>])| {
+        self.write_each(
+            rq,
+            context,
+            Options { outcome: Some(outcome), ..Options::WRITE },
+            objects,
+            Change::Extents,
+        )
+        .await
+    }
+
+    /// Writes extents as they are to be stored to objects, which are in ascending order.
+    ///
+    /// # Errors
+    /// As [`Objects::change`].
+    pub(crate) async fn write_stored(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        objects: &[Stored],
+    ) -> Result<(), Error> {
+        self.write_each(rq, context, Options::WRITE, objects, Change::Stored).await
+    }
+
+    /// Appends a write to the journal, and then changes its objects.
+    async fn write_journaled(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        journal: &Journal,
+        options: Options<'_>,
+        objects: &[Stored],
+    ) -> Result<(), Error> {
+        let (layout, max_write) =
+            (self.state.layout(), i64::try_from(journal.max_write()).unwrap_or(i64::MAX));
+        let extents = objects.iter().flat_map(|(object, generations)| {
+            generations
+                .iter()
+                .flat_map(|extents| extents.iter())
+                .map(move |(offset, bytes)| (*object, offset, bytes))
+        });
+        let writes = extents.flat_map(|(object, offset, bytes)| {
+            let ranges = layout
+                .image_ranges(object, offset, as_u64(bytes.len()))
+                .flat_map(move |range| range.chunks(max_write));
+            ranges.scan(bytes, |rest, range| {
+                let bytes;
+                (bytes, *rest) = rest.split_at_checked(range.len())?;
+                Some((range, bytes))
+            })
+        });
+        let writes: Vec<(ByteRange, &[u8])> = writes.collect();
+        let apply = async || {
+            self.write_each(rq, context, Options { is_new_write: false, ..options }, objects, Change::Stored)
+                .await
+        };
+        let events = writes.iter().map(|(range, bytes)| Event::Write(*range, bytes));
+        journal.record(rq, ByteRange::hull(writes.iter().map(|(range, _)| *range)), events, apply).await
+    }
+
+    /// Gives each object the change that `change` makes of its generations of extents.
+    async fn write_each<'a, G: AsRef<[Arc<Extents>]>>(
+        &self,
+        rq: &Request,
+        context: &WriteContext,
+        options: Options<'_>,
+        objects: &'a [(u64, G)],
+        change: fn(&'a [Arc<Extents>]) -> Change<'a>,
+    ) -> Result<(), Error> {
+        let range = |(object, generations): &(u64, G)| {
             // Only the length matters: it tells whether a generation fills the object.
-            let length = generations.iter().map(|extents| extents.bytes()).max().unwrap_or(0);
+            let length = generations.as_ref().iter().map(|extents| extents.bytes()).max().unwrap_or(0);
             ObjectRange::of(*object, 0, as_u64(length))
         };
         let change = |range: &ObjectRange, _| {
             let index = objects.binary_search_by_key(&range.object, |(object, _)| *object);
             let found = index.ok().and_then(|index| objects.get(index));
-            found.map(|(_, generations)| Change::Extents(generations)).ok_or(Errno::EINVAL)
+            found.map(|(_, generations)| change(generations.as_ref())).ok_or(Errno::EINVAL)
         };
-        let options = Options { outcome: Some(outcome), ..Options::WRITE };
         self.change(rq, context, options, || objects.iter().map(range), change).await
     }
 
@@ -323,11 +406,16 @@ impl Objects {
         result
     }
 
+    /// Whether a change of an object may be detached: it needs neither the journal nor, as far as is known, a copyup.
+    pub(crate) fn may_detach(&self, context: &WriteContext, object: u64) -> bool {
+        context.journal.is_none() && !self.may_need_copyup(context, object)
+    }
+
     /// Starts a change that no request waits for; see [`Sender::start_detached`]. It neither updates the object map nor copies up: a guarded
     /// change of a missing object ends with `ENOENT`.
     ///
     /// # Errors
-    /// [`Error::Again`] if the object is not in the map, or needs a deep copy; the library's.
+    /// [`Error::Again`] if the object is not in the map, or needs a deep copy or the journal; the library's.
     pub(crate) fn change_detached(
         &self,
         context: &WriteContext,
@@ -335,7 +423,7 @@ impl Objects {
         change: Change<'_>,
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Result<(), Error> {
-        if self.copyup.deep_copy().is_due(context, range.object) {
+        if context.journal.is_some() || self.copyup.deep_copy().is_due(context, range.object) {
             return Err(Error::Again);
         }
         let is_guarded = self.is_guarded(context, &range);

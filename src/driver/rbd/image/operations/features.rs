@@ -16,6 +16,7 @@ use crate::driver::rbd::format::features::{Features, Flags};
 use crate::driver::rbd::format::names::ImageId;
 use crate::driver::rbd::format::notify::Message;
 use crate::driver::rbd::format::object_map::{ObjectMap, State};
+use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::image::state::WriteContext;
 use crate::driver::rbd::owner::lock::Event;
 use crate::driver::rbd::owner::object_map::{self, INVALID};
@@ -29,7 +30,8 @@ const MUTABLE: Features = MAPS.union(Features::EXCLUSIVE_LOCK).union(Features::J
 /// Switches features on or off.
 ///
 /// # Errors
-/// `EINVAL` for a feature that can't be switched, or that another one needs; `ENOTSUP` for journaling, which the requester then switches itself.
+/// `EINVAL` for a feature that can't be switched, or that another one needs; `ENOTSUP` for journaling, which the requester then switches itself:
+/// it has the settings of a new journal, and ends the mirroring of an old one.
 pub(super) async fn update(task: Task<'_>, features: Features, enable: bool) -> Result<(), Error> {
     let Task { rq, state, .. } = task;
     let allowed = if enable { MUTABLE } else { MUTABLE.union(Features::DEEP_FLATTEN) };
@@ -46,6 +48,7 @@ pub(super) async fn update(task: Task<'_>, features: Features, enable: bool) -> 
     if new.intersects(MUTABLE) && !new.contains(Features::EXCLUSIVE_LOCK) {
         return Err(Errno::EINVAL.into());
     }
+    let record = task.record(&guard, Operation::UpdateFeatures { features, enable }).await?;
     let steps = async {
         let (added, removed) = (new.without(old), old.without(new));
         if added.union(removed).intersects(MAPS) {
@@ -64,10 +67,11 @@ pub(super) async fn update(task: Task<'_>, features: Features, enable: bool) -> 
         task.refresh.refresh(rq, &mut guard).await
     };
     // After an error only the header knows whether there is a map to maintain. The next acquisition of the lock finds out.
-    steps.await.inspect_err(|_| {
+    let result = steps.await.inspect_err(|_| {
         state.require_refresh();
         state.owner().transition(Event::Doubt);
-    })
+    });
+    record.finish(rq, result).await
 }
 
 /// Flags the maps of the image and of its snapshots as invalid, and then creates empty ones, or removes them.

@@ -11,6 +11,7 @@ use crate::driver::rbd::error::{unless_gone, Error};
 use crate::driver::rbd::format::clones;
 use crate::driver::rbd::format::encryption::{header_size, restore_magic, Probe, START_SIZE};
 use crate::driver::rbd::format::features::Features;
+use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::image::chain::read_start;
 use crate::driver::rbd::image::state::WriteContext;
@@ -32,8 +33,11 @@ pub(super) async fn run(task: Task<'_>) -> Result<Option<ParentSpec>, Error> {
     };
     task.for_each_object(objects, copy).await?;
     let mut guard = task.exclusive().await?;
+    // The copyups have changed nothing that a mirror has to follow.
+    let record = task.record(&guard, Operation::Flatten).await?;
     // After an error only the header knows how far the detach has come.
-    let orphan = detach(task, &guard).await.inspect_err(|_| state.require_refresh())?;
+    let detached = detach(task, &guard).await.inspect_err(|_| state.require_refresh());
+    let orphan = record.finish(rq, detached).await?;
     task.refresh.refresh(rq, &mut guard).await.map(|()| orphan)
 }
 

@@ -5,6 +5,8 @@
 //!
 //! A short operation runs under the exclusive guard. A long one takes a shared guard for each object, so the guest goes on beside it, and
 //! takes the exclusive guard only for its first and last steps.
+//!
+//! A journal has an event before the first step that changes what a mirror has, and one after the last.
 
 mod detach;
 mod disk_usage;
@@ -12,28 +14,29 @@ mod features;
 mod flatten;
 mod migrate;
 mod mirror;
+mod protection;
 mod rebuild;
 mod rename;
+mod replay;
 mod resize;
 mod rollback;
 mod snapshot;
+mod steps;
 mod task;
 
 pub(super) use disk_usage::DiskUsage;
+pub(super) use replay::Replay;
 pub(super) use task::{Progress, Task};
 
-use super::objects::sparsify;
+use std::sync::Arc;
+
 use crate::driver::rbd::error::Error;
-use crate::driver::rbd::format::calls;
 use crate::driver::rbd::format::operation::{Operation, Quiesce};
 use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::refusal::Access;
 use crate::errno::Errno;
 use crate::host::RangeLock;
-
-/// The smallest block that a sparsify frees, in bytes; as in librbd.
-const MIN_SPARSE_SIZE: u64 = 4096;
 
 /// Operations of one queue run one after the other. Those of different queues run side by side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,13 +49,22 @@ enum Queue {
 }
 
 /// Runs the operations of an image.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Operations {
     /// One number for each [`Queue`].
     queues: RangeLock,
+    replay: Arc<Replay>,
 }
 
 impl Operations {
+    pub(super) fn new(replay: Replay) -> Self {
+        Self { queues: RangeLock::default(), replay: Arc::new(replay) }
+    }
+
+    pub(super) fn replay(&self) -> &Arc<Replay> {
+        &self.replay
+    }
+
     /// Runs an operation, and notifies the other clients. Returns the parent's snapshot if that has lost its last clone and is in the trash.
     ///
     /// # Errors
@@ -107,6 +119,10 @@ fn queue_of(operation: &Operation) -> Option<Queue> {
         Operation::Sparsify(_) => Some(Queue::Sparsify),
         Operation::SnapRemove(_)
         | Operation::TrashRemove(_)
+        | Operation::SnapRename { .. }
+        | Operation::SnapProtect(_)
+        | Operation::SnapUnprotect(_)
+        | Operation::SnapLimit(_)
         | Operation::Rename(_)
         | Operation::Metadata { .. } => None,
     }
@@ -117,60 +133,10 @@ async fn run_and_notify(task: Task<'_>, operation: &Operation) -> Result<Option<
     if matches!(operation, Operation::Grow(size) if resize::is_at_least(task.state, *size)) {
         return Ok(None);
     }
-    let result = run(task, operation).await;
+    let result = steps::run(task, operation).await;
     // Also after an error: an earlier step, or one whose answer was lost, may have changed the header.
     if task.progress.has_begun() {
         task.refresh.notify_header_update(task.rq).await;
     }
     result
-}
-
-async fn run(task: Task<'_>, operation: &Operation) -> Result<Option<ParentSpec>, Error> {
-    match operation {
-        Operation::SnapRemove(name) => {
-            return snapshot::remove_named(task, &mut *task.exclusive().await?, name).await
-        }
-        Operation::TrashRemove(id) => {
-            return snapshot::remove_from_trash(task, &mut *task.exclusive().await?, *id).await
-        }
-        Operation::Flatten => return flatten::run(task).await,
-        Operation::Resize { size, allow_shrink } => resize::run(task, *size, *allow_shrink).await?,
-        Operation::Grow(size) => resize::grow(task, *size).await?,
-        Operation::SnapCreate(name, _) => {
-            let id = snapshot::create(task, &mut *task.exclusive().await?, name).await?;
-            if name.kind.is_primary_mirror() {
-                mirror::write_image_state(task, id).await?;
-            }
-        }
-        Operation::Rollback(name) => rollback::run(task, &mut *task.exclusive().await?, name).await?,
-        Operation::Migrate => migrate::run(task).await?,
-        Operation::RebuildObjectMap => rebuild::run(task).await?,
-        Operation::Sparsify(block) => {
-            if !block.is_power_of_two()
-                || !(MIN_SPARSE_SIZE..=task.state.layout().object_size()).contains(block)
-            {
-                return Err(Errno::EINVAL.into());
-            }
-            // The exclusive guard writes the cache back, whose zeroes count, too.
-            drop(task.exclusive().await?);
-            let objects = 0..task.state.object_count();
-            task.for_each_object(objects, async |task, context, object| {
-                sparsify(task.discard(context), object, *block).await
-            })
-            .await?;
-        }
-        Operation::Rename(name) => {
-            drop(task.exclusive().await?);
-            rename::run(task.rq, task.state.header(), name).await?;
-        }
-        Operation::UpdateFeatures { features, enable } => features::update(task, *features, *enable).await?,
-        Operation::Metadata { key, value } => {
-            let mut guard = task.exclusive().await?;
-            // The key may be a setting, and an answer that is lost may have been a success.
-            task.state.require_refresh();
-            task.state.header().call(task.rq, &calls::metadata_update(key, value.as_deref())).await?;
-            task.refresh.refresh(task.rq, &mut guard).await?;
-        }
-    }
-    Ok(None)
 }

@@ -3,16 +3,29 @@
 
 //! Renaming an image. Source: RBD format document, section 9.4.
 
+use super::task::Task;
 use crate::backend::rados::WriteOp;
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::error::{ignore, is_refusal, unless_gone, Error};
+use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::format::{directory, names};
+use crate::driver::rbd::image::state::WriteContext;
 use crate::errno::Errno;
 use crate::host::Request;
 
-/// Gives an image another name. At every step one of the two names finds the image.
-pub(super) async fn run(rq: &Request, header: &Header, new: &[u8]) -> Result<(), Error> {
+/// Gives the image another name.
+pub(super) async fn run(task: Task<'_>, context: &WriteContext, new: &[u8]) -> Result<(), Error> {
+    let (rq, header) = (task.rq, task.state.header());
+    if unless_gone(header.pool.exists(rq, &names::id_object(new)?).await.and_then(Errno::check))?.is_some() {
+        return Err(Errno::EEXIST.into());
+    }
+    let record = task.record(context, Operation::Rename(new.to_vec())).await?;
+    record.finish(rq, rename(rq, header, new).await).await
+}
+
+/// At every step one of the two names finds the image.
+async fn rename(rq: &Request, header: &Header, new: &[u8]) -> Result<(), Error> {
     let Kind::Format2(id) = &header.kind else { return Err(Errno::EINVAL.into()) };
     let (id, object) = (id.as_str().as_bytes(), names::id_object(new)?);
     let old = header.lookup(rq).name_of(id).await?;

@@ -14,9 +14,11 @@ use crate::driver::rbd::cluster::window::WINDOW;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::object_map::MAX_OBJECTS;
+use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::format::striping::{check_size, ObjectRange};
 use crate::driver::rbd::format::{calls, format1};
 use crate::driver::rbd::image::state::{ImageState, WriteContext};
+use crate::driver::rbd::journal::OpRecord;
 use crate::driver::rbd::owner::object_map::is_full;
 use crate::errno::{Errno, ToErrno};
 use crate::range::ByteRange;
@@ -36,16 +38,34 @@ pub(super) fn is_at_least(state: &ImageState, size: u64) -> bool {
     raw_size(state, size) <= state.size().unsigned_abs()
 }
 
-/// See [`Operation::Grow`](crate::driver::rbd::format::operation::Operation::Grow).
+/// See [`Operation::Grow`].
 pub(super) async fn grow(task: Task<'_>, size: u64) -> Result<(), Error> {
     let guard = task.exclusive().await?;
     if is_at_least(task.state, size) {
         return Ok(());
     }
-    set_raw_size(task, &guard, raw_size(task.state, size)).await
+    record_and_set(task, &guard, raw_size(task.state, size)).await
 }
 
-/// See [`Operation::Resize`](crate::driver::rbd::format::operation::Operation::Resize).
+/// Checks a new raw size, and has the journal record it.
+async fn record(task: Task<'_>, context: &WriteContext, size: u64) -> Result<OpRecord, Error> {
+    let is_larger = check_size(size)? > task.state.header_size();
+    if is_larger
+        && task.state.layout().object_count(size) > MAX_OBJECTS
+        && context.features.contains(Features::OBJECT_MAP)
+    {
+        return Err(Errno::EFBIG.into());
+    }
+    task.record(context, Operation::Resize { size, allow_shrink: true }).await
+}
+
+/// As [`set_raw_size`], for a resize that is an operation of its own.
+pub(super) async fn record_and_set(task: Task<'_>, context: &WriteContext, size: u64) -> Result<(), Error> {
+    let record = record(task, context, size).await?;
+    record.finish(task.rq, set_raw_size(task, context, size).await).await
+}
+
+/// See [`Operation::Resize`].
 pub(super) async fn run(task: Task<'_>, size: u64, allow_shrink: bool) -> Result<(), Error> {
     let (state, size) = (task.state, raw_size(task.state, size));
     let new = check_size(size)?;
@@ -55,14 +75,15 @@ pub(super) async fn run(task: Task<'_>, size: u64, allow_shrink: bool) -> Result
     let result = if new < state.size() && !may_shrink {
         Err(Errno::EINVAL.into())
     } else if new < state.size() && task.progress.is_remote() {
+        let record = record(task, &guard, size).await?;
         // From here on no write creates an object behind the new end.
         state.set_size_limit(Some(new));
         drop(guard);
-        let result = shrink_beside_guest(task, Shrink::new(state, size)).await;
+        let result = shrink_beside_guest(task, Shrink::new(state, size), record).await;
         state.set_size_limit(None);
         result.inspect_err(|_| state.require_refresh())
     } else {
-        set_raw_size(task, &guard, size).await
+        record_and_set(task, &guard, size).await
     };
     result.map_err(
         |error| if error.is_restart() { error } else { Error::Resize { size, errno: error.errno() } },
@@ -91,7 +112,7 @@ pub(super) async fn set_raw_size(task: Task<'_>, context: &WriteContext, size: u
 }
 
 /// The steps of [`set_raw_size`] for a shrink, each under a guard of its own.
-async fn shrink_beside_guest(task: Task<'_>, shrink: Shrink) -> Result<(), Error> {
+async fn shrink_beside_guest(task: Task<'_>, shrink: Shrink, record: OpRecord) -> Result<(), Error> {
     let guard = task.exclusive().await?;
     shrink.cut_last_objects(task, &guard).await?;
     let has_snapshots = guard.has_snapshots();
@@ -120,16 +141,15 @@ async fn shrink_beside_guest(task: Task<'_>, shrink: Shrink) -> Result<(), Error
         rest.start = some.start;
         task.notify_progress(&shrink.objects, rest.start).await;
     }
-    commit(task, &*task.exclusive().await?, shrink.size).await
+    let guard = task.exclusive().await?;
+    record.finish(task.rq, commit(task, &guard, shrink.size).await).await
 }
 
 /// Changes the size in the header and in the object map.
 async fn commit(task: Task<'_>, context: &WriteContext, size: u64) -> Result<(), Error> {
     let Task { rq, state, .. } = task;
     let (new, old, count) = (check_size(size)?, state.header_size(), state.layout().object_count(size));
-    if new > old && count > MAX_OBJECTS && context.features.contains(Features::OBJECT_MAP) {
-        return Err(Errno::EFBIG.into());
-    }
+
     if let Some(map) = context.map.as_ref().filter(|_| new > old) {
         map.resize(state.owner(), rq, count).await?;
     }

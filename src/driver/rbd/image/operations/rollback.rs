@@ -12,7 +12,7 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::encryption::{header_id, ID_SIZE};
 use crate::driver::rbd::format::header::Snapshot;
 use crate::driver::rbd::format::object_map::{ObjectMap, State};
-use crate::driver::rbd::format::operation::SnapshotName;
+use crate::driver::rbd::format::operation::{Operation, SnapshotName};
 use crate::driver::rbd::image::chain::{read_start, Ancestry, ParentLink, Parents};
 use crate::driver::rbd::image::state::{WhenFull, WriteContext};
 use crate::driver::rbd::owner::snapshot_maps;
@@ -28,15 +28,25 @@ pub(super) async fn run(
     context: &mut WriteContext,
     name: &SnapshotName,
 ) -> Result<(), Error> {
-    let Task { rq, state, .. } = task;
-    let snapshot = snapshot::find(state, name).ok_or(Errno::ENOENT)?;
+    let snapshot = snapshot::find(task.state, name).ok_or(Errno::ENOENT)?;
     if context.is_migrating {
         // An object that the rollback removes would show the source as it is now.
         return Err(FeatureError::MigrationNotExecuted.into());
     }
-    let (id, overlap) = (snapshot.info.id, snapshot.parent_overlap.unwrap_or(0));
     let ancestry = open_parents(task, context, &snapshot).await?;
     check_encryption(task, &snapshot, &ancestry).await?;
+    let record = task.record(context, Operation::Rollback(name.clone())).await?;
+    record.finish(task.rq, roll_back(task, context, &snapshot, &ancestry).await).await
+}
+
+async fn roll_back(
+    task: Task<'_>,
+    context: &WriteContext,
+    snapshot: &Snapshot,
+    ancestry: &Ancestry,
+) -> Result<(), Error> {
+    let Task { rq, state, .. } = task;
+    let (id, overlap) = (snapshot.info.id, snapshot.parent_overlap.unwrap_or(0));
     // A flatten or a rebuild that runs has to start again: objects may go.
     state.advance_epoch();
     resize::set_raw_size(task, context, snapshot.info.size).await?;
@@ -52,7 +62,7 @@ pub(super) async fn run(
         map.after_rollback(state.owner(), rq, target).await?;
     }
     if ancestry.parents.is_some() && overlap > task.chain.overlap() {
-        task.objects.copyup().restore_overlap(rq, context, &ancestry, overlap).await?;
+        task.objects.copyup().restore_overlap(rq, context, ancestry, overlap).await?;
     }
     Ok(())
 }

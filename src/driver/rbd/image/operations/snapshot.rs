@@ -10,7 +10,7 @@ use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::error::{ignore, is_refusal, Error};
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::header::Snapshot;
-use crate::driver::rbd::format::operation::SnapshotName;
+use crate::driver::rbd::format::operation::{Operation, Quiesce, SnapshotName};
 use crate::driver::rbd::format::records::{ParentSpec, SnapshotKind};
 use crate::driver::rbd::format::replies::{self, Protection};
 use crate::driver::rbd::format::{calls, format1};
@@ -18,6 +18,7 @@ use crate::driver::rbd::image::state::{ImageState, WriteContext};
 use crate::driver::rbd::owner::object_map::{is_full, load_unlocked};
 use crate::driver::rbd::owner::snapshot_maps;
 use crate::errno::Errno;
+use crate::range::as_u64;
 
 /// How often another id is tried because another client has added a snapshot with a higher one.
 const MAX_TRIES: u32 = 10;
@@ -42,6 +43,19 @@ pub(super) async fn create(
     if find(state, name).is_some() {
         return Err(Errno::EEXIST.into());
     }
+    if context.journal.is_some() {
+        let limit =
+            replies::snapshot_limit(state.header().ask(rq, &[calls::snapshot_get_limit()]).await?.last())?;
+        if as_u64(state.snapshots().len()) >= limit {
+            return Err(Errno::EDQUOT.into());
+        }
+    }
+    let record = task.record(context, Operation::SnapCreate(name.clone(), Quiesce::Skip)).await?;
+    record.finish(rq, add(task, context, name).await).await
+}
+
+async fn add(task: Task<'_>, context: &mut WriteContext, name: &SnapshotName) -> Result<u64, Error> {
+    let Task { rq, state, .. } = task;
     let mut tries: u32 = 0;
     let (id, has_map) = loop {
         // Ids belong to the data pool.
@@ -91,7 +105,26 @@ async fn release_id(task: Task<'_>, context: &WriteContext, id: u64) {
     ignore(state.data().pool.remove_snapshot_id(rq, id).await);
 }
 
-/// See [`Operation::SnapRemove`](crate::driver::rbd::format::operation::Operation::SnapRemove).
+/// See [`Operation::SnapRename`]; `EEXIST` if the name is taken.
+pub(super) async fn rename(
+    task: Task<'_>,
+    context: &mut WriteContext,
+    id: u64,
+    name: &[u8],
+) -> Result<(), Error> {
+    let snapshots = task.state.snapshots();
+    let snapshot = snapshots.iter().find(|snapshot| snapshot.info.id == id).ok_or(Errno::ENOENT)?;
+    if name.is_empty() || !snapshot.is_users() {
+        return Err(Errno::EINVAL.into());
+    }
+    if find(task.state, &SnapshotName::user(name)).is_some() {
+        return Err(Errno::EEXIST.into());
+    }
+    let operation = Operation::SnapRename { id, name: name.to_vec(), old: snapshot.info.name.clone() };
+    task.call(context, operation, &calls::snapshot_rename(id, name)).await
+}
+
+/// See [`Operation::SnapRemove`].
 pub(super) async fn remove_named(
     task: Task<'_>,
     context: &mut WriteContext,
@@ -107,7 +140,7 @@ pub(super) async fn remove_named(
     remove(task, context, &found.ok_or(Errno::ENOENT)?).await
 }
 
-/// See [`Operation::TrashRemove`](crate::driver::rbd::format::operation::Operation::TrashRemove).
+/// See [`Operation::TrashRemove`].
 pub(super) async fn remove_from_trash(
     task: Task<'_>,
     context: &mut WriteContext,
@@ -125,9 +158,14 @@ async fn remove(
     context: &mut WriteContext,
     snapshot: &Snapshot,
 ) -> Result<Option<ParentSpec>, Error> {
+    if snapshot.protection != Protection::Unprotected {
+        return Err(Errno::EBUSY.into());
+    }
+    let name = SnapshotName { kind: snapshot.info.kind.clone(), name: snapshot.info.name.clone() };
+    let record = task.record(context, Operation::SnapRemove(name)).await?;
     // After an error only the header knows how far the removal has come.
-    let orphan =
-        remove_records(task, context, snapshot).await.inspect_err(|_| task.state.require_refresh())?;
+    let removed = remove_records(task, context, snapshot).await.inspect_err(|_| task.state.require_refresh());
+    let orphan = record.finish(task.rq, removed).await?;
     task.refresh.refresh(task.rq, context).await.map(|()| orphan)
 }
 
@@ -138,9 +176,6 @@ async fn remove_records(
 ) -> Result<Option<ParentSpec>, Error> {
     let (Task { rq, state, .. }, id) = (task, snapshot.info.id);
     let (header, pool) = (state.header(), &state.data().pool);
-    if snapshot.protection != Protection::Unprotected {
-        return Err(Errno::EBUSY.into());
-    }
     if let Kind::Format1 { .. } = header.kind {
         // Format 1 has no trash, and no client may open a snapshot whose data the OSDs are removing.
         header.call(rq, &format1::snap_remove(&snapshot.info.name)).await?;

@@ -8,12 +8,16 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::calls::Call;
 use crate::driver::rbd::format::notify::{Message, RequestId};
+use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::image::chain::Chain;
 use crate::driver::rbd::image::exclusive_lock::ExclusiveLock;
 use crate::driver::rbd::image::objects::{Discard, Objects};
 use crate::driver::rbd::image::refresh::Refresh;
 use crate::driver::rbd::image::state::{ExclusiveGuard, ImageState, Purpose, SharedGuard, WriteContext};
+use crate::driver::rbd::journal::OpRecord;
+use crate::driver::rbd::owner::lock::State as Lock;
 use crate::errno::Errno;
 use crate::host::Request;
 
@@ -41,6 +45,8 @@ pub(crate) struct Task<'a> {
 pub(crate) struct Progress {
     /// The request of another client; `None` for QEMU.
     requester: Option<RequestId>,
+    /// For a replay of the journal: the ownership of the lock in which the journal was read.
+    replay: Option<u64>,
     /// The image's epoch at the first guard.
     epoch: Cell<Option<u64>>,
     notified: Cell<Instant>,
@@ -48,7 +54,20 @@ pub(crate) struct Progress {
 
 impl Progress {
     pub(crate) fn new(requester: Option<RequestId>) -> Self {
-        Self { requester, epoch: Cell::new(None), notified: Cell::new(Instant::now()) }
+        Self { requester, replay: None, epoch: Cell::new(None), notified: Cell::new(Instant::now()) }
+    }
+
+    /// For a step of a replay, which ends with the [`ExclusiveLock::ownership`] that it has begun in.
+    pub(super) fn of_replay(ownership: u64) -> Self {
+        Self { replay: Some(ownership), ..Self::new(None) }
+    }
+
+    fn purpose(&self) -> Purpose {
+        if self.replay.is_some() {
+            Purpose::Replay
+        } else {
+            Purpose::Write
+        }
     }
 
     pub(super) fn is_remote(&self) -> bool {
@@ -67,7 +86,7 @@ impl<'a> Task<'a> {
     /// # Errors
     /// As [`Task::exclusive`].
     pub(super) async fn shared(self) -> Result<SharedGuard<'a>, Error> {
-        self.check(self.lock.shared_if(self.rq, Purpose::Write, || self.may_go_on()).await?)
+        self.check(self.lock.shared_if(self.rq, self.progress.purpose(), || self.may_go_on()).await?)
     }
 
     /// Takes the exclusive guard for one step. For QEMU this acquires the lock; for another client it never does.
@@ -76,12 +95,18 @@ impl<'a> Task<'a> {
     /// `ERESTART` if this client does not serve other clients any more; [`Error::Again`] if the earlier steps are void; why nothing can be
     /// changed.
     pub(super) async fn exclusive(self) -> Result<ExclusiveGuard<'a>, Error> {
-        self.check(self.lock.exclusive_if(self.rq, || self.may_go_on()).await?)
+        self.check(self.lock.exclusive_if(self.rq, self.progress.purpose(), || self.may_go_on()).await?)
     }
 
     fn may_go_on(self) -> bool {
         let owner = self.state.owner();
-        self.progress.requester.is_none_or(|id| owner.lock.is_serving() && !owner.requests.is_canceled(id))
+        let is_same_ownership =
+            |ownership| owner.lock.state() == Lock::Locked && self.lock.ownership() == ownership;
+        self.progress.replay.is_none_or(is_same_ownership)
+            && self
+                .progress
+                .requester
+                .is_none_or(|id| owner.lock.is_serving() && !owner.requests.is_canceled(id))
     }
 
     fn check<G>(self, guard: Option<G>) -> Result<G, Error> {
@@ -93,6 +118,29 @@ impl<'a> Task<'a> {
         } else {
             Err(Error::Again)
         }
+    }
+
+    /// Has the journal, if there is one, record that an operation begins. See [`OpRecord::begin`].
+    pub(super) async fn record(
+        self,
+        context: &WriteContext,
+        operation: Operation,
+    ) -> Result<OpRecord, Error> {
+        OpRecord::begin(self.rq, context.journal.as_ref(), operation).await
+    }
+
+    /// Runs an operation that is one call on the header, and refreshes.
+    pub(super) async fn call(
+        self,
+        context: &mut WriteContext,
+        operation: Operation,
+        call: &Call,
+    ) -> Result<(), Error> {
+        let record = self.record(context, operation).await?;
+        // An answer that is lost may have been a success.
+        self.state.require_refresh();
+        record.finish(self.rq, self.state.header().call(self.rq, call).await.map_err(Error::from)).await?;
+        self.refresh.refresh(self.rq, context).await
     }
 
     /// Frees space under the caller's guard.

@@ -8,6 +8,7 @@
 //! writes and the exclusive guard take both, discards only the second one.
 
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
 
 use crate::backend::rados::PoolHandle;
 use crate::driver::rbd::data::DataObjects;
@@ -16,6 +17,7 @@ use crate::driver::rbd::format::features::{Features, Flags, OpFeatures};
 use crate::driver::rbd::format::header::State;
 use crate::driver::rbd::format::object_map::State as ObjectState;
 use crate::driver::rbd::format::records::ParentSpec;
+use crate::driver::rbd::journal::Journal;
 use crate::driver::rbd::owner::object_map::LockedMap;
 use crate::errno::Errno;
 use crate::host::{ReadGuard, ReadShare, Request, RwLock, WriteGuard};
@@ -39,6 +41,8 @@ pub(crate) struct WriteContext {
     pub(crate) is_migrating: bool,
     /// The object map, while this client owns the exclusive lock.
     pub(crate) map: Option<LockedMap>,
+    /// The journal, from the end of a replay to the beginning of the next one. No guard is given out in between, except for the replay.
+    pub(crate) journal: Option<Arc<Journal>>,
 }
 
 impl WriteContext {
@@ -59,6 +63,7 @@ impl WriteContext {
             is_attached: header.parent_overlap.is_some(),
             is_migrating: header.migration_source().is_some(),
             map: None,
+            journal: None,
         })
     }
 
@@ -81,6 +86,9 @@ impl WriteContext {
         self.is_migrating = header.migration_source().is_some();
         if !header.features.contains(Features::EXCLUSIVE_LOCK) {
             self.map = None;
+        }
+        if !header.features.contains(Features::JOURNALING) {
+            self.journal = None;
         }
         if let Some(map) = self.map.as_ref().filter(|_| !header.flags.object_map_is_valid()) {
             map.set_invalid();
@@ -142,6 +150,8 @@ pub(crate) enum Purpose {
     Write,
     /// The request frees space, so it must never wait for a write.
     Discard,
+    /// The request replays the journal, which all others wait for.
+    Replay,
 }
 
 /// The write context behind its two locks.
@@ -162,7 +172,7 @@ impl ContextLock {
     /// `ENOMEM`.
     pub(crate) async fn shared(&self, rq: &Request, purpose: Purpose) -> Result<SharedGuard<'_>, Errno> {
         let writes = match purpose {
-            Purpose::Write => Some(self.writes.read(rq).await?),
+            Purpose::Write | Purpose::Replay => Some(self.writes.read(rq).await?),
             Purpose::Discard => None,
         };
         Ok(SharedGuard { context: self.context.read(rq).await?, writes })

@@ -167,6 +167,11 @@ impl ImageState {
         self.header().readiness.set(Reason::NeedsRefresh, true);
     }
 
+    /// Whether the journal has to be replayed before the next request.
+    pub(crate) fn needs_replay(&self) -> bool {
+        self.header().readiness.has(Reason::NeedsReplay)
+    }
+
     /// Whether no other client can own the exclusive lock: this client owns it and has a watch, or the image has no such lock.
     pub(crate) fn is_lock_owner(&self) -> bool {
         let readiness = &self.header().readiness;

@@ -19,6 +19,9 @@ use crate::driver::rbd::jobs::{Closing, Job, Round, POLL, RETRY};
 use crate::errno::ToErrno;
 use crate::host::{block_on, spawn_thread, Request};
 
+/// The pause before a release of the lock looks again whether a replay has ended.
+const REPLAY_POLL: Duration = Duration::from_millis(20);
+
 /// Runs the jobs of an image, one after the other.
 pub(super) struct Worker {
     image: Arc<Image>,
@@ -74,6 +77,10 @@ impl Worker {
             let result = match job {
                 Job::NotifyAcquired => continue,
                 Job::ReleaseStale if round.has(Job::Release) => continue,
+                Job::Release if image.operations.replay().needs_lock() => {
+                    queue.add_after(job, REPLAY_POLL);
+                    continue;
+                }
                 Job::Release => image.lock.release(rq, GRACE).await,
                 Job::ReleaseStale => image.lock.release_stale(rq).await,
                 Job::MakeRoom if WriteBack::make_room(&image.cache, rq).await => continue,
@@ -82,6 +89,12 @@ impl Worker {
                 Job::Measure => image.usage.measure(rq).await,
                 Job::Reacquire => image.lock.reacquire(rq).await,
                 Job::Poll => self.poll(rq).await,
+                Job::TrimJournal => {
+                    match image.state.context().peek(|context| context.journal.clone()).flatten() {
+                        Some(journal) => journal.trim(rq).await,
+                        None => continue,
+                    }
+                }
                 Job::CopyOnRead => {
                     image.writer.copy_on_read().run(rq).await;
                     continue;
@@ -100,7 +113,19 @@ impl Worker {
         if state.requests().timestamps().poll(&state.config(), now) {
             self.store_timestamps();
         }
-        state.settings().poll(rq).await
+        self.commit_journal(rq).await.and(state.settings().poll(rq).await)
+    }
+
+    /// Stores the journal's commit position if that is due, and has the journal trimmed.
+    async fn commit_journal(&self, rq: &Request) -> Result<(), Error> {
+        let Some(guard) = self.image.state.try_shared() else { return Ok(()) };
+        let Some(journal) = guard.journal.as_ref().filter(|journal| journal.is_commit_due()) else {
+            return Ok(());
+        };
+        if journal.commit(rq).await? {
+            self.image.state.owner().jobs.add(Job::TrimJournal);
+        }
+        Ok(())
     }
 
     /// Starts a thread that stores the timestamps, unless one runs. The write-back must go on while the header's OSD does not answer.

@@ -22,6 +22,7 @@ use crate::driver::rbd::cluster::run;
 use crate::driver::rbd::cluster::share::Connection;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::jobs::Closing;
+use crate::driver::rbd::journal;
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::refusal::Access;
 use crate::errno::Errno;
@@ -102,6 +103,9 @@ impl Image {
         } else {
             self.watch().map_err(|errno| failed("watching it")(errno.into()))?;
         }
+        if access == Access::Write && self.state.needs_replay() {
+            run(async |rq| journal::check_primary(rq, self.state.header()).await)?;
+        }
         self.state.set_access(access);
         self.refresh().map_err(failed("reading its header")).inspect_err(|_| self.state.set_access(before))
     }
@@ -117,6 +121,7 @@ impl Image {
     pub(crate) fn inactivate(&self) -> Result<(), Error> {
         let owner = self.state.owner();
         self.node.was_active.store(true, Ordering::Release);
+        self.operations.replay().set_waived(true);
         owner.lock.set_wanted(false);
         let (done, released) = channel();
         owner.jobs.inactivate(done);
@@ -145,6 +150,7 @@ impl Image {
     /// `ETIMEDOUT` if the header can't be read within [`TIMEOUT`]. The node stays inactive until another attempt succeeds.
     pub(crate) fn invalidate_cache(&self) -> Result<(), Error> {
         let image = self.state.header().text();
+        self.operations.replay().set_waived(false);
         self.refresh.invalidate();
         if self.state.owner().jobs.refresh(TIMEOUT) {
             return Ok(());

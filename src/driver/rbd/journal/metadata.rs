@@ -1,0 +1,237 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The header of a journal: who reads the journal and how far, which sets of objects exist, and whether the image is primary.
+
+use std::ffi::CString;
+use std::sync::Arc;
+
+use crate::backend::rados::PoolHandle;
+use crate::driver::rbd::cluster::header::Header;
+use crate::driver::rbd::cluster::lookup::{Kind, Lookup};
+use crate::driver::rbd::cluster::window::for_each;
+use crate::driver::rbd::error::{ignore, unless_gone, Error};
+use crate::driver::rbd::format::calls::Call;
+use crate::driver::rbd::format::journal::header::{self, Client, Layout, Position, PAGE};
+use crate::driver::rbd::format::names::ImageId;
+use crate::driver::rbd::refusal::FeatureError;
+use crate::errno::Errno;
+use crate::host::{qemu, Request};
+
+/// How long the readers of the journal have to acknowledge a notification, in milliseconds. They get it also if they are slower.
+const NOTIFY_TIMEOUT: u64 = 1000;
+
+/// The handle of a journal's header.
+#[derive(Debug)]
+pub(crate) struct JournalHeader {
+    /// The name of the image, for messages.
+    name: String,
+    image: ImageId,
+    object: CString,
+    pool: Arc<PoolHandle>,
+}
+
+/// What the header says at one moment.
+#[derive(Debug)]
+pub(crate) struct Metadata {
+    pub(super) layout: Layout,
+    /// The oldest set of objects that exists.
+    pub(super) minimum_set: u64,
+    /// The set that takes new entries.
+    pub(super) active_set: u64,
+    pub(super) next_tag: u64,
+    pub(super) tag_class: u64,
+    /// The commit position of the image.
+    pub(super) position: Position,
+    clients: Vec<Client>,
+}
+
+impl JournalHeader {
+    /// The header of an image's journal.
+    ///
+    /// # Errors
+    /// `EINVAL` for format 1.
+    pub(crate) fn of(header: &Header) -> Result<Self, Errno> {
+        let Kind::Format2(image) = &header.kind else { return Err(Errno::EINVAL) };
+        let (object, pool) = (header::object(image), Arc::clone(&header.pool));
+        Ok(Self { name: header.text(), image: image.clone(), object, pool })
+    }
+
+    fn lookup<'a>(&'a self, rq: &'a Request) -> Lookup<'a> {
+        Lookup { rq, pool: &self.pool }
+    }
+
+    /// The error for a journal that can't be replayed.
+    pub(crate) fn damaged(&self, what: impl ToString) -> Error {
+        Error::Journal { image: self.name.clone(), what: what.to_string() }
+    }
+
+    /// Reads the header.
+    ///
+    /// # Errors
+    /// [`Error::Journal`] if it is missing or damaged; the cluster's.
+    pub(crate) async fn read(&self, rq: &Request) -> Result<Metadata, Error> {
+        self.read_all(rq).await.map_err(|error| match error {
+            Error::Errno(errno) if errno == Errno::ENOENT => {
+                self.damaged("its header is missing or incomplete")
+            }
+            Error::Format(error) => self.damaged(error),
+            error => error,
+        })
+    }
+
+    async fn read_all(&self, rq: &Request) -> Result<Metadata, Error> {
+        let calls: Vec<Call> = header::get_all().into_iter().chain([header::client_list(b"")]).collect();
+        let replies = self.lookup(rq).ask(&self.object, &calls).await?;
+        let mut clients = header::clients(replies.last())?;
+        let mut listed = clients.len();
+        while let Some(last) = clients.last().filter(|_| listed >= PAGE) {
+            let page = self.lookup(rq).ask(&self.object, &[header::client_list(&last.id)]).await?;
+            let page = header::clients(page.last())?;
+            listed = page.len();
+            clients.extend(page);
+        }
+        let image = clients.iter().find_map(|client| Some((client.tag_class?, client.position.clone())));
+        let (tag_class, position) = image.ok_or(Errno::ENOENT)?;
+        Ok(Metadata {
+            layout: header::layout([0, 1, 2].map(|member| replies.bytes(member)))?,
+            minimum_set: header::number(replies.bytes(3))?,
+            active_set: header::number(replies.bytes(4))?,
+            next_tag: header::number(replies.bytes(5))?,
+            tag_class,
+            position,
+            clients,
+        })
+    }
+
+    /// Checks that the newest tag is this cluster's. Otherwise the image is demoted, or a mirror's copy.
+    ///
+    /// # Errors
+    /// [`FeatureError::NonPrimary`]; the cluster's.
+    pub(crate) async fn check_primary(&self, rq: &Request, metadata: &Metadata) -> Result<(), Error> {
+        let mut newest = None;
+        loop {
+            let call = header::tag_list(newest.map_or(0, |(id, _)| id), metadata.tag_class);
+            let tags = header::tags(self.lookup(rq).ask(&self.object, &[call]).await?.last());
+            let tags = tags.map_err(|error| self.damaged(error))?;
+            newest = tags.last().copied().or(newest);
+            match newest {
+                _ if tags.len() >= PAGE => {}
+                Some((_, true)) => return Ok(()),
+                Some((_, false)) => return Err(FeatureError::NonPrimary.into()),
+                None => return Err(self.damaged("it has no tag")),
+            }
+        }
+    }
+
+    /// Calls a class method that changes the header.
+    pub(super) async fn call(&self, rq: &Request, call: &Call) -> Result<(), Errno> {
+        self.lookup(rq).call(&self.object, call).await
+    }
+
+    /// Stores the commit position of the image. The caller owns the exclusive lock.
+    ///
+    /// # Errors
+    /// The cluster's.
+    pub(crate) async fn commit(&self, rq: &Request, position: &Position) -> Result<(), Errno> {
+        self.call(rq, &header::commit(position)).await
+    }
+
+    /// Has the other readers of the journal read the header again. One that misses this does so when its watch is back.
+    pub(super) async fn notify(&self, rq: &Request) {
+        drop(self.pool.notify(rq, &self.object, Vec::new(), NOTIFY_TIMEOUT).await);
+    }
+
+    /// The pool of the objects with the entries. Blocks on a monitor if the pool isn't known.
+    ///
+    /// # Errors
+    /// [`Error::Journal`] without that pool.
+    pub(super) fn data_pool(&self, layout: Layout) -> Result<PoolHandle, Error> {
+        let pool = match layout.pool.filter(|id| *id != self.pool.id()) {
+            // librbd keeps the objects in the default namespace of such a pool.
+            Some(id) => PoolHandle::open_by_id(self.pool.cluster(), id),
+            None => self.pool.in_namespace(self.pool.namespace()),
+        };
+        unless_gone(pool)?.ok_or_else(|| self.damaged("the pool with its entries is gone"))
+    }
+
+    /// The name of an object with entries.
+    pub(super) fn data_object(&self, number: u64) -> CString {
+        header::data_object(self.pool.id(), &self.image, number)
+    }
+
+    /// Disconnects the mirrors that are more than `max_sets` sets behind, unless that is 0, and removes the sets that all connected clients
+    /// have applied. Then notifies the clients.
+    ///
+    /// # Errors
+    /// The cluster's.
+    pub(super) async fn trim(&self, rq: &Request, max_sets: u64) -> Result<(), Error> {
+        let Metadata { layout, minimum_set, active_set, clients, .. } = self.read(rq).await?;
+        let mut needed = active_set;
+        for client in clients.iter().filter(|client| client.is_connected) {
+            let sets = || client.position.0.iter().map(|(object, _)| layout.set_of(*object));
+            if max_sets > 0
+                && !client.id.is_empty()
+                && active_set.saturating_sub(sets().next().unwrap_or(0)) > max_sets
+            {
+                self.call(rq, &header::disconnect(&client.id)).await?;
+                qemu::report_warning(&format!(
+                    "rbd image '{}': the mirror '{}' is disconnected from the journal, as it lags by more than rbd_journal_max_concurrent_object_sets",
+                    self.name,
+                    client.id.escape_ascii()
+                ));
+            } else {
+                needed = needed.min(sets().min().unwrap_or(minimum_set));
+            }
+        }
+        if needed > minimum_set {
+            let pool = self.data_pool(layout)?.also_when_full();
+            let remove = |number: &u64| Ok(pool.remove(rq, &self.data_object(*number)));
+            let objects = layout.object(minimum_set, 0)..layout.object(needed, 0);
+            for_each(rq, objects, remove, |_, ret| unless_gone(Errno::check(ret)).map(drop)).await?;
+            match self.call(rq, &header::set_minimum_set(needed)).await {
+                // A mirror trims, too.
+                Err(errno) if errno.code() != libc::ESTALE => return Err(errno.into()),
+                _ => {}
+            }
+        }
+        self.notify(rq).await;
+        Ok(())
+    }
+
+    /// Waits until no change of the header that has timed out is on its way.
+    ///
+    /// # Errors
+    /// The cluster's.
+    pub(crate) async fn settle(&self, rq: &Request) -> Result<(), Errno> {
+        unless_gone(self.pool.exists_in_order(rq, &self.object)?.await.and_then(Errno::check)).map(drop)
+    }
+}
+
+/// Refuses an image whose journal says that it is not primary. Any other trouble with the journal shows at its replay.
+///
+/// # Errors
+/// [`FeatureError::NonPrimary`].
+pub(crate) async fn check_primary(rq: &Request, image: &Header) -> Result<(), Error> {
+    let journal = JournalHeader::of(image)?;
+    match async { journal.check_primary(rq, &journal.read(rq).await?).await }.await {
+        Err(error @ Error::Feature(_)) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Creates the journal of a new image.
+///
+/// # Errors
+/// The cluster's.
+pub(crate) async fn create(lookup: Lookup<'_>, image: &ImageId, layout: Layout) -> Result<(), Errno> {
+    for call in header::create(layout) {
+        lookup.call(&header::object(image), &call).await?;
+    }
+    Ok(())
+}
+
+/// Removes a journal that has never had an entry. An error only leaks its header.
+pub(crate) async fn remove_new(lookup: Lookup<'_>, image: &ImageId) {
+    ignore(lookup.pool.remove(lookup.rq, &header::object(image)).await.map(drop));
+}

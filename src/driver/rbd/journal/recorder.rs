@@ -1,0 +1,371 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Appends the changes of the lock's owner, and commits the position. Runs in coroutines, on any thread.
+//!
+//! No thread sends the appends: each request that waits for its entries submits whatever may go out, for the other requests, too.
+
+use std::mem;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Instant, SystemTime};
+
+use super::metadata::{JournalHeader, Metadata};
+use super::queue::Queue;
+use crate::backend::rados::{PoolHandle, WriteOp};
+use crate::driver::rbd::cluster::readiness::Reason;
+use crate::driver::rbd::cluster::window::for_each;
+use crate::driver::rbd::error::{ignore, is_refusal, unless_gone, Error};
+use crate::driver::rbd::format::encoding::Time;
+use crate::driver::rbd::format::journal::entry::OVERHEAD;
+use crate::driver::rbd::format::journal::event::{Event, WRITE_OVERHEAD};
+use crate::driver::rbd::format::journal::header::{self, Layout, Position};
+use crate::driver::rbd::format::operation::Operation;
+use crate::driver::rbd::owner::Owner;
+use crate::errno::{Errno, ToErrno};
+use crate::host::{Completion, RangeLock, Request, Signal};
+use crate::range::ByteRange;
+
+/// The least data in an entry of a long write, in bytes, whatever `rbd_journal_max_payload_bytes` says.
+const MIN_DATA: usize = 512;
+
+/// The journal of an image while this client appends to it, with one tag.
+#[derive(Debug)]
+pub(crate) struct Journal {
+    owner: Arc<Owner>,
+    header: JournalHeader,
+    layout: Layout,
+    pool: PoolHandle,
+    /// The callbacks of appends share it.
+    state: Arc<Mutex<State>>,
+    /// Changes of the same bytes are applied in the order of their entries.
+    ranges: RangeLock,
+    /// The position that the header has, and when that was stored.
+    committed: Mutex<(Position, Instant)>,
+    /// A change of the journal has failed, and an OSD may still execute it.
+    is_unsettled: AtomicBool,
+}
+
+#[derive(Debug)]
+struct State {
+    queue: Queue,
+    /// Once set, nothing more goes out. The inner value is the error of the cluster, if one was the reason.
+    abandoned: Option<Option<Errno>>,
+    /// The appends and the change of the active set that are in flight.
+    in_flight: usize,
+    /// The requests that wait, each with the number behind its last entry.
+    waiting: Vec<(u64, Signal)>,
+}
+
+/// What a request does next that waits for its entries.
+enum Step {
+    Done(Result<(), Error>),
+    Activate(u64),
+    Wait(Completion),
+    Again,
+}
+
+impl State {
+    /// Ends an operation that was in flight. Returns the requests to wake: those that are done, and one to submit the next operations.
+    fn end(&mut self, result: Result<(), Errno>) -> Vec<Signal> {
+        self.in_flight = self.in_flight.saturating_sub(1);
+        if let Err(errno) = result {
+            self.abandoned.get_or_insert(Some(errno));
+        }
+        let safe = if self.abandoned.is_some() { u64::MAX } else { self.queue.safe() };
+        let mut needs_sender = self.queue.has_work();
+        let is_woken = |(end, _): &(u64, Signal)| *end <= safe || mem::take(&mut needs_sender);
+        let (woken, waiting): (Vec<_>, Vec<_>) = mem::take(&mut self.waiting).into_iter().partition(is_woken);
+        self.waiting = waiting;
+        woken.into_iter().map(|(_, signal)| signal).collect()
+    }
+}
+
+fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Journal {
+    /// Begins a new tag behind `position`, up to which the caller has replayed and committed. `sizes` are those of the objects in the active
+    /// set. The caller owns the exclusive lock. Blocks on a monitor if the journal's pool isn't known.
+    ///
+    /// # Errors
+    /// The cluster's; [`Error::Again`] if another tag has begun since `metadata` was read.
+    pub(crate) async fn start(
+        rq: &Request,
+        owner: &Arc<Owner>,
+        metadata: &Metadata,
+        position: Position,
+        sizes: &[usize],
+    ) -> Result<Self, Error> {
+        let (header, Metadata { layout, active_set, next_tag, tag_class, .. }) =
+            (JournalHeader::of(&owner.header)?, metadata);
+        match header.call(rq, &header::tag_create(*next_tag, *tag_class, position.last())).await {
+            Err(errno) if errno == Errno::EEXIST || errno.code() == libc::ESTALE => return Err(Error::Again),
+            created => created?,
+        }
+        let queue = Queue::new(*layout, *next_tag, *active_set, sizes, position.clone());
+        Ok(Self {
+            owner: Arc::clone(owner),
+            layout: *layout,
+            pool: header.data_pool(*layout)?,
+            header,
+            state: Arc::new(Mutex::new(State { queue, abandoned: None, in_flight: 0, waiting: Vec::new() })),
+            ranges: RangeLock::default(),
+            committed: Mutex::new((position, Instant::now())),
+            is_unsettled: AtomicBool::new(false),
+        })
+    }
+
+    /// The most bytes of a write that one event has.
+    pub(crate) fn max_write(&self) -> usize {
+        let payload = self.layout.object_size().saturating_sub(OVERHEAD);
+        payload
+            .min(self.owner.settings.config().journal.max_payload)
+            .saturating_sub(WRITE_OVERHEAD)
+            .max(MIN_DATA)
+    }
+
+    /// Appends the events of a change of the image's data within `range`, and calls `apply` when they are safe. The caller has a guard.
+    ///
+    /// # Errors
+    /// The cluster's; those of `apply`; [`Error::ReplayDue`].
+    pub(crate) async fn record<'e>(
+        &self,
+        rq: &Request,
+        range: ByteRange,
+        events: impl Iterator<Item = Event<'e>>,
+        apply: impl AsyncFn() -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let _range_guard =
+            self.ranges.lock(rq, range.offset().unsigned_abs()..range.end().unsigned_abs()).await?;
+        let applied = async {
+            let Some(first) = self.append(rq, |_| events).await? else { return apply().await };
+            // Another request has changed the object map meanwhile. A second attempt spares a replay.
+            match apply().await {
+                Err(Error::Again) => apply().await,
+                result => result,
+            }
+            .map(|()| lock(&self.state).queue.set_applied(first))
+        };
+        applied.await.inspect_err(|_| self.abandon())
+    }
+
+    /// Appends the events of one change, and waits until they are safe. `events` gets the number of the first entry, which is returned
+    /// unless there is no event. After an error the caller abandons the journal.
+    async fn append<'e, E: Iterator<Item = Event<'e>>>(
+        &self,
+        rq: &Request,
+        events: impl FnOnce(u64) -> E,
+    ) -> Result<Option<u64>, Error> {
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let time = Time {
+            seconds: u32::try_from(now.as_secs()).unwrap_or(u32::MAX),
+            nanoseconds: now.subsec_nanos(),
+        };
+        let (first, end) = {
+            let mut state = lock(&self.state);
+            if state.abandoned.is_some() {
+                return Err(Error::ReplayDue);
+            }
+            let mut events = events(state.queue.end()).filter_map(|event| event.encode(time)).peekable();
+            if events.peek().is_none() {
+                return Ok(None);
+            }
+            let first = state.queue.begin_change();
+            events.try_for_each(|event| state.queue.push(&event.parts()))?;
+            (first, state.queue.end())
+        };
+        loop {
+            self.send();
+            match self.step(rq, end) {
+                Step::Done(result) => return result.map(|()| Some(first)),
+                Step::Activate(set) => self.activate(rq, set).await,
+                Step::Wait(woken) => woken.await.map(drop)?,
+                Step::Again => {}
+            }
+        }
+    }
+
+    /// Submits the appends that may go out.
+    fn send(&self) {
+        let take = || {
+            let mut state = lock(&self.state);
+            let append = state.abandoned.is_none().then(|| state.queue.take()).flatten()?;
+            state.in_flight = state.in_flight.saturating_add(1);
+            Some(append)
+        };
+        while let Some(append) = take() {
+            let (state, splay_offset) = (Arc::clone(&self.state), append.splay_offset);
+            let ended = move |result: Result<(), Errno>| {
+                let mut state = lock(&state);
+                if result.is_ok() {
+                    state.queue.set_durable(splay_offset);
+                }
+                let woken = state.end(result);
+                drop(state);
+                drop(woken);
+            };
+            let name = self.header.data_object(self.layout.object(append.set, splay_offset));
+            let submit =
+                |op: WriteOp| self.pool.change_detached(&name, op.append(&append.bytes), ended.clone());
+            if let Err(errno) = WriteOp::new().and_then(submit) {
+                ended(Err(errno));
+            }
+        }
+    }
+
+    /// Decides what a request does next whose entries end before the number `end`.
+    fn step(&self, rq: &Request, end: u64) -> Step {
+        let mut state = lock(&self.state);
+        match state.abandoned {
+            _ if state.queue.safe() >= end => return Step::Done(Ok(())),
+            // No operation outlives the requests that it was sent for.
+            Some(errno) if state.in_flight == 0 => {
+                return Step::Done(Err(errno.map_or(Error::ReplayDue, Error::from)))
+            }
+            Some(_) => {}
+            None => match state.queue.next_set() {
+                Some(set) if state.in_flight == 0 => {
+                    state.in_flight = 1;
+                    return Step::Activate(set);
+                }
+                None if state.queue.has_work() => return Step::Again,
+                _ => {}
+            },
+        }
+        Step::Wait(rq.submit(|token| {
+            state.waiting.push((end, token.signal()));
+            Ok(())
+        }))
+    }
+
+    /// Makes a set the active one, and tells the mirrors, which would not look for entries there.
+    async fn activate(&self, rq: &Request, set: u64) {
+        let result = self.header.call(rq, &header::set_active_set(set)).await;
+        if result.is_ok() {
+            self.header.notify(rq).await;
+        }
+        let mut state = lock(&self.state);
+        if result.is_ok() {
+            state.queue.set_active_set(set);
+        }
+        let woken = state.end(result);
+        drop(state);
+        drop(woken);
+    }
+
+    /// Stops appending, and has the journal replayed before the next request. Any thread; does not block.
+    pub(crate) fn abandon(&self) {
+        let mut state = lock(&self.state);
+        if state.abandoned.get_or_insert(None).is_some() {
+            self.is_unsettled.store(true, Ordering::Release);
+        }
+        let woken = mem::take(&mut state.waiting);
+        drop(state);
+        self.owner.header.readiness.set(Reason::NeedsReplay, true);
+        drop(woken);
+    }
+
+    /// Waits until no change of an abandoned journal is on its way, so that the next owner of the lock replays all that it ever has.
+    ///
+    /// # Errors
+    /// The cluster's.
+    pub(crate) async fn settle(&self, rq: &Request) -> Result<(), Errno> {
+        let (set, is_sending) = {
+            let state = lock(&self.state);
+            (state.queue.active_set(), state.in_flight > 0)
+        };
+        if !is_sending && !self.is_unsettled.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let objects = (0..self.layout.splay_width.into()).map(|offset| self.layout.object(set, offset));
+        let ask = |number: &u64| self.pool.exists_in_order(rq, &self.header.data_object(*number));
+        for_each(rq, objects, ask, |_, ret| unless_gone(Errno::check(ret)).map(drop)).await?;
+        self.header.settle(rq).await
+    }
+
+    /// Stores the commit position, if it has moved. Returns whether it has. The caller has a guard, and is the only one who commits.
+    ///
+    /// # Errors
+    /// The cluster's.
+    pub(crate) async fn commit(&self, rq: &Request) -> Result<bool, Errno> {
+        let position = lock(&self.state).queue.position();
+        let committed = || self.committed.lock().unwrap_or_else(PoisonError::into_inner);
+        if position == committed().0 {
+            return Ok(false);
+        }
+        self.header
+            .commit(rq, &position)
+            .await
+            .inspect_err(|_| self.is_unsettled.store(true, Ordering::Release))?;
+        *committed() = (position, Instant::now());
+        Ok(true)
+    }
+
+    /// Whether the last commit is older than `rbd_journal_commit_age`.
+    pub(crate) fn is_commit_due(&self) -> bool {
+        let age = self.committed.lock().unwrap_or_else(PoisonError::into_inner).1.elapsed();
+        age >= self.owner.settings.config().journal.commit_age
+    }
+
+    /// Removes the entries that no client needs any more, and notifies the mirrors. Needs neither a guard nor the lock.
+    ///
+    /// # Errors
+    /// The cluster's.
+    pub(crate) async fn trim(&self, rq: &Request) -> Result<(), Error> {
+        self.header.trim(rq, self.owner.settings.config().journal.max_concurrent_object_sets).await
+    }
+}
+
+/// An operation that the journal has as begun. Without [`OpRecord::finish`] the next replay completes the operation, as a mirror does.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct OpRecord(Option<(Arc<Journal>, u64)>);
+
+impl OpRecord {
+    /// Appends the beginning of an operation, if the image has a journal. The caller has the exclusive guard, and has checked what could
+    /// refuse the operation: a mirror stops at an operation that has failed.
+    ///
+    /// # Errors
+    /// The cluster's; [`Error::ReplayDue`].
+    pub(crate) async fn begin(
+        rq: &Request,
+        journal: Option<&Arc<Journal>>,
+        operation: Operation,
+    ) -> Result<Self, Error> {
+        let Some(journal) = journal else { return Ok(Self(None)) };
+        // No replay may apply an older write on top of the operation.
+        journal.commit(rq).await?;
+        // librbd's numbers begin with 1.
+        let start = |first: u64| [Event::OpStart(first.saturating_add(1), operation)].into_iter();
+        let first = journal.append(rq, start).await.inspect_err(|_| journal.abandon())?;
+        Ok(Self(first.map(|first| (Arc::clone(journal), first))))
+    }
+
+    /// Appends the result of the operation, if that is certain, and passes it on. The caller has the exclusive guard.
+    ///
+    /// # Errors
+    /// That of `result`.
+    pub(crate) async fn finish<T>(mut self, rq: &Request, result: Result<T, Error>) -> Result<T, Error> {
+        let errno = result.as_ref().err().map(ToErrno::errno);
+        let is_certain = errno.is_none_or(|errno| is_refusal(errno) || errno == Errno::EBUSY);
+        let Some((journal, start)) = self.0.clone().filter(|_| is_certain) else { return result };
+        let event = Event::OpFinish(start.saturating_add(1), errno.map_or(0, Errno::to_ret));
+        if let Ok(Some(finish)) = journal.append(rq, |_| [event].into_iter()).await {
+            [start, finish].into_iter().for_each(|first| lock(&journal.state).queue.set_applied(first));
+            self.0 = None;
+            // After an error the next commit catches up.
+            ignore(journal.commit(rq).await.map(drop));
+        }
+        result
+    }
+}
+
+impl Drop for OpRecord {
+    fn drop(&mut self) {
+        if let Some((journal, _)) = &self.0 {
+            journal.abandon();
+        }
+    }
+}
