@@ -131,11 +131,11 @@ TEST(rbd_clone_whose_parent_is_unreadable_names_it)
     rbd_open_fails(IMAGE_OPTIONS, QBR_O_RDWR, EPERM, "'" PARENT "'");
 }
 
-TEST(rbd_clone_whose_parent_is_being_migrated_is_not_opened)
+TEST(rbd_clone_whose_parent_is_being_imported_is_not_opened)
 {
     make_clone(FEATURES, OBJECT);
-    ceph_set_features(PARENT, FEATURES | CEPH_MIGRATING);
-    rbd_open_fails(IMAGE_OPTIONS, QBR_O_RDWR, ENOTSUP, "migrat");
+    ceph_set_migration(PARENT, CEPH_IMPORT, CEPH_PREPARED);
+    rbd_open_fails(IMAGE_OPTIONS, QBR_O_RDWR, ENOTSUP, "imported");
 }
 
 /* A part of an object is written: the rest comes from the parent. */

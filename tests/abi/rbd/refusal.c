@@ -24,9 +24,7 @@ static void check_opens(uint64_t features, int flags)
 TEST(rbd_features_that_forbid_writing_are_named)
 {
     ceph_image(IMAGE, OBJECT, ORDER, 0);
-    check_feature(CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK | CEPH_JOURNALING, QBR_O_RDWR, ENOTSUP, "'journaling'");
-    check_opens(CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK | CEPH_JOURNALING, 0);
-    check_feature(CEPH_NON_PRIMARY, QBR_O_RDWR, EROFS, "'non-primary'");
+    check_feature(CEPH_NON_PRIMARY, QBR_O_RDWR, EROFS, "'rbd mirror image promote'");
     check_opens(CEPH_NON_PRIMARY, 0);
 }
 
@@ -36,9 +34,34 @@ TEST(rbd_features_that_forbid_reading_are_named)
 
     ceph_image(IMAGE, OBJECT, ORDER, 0);
     for (flags = 0; flags <= QBR_O_RDWR; flags += QBR_O_RDWR) {
-        check_feature(CEPH_MIGRATING, flags, ENOTSUP, "'migrating'");
         check_feature(CEPH_DIRTY_CACHE, flags, ENOTSUP, "'dirty-cache'");
     }
+}
+
+TEST(rbd_import_is_refused_until_it_is_executed)
+{
+    ceph_image(IMAGE, OBJECT, ORDER, 0);
+    ceph_set_migration(IMAGE, CEPH_IMPORT, CEPH_PREPARED);
+    rbd_open_fails(IMAGE_OPTIONS, 0, ENOTSUP, "'rbd migration execute'");
+    rbd_open_fails(IMAGE_OPTIONS, QBR_O_RDWR, ENOTSUP, "'rbd migration execute'");
+    ceph_set_migration(IMAGE, CEPH_IMPORT, CEPH_EXECUTED);
+    check_opens(CEPH_MIGRATING, QBR_O_RDWR);
+}
+
+TEST(rbd_source_of_a_migration_is_read_only)
+{
+    ceph_image(IMAGE, OBJECT, ORDER, 0);
+    ceph_set_migration(IMAGE, CEPH_SOURCE, CEPH_PREPARED);
+    rbd_open_fails(IMAGE_OPTIONS, QBR_O_RDWR, EROFS, "migrated away");
+    check_opens(CEPH_MIGRATING, 0);
+}
+
+TEST(rbd_target_of_a_migration_that_is_not_prepared_is_refused)
+{
+    ceph_image(IMAGE, OBJECT, ORDER, 0);
+    ceph_set_migration(IMAGE, CEPH_TARGET, CEPH_PREPARING);
+    rbd_open_fails(IMAGE_OPTIONS, 0, EBUSY, "not prepared");
+    rbd_open_fails(IMAGE_OPTIONS, QBR_O_RDWR, EBUSY, "not prepared");
 }
 
 TEST(rbd_unknown_features_are_refused)
@@ -141,7 +164,16 @@ TEST(rbd_format1_headers_that_are_none_are_refused)
     header[0x60] = 5;
     ceph_put("a.rbd", header, sizeof(header));
     rbd_open_fails(IMAGE_OPTIONS, 0, EIO, "");
+}
+
+TEST(rbd_format1_source_of_a_migration_is_read_only)
+{
+    char header[0x70];
+    size_t length;
+
+    ceph_image1(IMAGE, OBJECT, ORDER);
+    memcpy(header, ceph_bytes("a.rbd", &length), sizeof(header));
     memcpy(header, "<<< Migrating RBD Image      >>>\n", 34);
     ceph_put("a.rbd", header, sizeof(header));
-    rbd_open_fails(IMAGE_OPTIONS, 0, ENOTSUP, "migrat");
+    rbd_open_fails(IMAGE_OPTIONS, QBR_O_RDWR, EROFS, "migrated away");
 }

@@ -317,6 +317,37 @@ static int snapshot_get_limit(struct header *header, struct bytes *out)
     return 0;
 }
 
+static int migration_get(struct header *header, struct bytes *out)
+{
+    const struct migration *migration = &header->migration;
+    bool is_import = migration->role == CEPH_IMPORT;
+    size_t start;
+    unsigned i;
+
+    if (!(header->features & CEPH_MIGRATING) || !migration->role) {
+        return -EINVAL;
+    }
+    start = begin(out, 3);
+    bytes_u8(out, is_import ? CEPH_TARGET : migration->role);
+    bytes_u64(out, is_import ? -1 : 2);
+    bytes_text(out, "");
+    bytes_text(out, migration->other);
+    bytes_text(out, migration->other);
+    bytes_u32(out, migration->snapshots);
+    for (i = 0; i < migration->snapshots; i++) {
+        bytes_put(out, migration->ids[i], sizeof(migration->ids[i]));
+    }
+    bytes_u64(out, migration->overlap);
+    bytes_u8(out, migration->flatten);
+    bytes_u8(out, false);
+    bytes_u8(out, migration->stage);
+    bytes_text(out, "");
+    bytes_u8(out, 0);
+    bytes_text(out, is_import ? "{}" : "");
+    end(out, start);
+    return 0;
+}
+
 /* Getters without arguments. */
 static int get_access_timestamp(struct header *header, struct bytes *out)
 {
@@ -340,6 +371,7 @@ static const struct {
     { "get_stripe_unit_count", get_stripe_unit_count },
     { "get_data_pool", get_data_pool },
     { "get_snapcontext", get_snapcontext },
+    { "migration_get", migration_get },
     { "op_features_get", op_features_get },
     { "parent_get", parent_get },
     { "snapshot_get_limit", snapshot_get_limit },

@@ -334,6 +334,24 @@ struct pool *ceph_pool(int64_t id)
     return NULL;
 }
 
+int rados_pool_list(rados_t cluster, char *buf, size_t len)
+{
+    size_t needed = 0, size;
+    unsigned i;
+
+    (void)cluster;
+    ceph_blocks("a callback lists the pools");
+    memset(buf, 0, len);
+    for (i = 0; i < sizeof(pools) / sizeof(pools[0]); i++) {
+        size = strlen(pools[i].name) + 1;
+        if (needed + size <= len) {
+            memcpy(buf + needed, pools[i].name, size);
+        }
+        needed += size;
+    }
+    return needed + 1;
+}
+
 static int open_pool(struct client *client, struct pool *pool, rados_ioctx_t *ioctx)
 {
     int ret = ceph_begin(CEPH_POOL);

@@ -217,6 +217,14 @@ bool ceph_image_exists(const char *image);
 const char *ceph_header(const char *image);
 const char *ceph_data(const char *image, uint64_t number);
 
+/* --- Live migration ------------------------------------------------------------------------------------------------------- */
+
+enum ceph_role { CEPH_SOURCE = 1, CEPH_TARGET, CEPH_IMPORT };
+enum ceph_stage { CEPH_PREPARING = 1, CEPH_PREPARED, CEPH_EXECUTING, CEPH_EXECUTED, CEPH_ABORTING };
+
+/* Gives an image the feature 'migrating' and a record, or changes its record. */
+void ceph_set_migration(const char *image, enum ceph_role role, enum ceph_stage stage);
+
 /* --- Object maps: an image with CEPH_OBJECT_MAP has one ------------------------------------------------------------------- */
 
 /*
@@ -295,7 +303,7 @@ void ceph_namespace(const char *name);
  *
  *     KIND OBJECT OFFSET+LENGTH [SEQ:ID,ID] = ERROR
  *
- * KIND is read, write, write_full, zero, truncate, remove, create, stat, assert, exec (then there is the method in
+ * KIND is read, write, write_full, append, zero, truncate, remove, create, stat, assert, exec (then there is the method in
  * place of the range), hint (size and flags in place of the range), notify. The snapshots follow changes, "@ID" reads of a snapshot, "balance" or "localize" reads of replicas,
  * "= ERROR" failures.
  */

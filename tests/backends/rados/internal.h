@@ -109,6 +109,19 @@ struct snapshot {
     uint8_t protection;
 };
 
+/* The record of a live migration; an image without one has the role 0. */
+struct migration {
+    enum ceph_role role;
+    enum ceph_stage stage;
+    /* The image at the other end. */
+    char other[MAX_NAME];
+    /* The id of each snapshot in the source, and in the target. */
+    unsigned snapshots;
+    uint64_t ids[MAX_SNAPS][2];
+    uint64_t overlap;
+    bool flatten;
+};
+
 struct header {
     uint64_t size;
     uint64_t features;
@@ -127,6 +140,7 @@ struct header {
     uint64_t parent_snapshot;
     uint8_t order;
     char prefix[MAX_NAME];
+    struct migration migration;
     unsigned snapshots;
     /* The oldest first. */
     struct snapshot snapshot[MAX_SNAPS];
@@ -250,6 +264,7 @@ enum kind {
     ASSERT_VERSION,
     WRITE,
     WRITE_FULL,
+    APPEND,
     ZERO,
     TRUNCATE,
     REMOVE,

@@ -158,6 +158,11 @@ void rados_write_op_write_full(rados_write_op_t write_op, const char *buffer, si
     add(write_op, (struct member) { .kind = WRITE_FULL, .length = len }, buffer, len);
 }
 
+void rados_write_op_append(rados_write_op_t write_op, const char *buffer, size_t len)
+{
+    add(write_op, (struct member) { .kind = APPEND, .length = len }, buffer, len);
+}
+
 void rados_write_op_zero(rados_write_op_t write_op, uint64_t offset, uint64_t len)
 {
     add(write_op, (struct member) { .kind = ZERO, .offset = offset, .length = len }, NULL, 0);
@@ -309,7 +314,7 @@ static const struct fault *fault_of(const struct op *op)
 static const char *const kinds[] = {
     [READ] = "read", [STAT] = "stat", [EXEC] = "exec", [CREATE] = "create", [ASSERT_EXISTS] = "assert",
     [ASSERT_VERSION] = "assert", [WRITE] = "write", [WRITE_FULL] = "write_full", [ZERO] = "zero",
-    [TRUNCATE] = "truncate", [REMOVE] = "remove", [ALLOC_HINT] = "hint", [CHECKSUM] = "checksum",
+    [TRUNCATE] = "truncate", [REMOVE] = "remove", [ALLOC_HINT] = "hint", [CHECKSUM] = "checksum", [APPEND] = "append",
 };
 
 static unsigned sparse_reads;
@@ -477,6 +482,10 @@ static int write_member(const struct op *op, const struct member *member, struct
         *changed = true;
         store_set_length(object, 0);
         store_write(object, 0, member->input.data, member->length);
+        return 0;
+    case APPEND:
+        *changed = true;
+        store_write(object, object->length, member->input.data, member->length);
         return 0;
     case ZERO:
         *changed |= object->exists;
