@@ -10,6 +10,8 @@ source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 (($# == 1)) || die "usage: fake-rados.sh SUITE"
 need_root "$@"
 export QBR_CEPH=check-compare QBR_CEPH_SUITE=$1
+# The comparison runs with this machine's librados.
+[[ $1 != trixie-forky ]] || export QBR_CEPH_OLD_KEYS=1
 ceph() { "$QBR_TOP/scripts/servers/ceph.sh" "$@"; }
 take_lock fake-rados
 at_exit 'ceph destroy'
