@@ -90,6 +90,9 @@ SCRIPTS = {
         refused("mirror pool disable {pool}"), "mirror image disable a", "mirror image enable a snapshot",
         *(Row(f"mirror {words}", is_demoted=True) for words in ("image demote a", "image promote a", "pool demote {pool}", "pool promote {pool}"))],
     "the parent": [
+        # After `migration commit --force` the C driver reads wrong data: test_rbd_live_migration.py has that for ours.
+        refused("migration prepare a"), "migration prepare parent", "migration execute parent", refused("migration commit parent"),
+        "migration abort parent",
         "snap create a@s", "snap create parent@t", "resize --allow-shrink -s 1M parent", "sparsify parent", "snap rollback parent@t",
         "feature disable parent object-map", "snap rename parent@s parent@golden", "rename parent old", "rename old parent",
         "snap remove parent@golden", "snap purge parent", refused("remove parent"), "trash move parent", "trash restore {parent}",
@@ -98,10 +101,9 @@ SCRIPTS = {
 # The parent of a mirrored clone has to be mirrored, too.
 MIRRORED_PARENT = "mirror image enable parent snapshot"
 
-# The driver refuses images with a journal, and images in a live migration: test_rbd_refusals.py.
+# The driver refuses images with a journal: test_rbd_refusals.py.
 LEFT_TO_JOURNALS = ("journal client disconnect", "journal export", "journal import", "journal info", "journal inspect", "journal reset",
                     "journal status", "feature enable IMAGE journaling", "mirror image enable IMAGE journal", "mirror pool enable POOL pool")
-LEFT_TO_MIGRATION = ("migration abort", "migration commit", "migration execute", "migration prepare")
 IRRELEVANT = {
     "only reads records, and tells no client": (
         "config global get", "config global list", "config image get", "config image list", "config pool get", "config pool list",
@@ -130,7 +132,7 @@ def every_subcommand_is_a_row_or_is_listed(t):
     check(len(known) > 100, known)
     commands = [row.command for script in SCRIPTS.values() for row in rows_of(script)]
     tried = {max((name for name in known if f"{command} ".startswith(f"{name} ")), key=len, default=None) for command in commands}
-    listed = {name for names in (LEFT_TO_JOURNALS, LEFT_TO_MIGRATION, *IRRELEVANT.values()) for name in names}
+    listed = {name for names in (LEFT_TO_JOURNALS, *IRRELEVANT.values()) for name in names}
     check(not known - tried - listed, f"neither a row nor listed: {sorted(known - tried - listed)}")
     check(not tried & listed, f"both a row and listed: {sorted(tried & listed)}")
 

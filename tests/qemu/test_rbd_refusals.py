@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """Images that we can not use yet, or must not: refused by name and with what to do; read-only where that is safe."""
 
-from lib.harness import cases, check, test
+from lib.harness import cases, check, check_equal, test
 from lib.model import compare
 from lib.nbd import Client, NbdError
 from lib.qmp import Daemon, QmpError
@@ -75,13 +75,12 @@ def feature_enabled_while_it_is_open_stops_writes(t):
 
 
 @test()
-def image_in_migration_is_refused(t):
+def only_the_target_of_a_migration_opens(t):
     make(t, "a", 2 * MIB)
     plain(t).rbd("migration", "prepare", spec(t), spec(t, "b"))
-    for name in "ab":
-        for writable in (True, False):
-            error = opens(t, name, writable)
-            check(error and ("migrat" in error or name == "a"), f"{name}: {error}")
+    for writable in (True, False):
+        check(opens(t, "a", writable), "the source was opened")
+        check_equal(opens(t, "b", writable), None)
     plain(t).rbd("migration", "execute", "--no-progress", spec(t, "b"))
     plain(t).rbd("migration", "commit", "--no-progress", spec(t, "b"))
     check(opens(t, "b") is None, opens(t, "b"))

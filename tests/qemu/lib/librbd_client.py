@@ -6,12 +6,14 @@ usage: librbd_client.py POOL
 Each line of its input is a JSON list: the name of a function below, and its arguments. It answers with a line of JSON.
 """
 
+import contextlib
 import hashlib
 import itertools
 import json
 import os
 import random
 import sys
+import time
 import zlib
 
 import rados
@@ -85,6 +87,48 @@ def enter_new_pool(name):
     cluster.create_pool(name)
     pool = cluster.open_ioctx(name)
     rbd.RBD().pool_init(pool, False)
+
+
+def enter_pool(name):
+    """All further calls work in this pool, which may have a namespace behind a slash."""
+    global pool
+    name, _, namespace = name.partition("/")
+    pool = cluster.open_ioctx(name)
+    pool.set_namespace(namespace)
+
+
+def change(name, passphrase, steps):
+    """Each step is a method of librbd's image with its arguments; a write has a piece as in create()."""
+    with opened(name, passphrase) as image:
+        for method, *arguments in steps:
+            if method == "write":
+                offset, length, seed = arguments
+                arguments = random.Random(seed).randbytes(length), offset
+            getattr(image, method)(*arguments)
+
+
+def versions(name, passphrase):
+    """The name and the checksums() of each snapshot, and last, with the name None, of the image."""
+    with rbd.Image(pool, name, read_only=True) as image:
+        snapshots = [(one["name"], one["id"]) for one in image.list_snaps()]
+    return [(snapshot_name, checksums(name, passphrase, number)) for snapshot_name, number in [*snapshots, (None, None)]]
+
+
+def wait_for_object(name, number):
+    """Until a data object exists, for a minute at most."""
+    with rbd.Image(pool, name, read_only=True) as image:
+        key, until = f"{image.block_name_prefix()}.{number:016x}", time.monotonic() + 60
+    while time.monotonic() < until:
+        with contextlib.suppress(rados.ObjectNotFound):
+            return pool.stat(key)[0]
+        time.sleep(0.005)
+    return None
+
+
+def invalid_maps(name):
+    """The snapshots, and None for the image, whose object map is flagged."""
+    with rbd.Image(pool, name, read_only=True) as image:
+        return [version for version in [*(one["name"] for one in image.list_snaps()), None] if image.set_snap(version) or image.flags()]
 
 
 def create(name, size, features, pieces, data_pool=None, order=16):

@@ -97,8 +97,8 @@ class Guest:
 
     PACE = 0.02
 
-    def __init__(self, client, start, content):
-        self._client, self._start, self._random = client, start, random.Random(1)
+    def __init__(self, client, start, content, seed=1):
+        self._client, self._start, self._random = client, start, random.Random(seed)
         # Of each block its bytes; and the checksums that it has had, each with the number of the request that wrote it.
         self._blocks = [content[at:at + BLOCK] for at in range(0, len(content), BLOCK)]
         self._versions = [[(0, zlib.crc32(block))] for block in self._blocks]
