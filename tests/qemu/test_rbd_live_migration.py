@@ -317,6 +317,8 @@ def target_changes(t, steps, history=HISTORY, options=()):
 
 
 SHRINK_AND_GROW = [[("resize", MIB // 2 + BLOCK)], [("resize", 4 * MIB)], [("write", 2 * MIB + BLOCK, BLOCK, 41)]]
+# Objects that no snapshot has.
+LATE = [("write", 0, MIB, 1), ("create_snap", "s1"), ("write", 2 * MIB, MIB, 2)]
 cases("rbd_live_migration", [
     ("discards of a target keep its snapshots", target_changes, [[("discard", OBJECT, 3 * MIB)], CHANGES]),
     ("discards of a target without snapshots hide the source", target_changes, [[("discard", OBJECT, 2 * MIB)], CHANGES], FIRST),
@@ -325,8 +327,15 @@ cases("rbd_live_migration", [
     ("first snapshots made during the migration keep their data", target_changes, [[("create_snap", "n1"), *CHANGES[:3], ("create_snap", "n2")], CHANGES], FIRST),
     ("snapshots removed during the migration leave the others intact", target_changes,
      [[("remove_snap", "s2"), *CHANGES[:3]], [("remove_snap", "s3"), *CHANGES[2:5]], [("remove_snap", "s1"), *CHANGES[4:]]]),
+    ("target that shrinks and grows has zeroes there", target_changes, SHRINK_AND_GROW),
+    ("striped target that shrinks and grows has zeroes there", target_changes, SHRINK_AND_GROW, HISTORY, STRIPED),
     ("target without snapshots that shrinks and grows has zeroes there", target_changes, SHRINK_AND_GROW, FIRST),
+    ("target that shrinks and grows at once keeps its snapshots", target_changes, [[("resize", MIB), ("resize", 3 * MIB)]], LATE),
+    ("target that shrinks, gets a snapshot and grows keeps its snapshots", target_changes,
+     [[("resize", MIB), ("create_snap", "n1")], [("resize", 3 * MIB)]], LATE),
     ("snapshot made before a shrink of the target keeps its data", target_changes, [[("create_snap", "n1"), ("resize", MIB)]]),
+    ("snapshots made between a shrink and a growth of the target keep their data", target_changes,
+     [[("resize", MIB), ("create_snap", "n1")], [("resize", 3 * MIB), ("create_snap", "n2")]]),
     ("target that grows over what only a snapshot has reads zeroes there", target_changes,
      [[("resize", 5 * MIB)], [("write", 4 * MIB - BLOCK, 2 * BLOCK, 42), ("write", 3 * MIB + 5 * OBJECT, BLOCK, 43), ("discard", 4 * MIB - OBJECT, OBJECT)]])])
 

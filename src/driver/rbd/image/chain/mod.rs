@@ -148,14 +148,15 @@ impl Chain {
         self.overlap.fetch_min(size, Ordering::AcqRel);
     }
 
-    /// Raises the overlap of a migration's target that has grown to `size` bytes: its header can't record that it was smaller. Returns the
-    /// range in which the source shows again. The caller has the exclusive guard.
-    pub(super) fn restore_migration_overlap(&self, size: i64) -> ByteRange {
-        let Some(source) = self.ancestry().migration().map(|target| target.source().overlap) else {
-            return ByteRange::EMPTY;
-        };
-        let overlap = size.min(i64::try_from(source).unwrap_or(i64::MAX));
-        ByteRange::between(self.overlap.fetch_max(overlap, Ordering::AcqRel).min(overlap), overlap)
+    /// How many bytes of a migration's source show in a target of `size` bytes; 0 for other images.
+    pub(super) fn migration_overlap(&self, size: i64) -> i64 {
+        let source = self.ancestry().migration().map_or(0, |target| target.source().overlap);
+        size.min(i64::try_from(source).unwrap_or(i64::MAX))
+    }
+
+    /// Raises the overlap of a migration's target that has grown to `size` bytes, as a refresh would. The caller has the exclusive guard.
+    pub(super) fn restore_migration_overlap(&self, size: i64) {
+        self.overlap.fetch_max(self.migration_overlap(size), Ordering::AcqRel);
     }
 
     /// Whether the parent shows in an object while the image lacks it.

@@ -182,9 +182,9 @@ impl DeepCopy {
         record: &Arc<Source>,
         object: u64,
     ) -> Result<Vec<Version>, Error> {
-        // The target may have shrunk, and only a snapshot from before keeps the rest.
-        let later = self.later_snapshots(record);
-        let head_size = later.first().map_or(self.state.size().unsigned_abs(), |(_, size)| *size);
+        // All of the source that the image or a later snapshot shows. A copyup would give what is left out here to the older snapshots, too.
+        let later = self.later_snapshots(record).into_iter().map(|(_, size)| size);
+        let head_size = later.fold(self.state.header_size().unsigned_abs(), u64::max);
         let snapshots = self.snapshots(rq, record).await?.into_iter().zip(&record.snapshots);
         let snapshots = snapshots.map(|(parents, (_, id))| (parents, Some(*id), u64::MAX));
         let mut versions: Vec<Version> = Vec::new();
@@ -314,7 +314,9 @@ impl DeepCopy {
             }
         }
         let (owner, fast_diff) = (self.state.owner(), context.features.contains(Features::FAST_DIFF));
-        match context.map.as_ref().filter(|_| versions.last().is_some_and(|head| head.exists)) {
+        let is_in_head =
+            object < self.state.object_count() && versions.last().is_some_and(|head| head.exists);
+        match context.map.as_ref().filter(|_| is_in_head) {
             Some(map) if fast_diff && !differs => map.pre_update_clean(owner, rq, object).await?,
             Some(map) => map.pre_update(owner, rq, object..object.saturating_add(1)).await?,
             None => {}

@@ -83,6 +83,22 @@ impl Discard<'_> {
         self.unmap(Purpose::Write, ranges).await
     }
 
+    /// Creates objects without data, behind the end of the image. `objects` has to give the same ones at each call, in ascending order.
+    ///
+    /// # Errors
+    /// The cluster's; a restart.
+    pub(crate) async fn create_empty<O: Iterator<Item = u64>>(
+        self,
+        objects: impl Fn() -> O,
+    ) -> Result<(), Error> {
+        let size = self.objects.state().layout().object_size();
+        let ranges = || objects().map(|object| ObjectRange::of(object, 0, size));
+        let options = Options { is_new_write: false, ..Options::WRITE };
+        self.objects
+            .change(self.rq, self.context, options, ranges, |_, _| Ok(Change::CreateAndTruncate))
+            .await
+    }
+
     /// Removes whole objects, unless they hide parent data, and punches the other ranges.
     async fn unmap<R: Iterator<Item = ObjectRange>>(
         self,

@@ -153,6 +153,10 @@ async fn commit(task: Task<'_>, context: &WriteContext, size: u64) -> Result<(),
     if let Some(map) = context.map.as_ref().filter(|_| new > old) {
         map.resize(state.owner(), rq, count).await?;
     }
+    if new > old && context.is_migrating {
+        // DIVERGES: what a shrink has cut off a migration's target reads as zeroes when the image grows again.
+        hide_source(task, context, old, new).await?;
+    }
     if new != old {
         let op = match &state.header().kind {
             Kind::Format1 { .. } => {
@@ -163,11 +167,7 @@ async fn commit(task: Task<'_>, context: &WriteContext, size: u64) -> Result<(),
         state.header().change(rq, op).await?;
         state.set_size(new);
         task.chain.limit_overlap(new);
-    }
-    if new > old && context.is_migrating {
-        // DIVERGES: what a shrink has cut off a migration's target reads as zeroes when the image grows again.
-        let shown = task.chain.restore_migration_overlap(new);
-        task.discard(context).zero(|| state.layout().objects(shown)).await?;
+        task.chain.restore_migration_overlap(new);
     }
     // Also if an earlier attempt has set the size: the kernel's client refuses a map that is too long.
     let Some(map) = &context.map else { return Ok(()) };
@@ -176,6 +176,15 @@ async fn commit(task: Task<'_>, context: &WriteContext, size: u64) -> Result<(),
         Err(Error::Errno(errno)) if is_full(errno) => Ok(()),
         result => result,
     }
+}
+
+/// Before a migration's target grows from `old` to `new` bytes: creates empty objects where the source would show again, as the header
+/// can't record that the target was smaller. The objects with bytes below `old` were cut by the shrink.
+async fn hide_source(task: Task<'_>, context: &WriteContext, old: i64, new: i64) -> Result<(), Error> {
+    let (layout, shown) = (task.state.layout(), task.chain.migration_overlap(new));
+    let is_new = |range: &ObjectRange| layout.object_length(range.object, old.unsigned_abs()) == 0;
+    let objects = || layout.objects(ByteRange::between(old.min(shown), shown)).filter(is_new);
+    task.discard(context).create_empty(|| objects().map(|range| range.object)).await
 }
 
 /// A shrink from the raw size `old` to `size`.
