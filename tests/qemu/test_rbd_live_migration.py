@@ -394,6 +394,9 @@ def source_is_a_clone(t, options, key=None, history=None):
 
 cases("rbd_live_migration", [
     ("migrated clone keeps its parent", source_is_a_clone, ()),
+    ("migrated clone with larger objects keeps its parent", source_is_a_clone, LARGER),
+    ("snapshots that prepare has detached get their parent data", source_is_a_clone, (), None,
+     [*CLONE_HISTORY, ("resize", 2 * MIB + 5 * OBJECT), ("resize", 3 * MIB)]),
     ("migrated clone is flattened", source_is_a_clone, ("--flatten",)),
     ("migrated clone is flattened and striped", source_is_a_clone, ("--flatten", *STRIPED)),
     ("migrated clone with its parent's key keeps its parent", source_is_a_clone, (), "parent's"),

@@ -115,6 +115,23 @@ impl DeepCopy {
         Ok(sizes.fold(record.overlap, u64::max))
     }
 
+    /// Whether deep copies read data of the source's parent. `head` is the source as it is now.
+    ///
+    /// # Errors
+    /// The cluster's; a restart.
+    pub(crate) async fn reads_parent(
+        &self,
+        rq: &Request,
+        head: &Arc<Parents>,
+        record: &Arc<Source>,
+    ) -> Result<bool, Error> {
+        let snapshots = self.snapshots(rq, record).await?;
+        let has_parent = snapshots.iter().chain([head]).any(|parents| parents.get(2).is_some());
+        let has_other_layout =
+            head.get(1).is_some_and(|source| source.data().layout() != self.state.layout());
+        Ok(has_parent && (has_other_layout || self.lacks_parent(record, &snapshots)))
+    }
+
     async fn copy(
         &self,
         rq: &Request,
@@ -185,21 +202,27 @@ impl DeepCopy {
         // All of the source that the image or a later snapshot shows. A copyup would give what is left out here to the older snapshots, too.
         let later = self.later_snapshots(record).into_iter().map(|(_, size)| size);
         let head_size = later.fold(self.state.header_size().unsigned_abs(), u64::max);
-        let snapshots = self.snapshots(rq, record).await?.into_iter().zip(&record.snapshots);
+        let snapshots = self.snapshots(rq, record).await?;
+        let lacks_parent = self.lacks_parent(record, &snapshots);
+        let snapshots = snapshots.into_iter().zip(&record.snapshots);
         let snapshots = snapshots.map(|(parents, (_, id))| (parents, Some(*id), u64::MAX));
-        let mut versions: Vec<Version> = Vec::new();
+        let mut found = Vec::new();
         for (parents, snapshot, limit) in snapshots.chain([(Arc::clone(head), None, head_size)]) {
             let source = parents.get(1).ok_or(Error::ParentMoved)?;
             // The last sector of an encrypted image is whole in its object, also behind the end.
             let size =
                 source.size().unsigned_abs().min(limit).next_multiple_of(self.state.data().sector_size());
             let origin = self.origin(rq, source, parents.get(2), size, object).await?;
+            let overlap = i64::try_from(size).unwrap_or(i64::MAX);
+            found.push((Ancestry { overlap, parents: Some(parents) }, snapshot, origin));
+        }
+        // A flatten skips an object that exists. So, as after a copyup, one version with the object means that none needs the parent there.
+        let copies_parent = lacks_parent || found.iter().any(|(_, _, origin)| !origin.objects.is_empty());
+        let mut versions: Vec<Version> = Vec::new();
+        for (ancestry, snapshot, origin) in found {
             let before = versions.last();
             let mut version = Version {
-                ancestry: Ancestry {
-                    overlap: i64::try_from(size).unwrap_or(i64::MAX),
-                    parents: Some(parents),
-                },
+                ancestry,
                 snapshot,
                 seq: before.and_then(|before| before.snapshot).unwrap_or(0),
                 exists: !origin.objects.is_empty(),
@@ -210,7 +233,7 @@ impl DeepCopy {
             let same = before.filter(|before| before.origin == version.origin);
             if let Some(same) = same {
                 version.exists = same.exists;
-            } else if record.flatten && !version.exists && version.origin.inherited > 0 {
+            } else if copies_parent && !version.exists && version.origin.inherited > 0 {
                 version.content = Some(self.read(rq, &version, object).await?);
                 version.exists = version.content.as_ref().is_some_and(|content| !content.is_empty());
             }
@@ -219,6 +242,18 @@ impl DeepCopy {
             versions.push(version);
         }
         Ok(versions)
+    }
+
+    /// Whether the target will show less of the source's parent than the source does. `snapshots` are those of [`DeepCopy::snapshots`].
+    // DIVERGES: snapshots that `rbd migration prepare` has detached from their parent get its data; with librbd they lose it.
+    fn lacks_parent(&self, record: &Source, snapshots: &[Arc<Parents>]) -> bool {
+        let own = self.state.snapshots();
+        let is_detached = |(parents, (_, id)): (&Arc<Parents>, &(u64, u64))| {
+            let shown =
+                parents.get(1).zip(parents.get(2)).map_or(0, |(source, parent)| source.overlap(parent));
+            shown > 0 && own.iter().any(|own| own.info.id == *id && own.parent_overlap.is_none())
+        };
+        record.flatten || snapshots.iter().zip(&record.snapshots).any(is_detached)
     }
 
     /// Id and size of the target's snapshots that the source lacks, the oldest first.

@@ -17,9 +17,8 @@ pub(super) async fn run(task: Task<'_>) -> Result<(), Error> {
     let ancestry = chain.ancestry();
     let (parents, target) = ancestry.parents.as_ref().zip(ancestry.migration()).ok_or(Errno::EINVAL)?;
     let (record, has_key) = (target.source(), state.data().crypto.is_some());
-    let has_other_layout = parents.get(1).is_some_and(|source| source.data().layout() != state.layout());
-    let copies_parent = parents.get(2).is_some() && (record.flatten || has_other_layout);
-    if copies_parent && !has_key && own_luks_header(task).await?.is_some() {
+    let reads_parent = task.objects.copyup().deep_copy().reads_parent(task.rq, parents, record).await?;
+    if reads_parent && !has_key && own_luks_header(task).await?.is_some() {
         return Err(Error::FlattenWithoutKey);
     }
     let copy = async |task: Task<'_>, context: &WriteContext, object| {
