@@ -138,7 +138,9 @@ impl Objects {
             let stored = |(range, at): Item| {
                 Ok((range.object, change(&range, at)?.to_stored(self.state.data(), &range)?))
             };
-            let objects = with_offsets(ranges()).map(stored).collect::<Result<Vec<_>, Errno>>()?;
+            let mut objects = with_offsets(ranges()).map(stored).collect::<Result<Vec<_>, Errno>>()?;
+            // A write that begins within a stripe comes back to the first objects of the set.
+            objects.sort_unstable_by_key(|(object, _)| *object);
             return Box::pin(self.write_journaled(rq, context, journal, options, &objects)).await;
         }
         // A wrong guess reads a parent's object for nothing, so only a write of one object guesses. With a map there is no need to.
