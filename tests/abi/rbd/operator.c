@@ -98,6 +98,28 @@ struct order order_snap_remove(const char *name, uint32_t kind)
     return with_id(order);
 }
 
+struct order order_snap_rename(uint64_t id, const char *name)
+{
+    struct order order = begin(11);
+
+    PUT(&order, uint64_t, id);
+    put_snapshot(&order, name, 0);
+    return with_id(order);
+}
+
+struct order order_snap_protect(const char *name, bool protect)
+{
+    struct order order = begin(protect ? 12 : 13);
+
+    put_snapshot(&order, name, 0);
+    return with_id(order);
+}
+
+struct order order_migrate(void)
+{
+    return with_id(begin(16));
+}
+
 struct order order_rebuild(void)
 {
     return with_id(begin(10));

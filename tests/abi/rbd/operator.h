@@ -21,6 +21,9 @@ struct order order_resize(uint64_t size, bool allow_shrink);
 /* @kind: 0 for a user's snapshot, 1 for a group's, 3 for a primary mirror snapshot. @flags: 2 skips Quiesce, 4 ignores its errors. */
 struct order order_snap_create(const char *name, uint32_t kind, uint64_t flags);
 struct order order_snap_remove(const char *name, uint32_t kind);
+struct order order_snap_rename(uint64_t id, const char *name);
+struct order order_snap_protect(const char *name, bool protect);
+struct order order_migrate(void);
 struct order order_rebuild(void);
 struct order order_sparsify(uint64_t block);
 struct order order_rename(const char *name);

@@ -7,7 +7,7 @@
 #include <string.h>
 #include <time.h>
 
-#include "internal.h"
+#include "encoding.h"
 
 /* --- Encoding ------------------------------------------------------------------------------------------------------------- */
 
@@ -40,77 +40,6 @@ void bytes_text(struct bytes *bytes, const char *text)
     bytes_put(bytes, text, strlen(text));
 }
 
-/* Begins a versioned structure; where its length goes. */
-static size_t begin(struct bytes *bytes, uint8_t version)
-{
-    bytes_u8(bytes, version);
-    bytes_u8(bytes, 1);
-    bytes_u32(bytes, 0);
-    return bytes->length;
-}
-
-static void end(struct bytes *bytes, size_t start)
-{
-    uint32_t length = bytes->length - start;
-
-    memcpy(bytes->data + start - sizeof(length), &length, sizeof(length));
-}
-
-/* Arguments of a method. */
-struct input {
-    const unsigned char *at;
-    size_t left;
-    bool short_of;
-};
-
-static void take(struct input *input, void *place, size_t length)
-{
-    memset(place, 0, length);
-    if (input->left < length) {
-        input->short_of = true;
-        return;
-    }
-    memcpy(place, input->at, length);
-    input->at += length;
-    input->left -= length;
-}
-
-static uint8_t take_u8(struct input *input)
-{
-    uint8_t value;
-
-    take(input, &value, sizeof(value));
-    return value;
-}
-
-static uint32_t take_u32(struct input *input)
-{
-    uint32_t value;
-
-    take(input, &value, sizeof(value));
-    return value;
-}
-
-static uint64_t take_u64(struct input *input)
-{
-    uint64_t value;
-
-    take(input, &value, sizeof(value));
-    return value;
-}
-
-static void take_text(struct input *input, char text[MAX_NAME])
-{
-    uint32_t length = take_u32(input);
-
-    memset(text, 0, MAX_NAME);
-    if (length >= MAX_NAME) {
-        input->short_of = true;
-    } else {
-        take(input, text, length);
-    }
-}
-
 /* --- Headers -------------------------------------------------------------------------------------------------------------- */
 
 struct header *class_new_header(uint64_t size, uint8_t order, uint64_t features, const char *prefix)
@@ -121,6 +50,7 @@ struct header *class_new_header(uint64_t size, uint8_t order, uint64_t features,
     header->order = order;
     header->features = features;
     header->data_pool = -1;
+    header->snapshot_limit = UINT64_MAX;
     header->unit = (uint64_t)1 << order;
     header->count = 1;
     snprintf(header->prefix, sizeof(header->prefix), "%s", prefix);
@@ -312,8 +242,7 @@ static int get_all_features(struct header *header, struct bytes *out)
 
 static int snapshot_get_limit(struct header *header, struct bytes *out)
 {
-    (void)header;
-    bytes_u64(out, UINT64_MAX);
+    bytes_u64(out, header->snapshot_limit);
     return 0;
 }
 
@@ -433,7 +362,7 @@ static int add_snapshot(struct header *header, const char *name, uint64_t id, ui
             return -EEXIST;
         }
     }
-    if (header->snapshots == MAX_SNAPS) {
+    if (header->snapshots == MAX_SNAPS || header->snapshots >= header->snapshot_limit) {
         return -EDQUOT;
     }
     header->snapshot[header->snapshots] = (struct snapshot) {
@@ -493,6 +422,58 @@ static int snapshot_trash_add(struct header *header, struct input *in)
     snapshot->kind = 2;
     snprintf(snapshot->name, MAX_NAME, "trash-%llu", (unsigned long long)snapshot->id);
     return 0;
+}
+
+static int snapshot_rename(struct header *header, struct input *in)
+{
+    struct snapshot *snapshot = snapshot_of(header, take_u64(in));
+    char name[MAX_NAME];
+    unsigned i;
+
+    take_text(in, name);
+    for (i = 0; i < header->snapshots; i++) {
+        if (!header->snapshot[i].kind && !strcmp(header->snapshot[i].name, name)) {
+            return -EEXIST;
+        }
+    }
+    if (!snapshot) {
+        return -ENOENT;
+    }
+    if (in->short_of || snapshot->kind) {
+        return -EINVAL;
+    }
+    strcpy(snapshot->name, name);
+    strcpy(snapshot->original, name);
+    return 0;
+}
+
+static int set_protection_status(struct header *header, struct input *in)
+{
+    struct snapshot *snapshot = snapshot_of(header, take_u64(in));
+    uint8_t status = take_u8(in);
+
+    if (!(header->features & CEPH_LAYERING)) {
+        return -ENOEXEC;
+    }
+    if (in->short_of || status > 2) {
+        return -EINVAL;
+    }
+    if (!snapshot) {
+        return -ENOENT;
+    }
+    snapshot->protection = status;
+    return 0;
+}
+
+static int snapshot_set_limit(struct header *header, struct input *in)
+{
+    uint64_t limit = take_u64(in);
+
+    if (limit < header->snapshots) {
+        return -ERANGE;
+    }
+    header->snapshot_limit = limit;
+    return in->short_of ? -EINVAL : 0;
 }
 
 static int set_access_timestamp(struct header *header, struct input *in)
@@ -562,6 +543,9 @@ static const struct {
     { "set_stripe_unit_count", set_stripe_unit_count },
     { "snapshot_add", snapshot_add },
     { "snapshot_remove", snapshot_remove },
+    { "snapshot_rename", snapshot_rename },
+    { "snapshot_set_limit", snapshot_set_limit },
+    { "set_protection_status", set_protection_status },
     { "snapshot_trash_add", snapshot_trash_add },
 };
 
@@ -1030,7 +1014,7 @@ void ceph_namespace(const char *name)
 static bool is_reader(const char *method)
 {
     static const char *const others[] = { "get_all_features", "get_id", "metadata_list", "namespace_list", "dir_state_assert",
-                                          "dir_get_name", "trash_get" };
+                                          "dir_get_name", "trash_get", "get_children", "mirror_mode_get" };
     unsigned i;
 
     for (i = 0; i < sizeof(others) / sizeof(others[0]); i++) {
@@ -1075,6 +1059,10 @@ static int read_method(struct object *object, const char *method, struct input *
     }
     if (!strcmp(method, "dir_get_name")) {
         return dir_get_name(object, in, out);
+    }
+    /* Only ceph_reply() gives a pool clones of format 1, or has it mirrored. */
+    if (!strcmp(method, "get_children") || !strcmp(method, "mirror_mode_get")) {
+        return -ENOENT;
     }
     if (!strcmp(method, "trash_get")) {
         return trash_get(object, in, out);
@@ -1138,12 +1126,23 @@ static int sparsify(struct object *object, struct input *in)
     return 0;
 }
 
+/* An object that was removed counts as long as it has clones. */
+static int assert_snapc_seq(const struct object *object, struct input *in)
+{
+    bool is_newer = take_u64(in) > object->snap_seq || !(object->exists || object->clones);
+
+    return is_newer == !take_u8(in) ? CLASS_UNCHANGED : -ERANGE;
+}
+
 static int write_method(struct object *object, const char *method, struct input *in)
 {
     unsigned i;
 
     if (!strcmp(method, "create")) {
         return create(object, in);
+    }
+    if (!strcmp(method, "assert_snapc_seq")) {
+        return assert_snapc_seq(object, in);
     }
     if (!strcmp(method, "metadata_set")) {
         return metadata_set(object, in);
@@ -1232,6 +1231,9 @@ int class_call(struct object *object, const char *class, const char *method, uin
     }
     if (!strcmp(class, "lock")) {
         return lock_call(object, method, client, input, reply, may_change);
+    }
+    if (!strcmp(class, "journal")) {
+        return journal_call(object, method, input, reply, may_change);
     }
     if (strcmp(class, "rbd")) {
         return -EOPNOTSUPP;

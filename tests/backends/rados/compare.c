@@ -157,7 +157,7 @@ static int operate(rados_ioctx_t to, const char *what, const char *object, rados
     return ret;
 }
 
-static uint64_t version_of(const char *object)
+static uint64_t version_in(rados_ioctx_t from, const char *object)
 {
     rados_read_op_t op = rados_create_read_op();
     struct waiter waiter;
@@ -167,13 +167,18 @@ static uint64_t version_of(const char *object)
 
     rados_read_op_read(op, 0, 1, buffer, &length, &result);
     begin(&waiter);
-    end(&waiter, rados_aio_read_op_operate(op, io, waiter.completion, object, 0));
+    end(&waiter, rados_aio_read_op_operate(op, from, waiter.completion, object, 0));
     rados_release_read_op(op);
     return waiter.version;
 }
 
+static uint64_t version_of(const char *object)
+{
+    return version_in(io, object);
+}
+
 /* A method that only reads. Bytes from @mask on are left out, 8 of them: a time. */
-static void ask(const char *object, const char *method, const void *input, size_t length, size_t mask)
+static void ask_class(const char *class, const char *object, const char *method, const void *input, size_t length, size_t mask)
 {
     rados_read_op_t op = rados_create_read_op();
     struct waiter waiter;
@@ -182,7 +187,7 @@ static void ask(const char *object, const char *method, const void *input, size_
     int ret, result = 0;
     char what[200];
 
-    rados_read_op_exec(op, "rbd", method, input, length, &reply, &reply_length, &result);
+    rados_read_op_exec(op, class, method, input, length, &reply, &reply_length, &result);
     begin(&waiter);
     ret = end(&waiter, rados_aio_read_op_operate(op, io, waiter.completion, object, 0));
     rados_release_read_op(op);
@@ -192,6 +197,11 @@ static void ask(const char *object, const char *method, const void *input, size_
     snprintf(what, sizeof(what), "%s %s = %d", method, object, ret);
     bytes(what, reply, reply_length);
     rados_buffer_free(reply);
+}
+
+static void ask(const char *object, const char *method, const void *input, size_t length, size_t mask)
+{
+    ask_class("rbd", object, method, input, length, mask);
 }
 
 static void call_lock(const char *method, const void *input, size_t length)
@@ -548,6 +558,19 @@ static void header(void)
     call("header", "set_flags", flags, 24);
     ask("header", "get_flags", five, 8, 0);
     ask("header", "get_flags", now, 8, 0);
+    call("header", "snapshot_rename", "\5\0\0\0\0\0\0\0\3\0\0\0two", 15);
+    call("header", "snapshot_rename", "\6\0\0\0\0\0\0\0\3\0\0\0new", 15);
+    call("header", "snapshot_rename", "\5\0\0\0\0\0\0\0\3\0\0\0new", 15);
+    ask("header", "snapshot_get", five, 8, 6 + 8 + 10 + 7 + 8);
+    call("header", "set_protection_status", "\6\0\0\0\0\0\0\0\2", 9);
+    call("header", "set_protection_status", "\5\0\0\0\0\0\0\0\2", 9);
+    ask("header", "get_protection_status", five, 8, 0);
+    call("header", "set_protection_status", "\5\0\0\0\0\0\0\0\0", 9);
+    call("header", "snapshot_set_limit", "\1\0\0\0\0\0\0\0", 8);
+    call("header", "snapshot_set_limit", five, 8);
+    ask("header", "snapshot_get_limit", NULL, 0, 0);
+    ask("header", "migration_get", NULL, 0, 0);
+    ask("missing", "migration_get", NULL, 0, 0);
     call("header", "snapshot_trash_add", six, 8);
     call("header", "snapshot_trash_add", five, 8);
     call("header", "snapshot_trash_add", five, 8);
@@ -984,10 +1007,121 @@ static void settings(void)
     printf("get = %d %s\n", rados_conf_get(cluster, "objecter_inflight_ops", value, sizeof(value)), value);
 }
 
+/* A step of a deep copy, with the snapshot context of @to; without @data it removes the object. */
+static void copy_step(rados_ioctx_t to, uint64_t seq, const char *data)
+{
+    rados_write_op_t op = rados_create_write_op();
+    char input[9] = { 0 };
+
+    memcpy(input, &seq, sizeof(seq));
+    rados_write_op_exec(op, "rbd", "assert_snapc_seq", input, sizeof(input), NULL);
+    if (data) {
+        rados_write_op_write(op, data, strlen(data), 0);
+    } else {
+        rados_write_op_remove(op);
+    }
+    operate(to, data ? data : "removal", "copied", op);
+}
+
+static void deep_copy(void)
+{
+    uint64_t first = new_snap(), second = new_snap(), both[] = { second, first }, version;
+    rados_ioctx_t one = with(first, &first, 1), two = with(second, both, 2), at_first = at(first), at_second = at(second);
+
+    copy_step(io, 0, NULL);
+    copy_step(io, 0, "oldest");
+    copy_step(io, 0, "again");
+    version = version_of("copied");
+    printf("a snapshot without a clone has the version: %d\n", version_in(at_second, "copied") == version);
+    copy_step(one, first, "newer");
+    copy_step(one, first, "again");
+    printf("a clone keeps the version: %d %d\n", version_in(at_first, "copied") == version, version_of("copied") == version);
+    copy_step(two, second, NULL);
+    copy_step(two, second, NULL);
+    copy_step(io, 0, "again");
+    copy_step(one, first, "again");
+    do_read(at_first, "copied", 100, 0);
+    do_read(at_second, "copied", 100, 0);
+    do_stat(io, "copied");
+    old_snap(first);
+    old_snap(second);
+    rados_ioctx_destroy(one);
+    rados_ioctx_destroy(two);
+    rados_ioctx_destroy(at_first);
+    rados_ioctx_destroy(at_second);
+}
+
+static void call_journal(const char *method, const void *input, size_t length)
+{
+    rados_write_op_t op = rados_create_write_op();
+
+    rados_write_op_exec(op, "journal", method, input, length, NULL);
+    operate(io, method, "journal", op);
+}
+
+static void create_tag(uint64_t id, uint64_t class)
+{
+    call_journal("tag_create", (uint64_t[]) { id, class, 4 | id << 32 }, 24);
+}
+
+static void ask_journal(void)
+{
+    static const char *const getters[] = { "get_order", "get_splay_width", "get_pool_id", "get_minimum_set", "get_active_set",
+                                           "get_next_tag_tid" };
+    unsigned char tags[29] = { [8] = 2, [20] = 1 };
+    unsigned i;
+
+    for (i = 0; i < 6; i++) {
+        ask_class("journal", "journal", getters[i], NULL, 0, 0);
+    }
+    ask_class("journal", "journal", "client_list", "\0\0\0\0\100\0\0\0\0\0\0\0", 12, 0);
+    for (tags[0] = 0; tags[0] < 3; tags[0]++) {
+        ask_class("journal", "journal", "tag_list", tags, sizeof(tags), 0);
+    }
+}
+
+static void journal(void)
+{
+    /* The entry 5 of the tag 2, in the object 3. */
+    static const unsigned char commit[44] = { [4] = 1, 1, 34, [10] = 1, [14] = 1, 1, 24, [20] = 3, [28] = 2, [36] = 5 };
+    static const struct {
+        const char *method;
+        uint64_t set;
+    } sets[] = { { "set_minimum_set", 1 }, { "set_active_set", 3 }, { "set_active_set", 3 }, { "set_active_set", 2 },
+                 { "set_minimum_set", 2 }, { "set_minimum_set", 1 }, { "set_active_set", 1 } };
+    rados_write_op_t op;
+    unsigned i;
+
+    ask_journal();
+    create_tag(0, UINT64_MAX);
+    for (i = 0; i < 2; i++) {
+        call_journal("create", "\14\2\377\377\377\377\377\377\377\377", 10);
+        create_tag(0, UINT64_MAX);
+        call_journal("client_register", "\0\0\0\0\2\0\0\0ab", 10);
+        op = rados_create_write_op();
+        rados_write_op_append(op, "entry", 5);
+        operate(io, "append", "entries", op);
+    }
+    do_read(io, "entries", 100, 0);
+    call_journal("client_register", "\1\0\0\0m\0\0\0\0", 9);
+    create_tag(2, 0);
+    for (i = 1; i < 4; i++) {
+        create_tag(i, 0);
+    }
+    ask_journal();
+    for (i = 0; i < sizeof(sets) / sizeof(sets[0]); i++) {
+        call_journal(sets[i].method, &sets[i].set, 8);
+    }
+    call_journal("client_commit", commit, sizeof(commit));
+    call_journal("client_update_state", "\1\0\0\0m\1", 6);
+    call_journal("client_update_state", "\1\0\0\0x\1", 6);
+    ask_journal();
+}
+
 int main(int argc, char **argv)
 {
     static const char *const left[] = { "one", "two", "header", "flagged", "id", "dir", "info", "a.rbd", "watched", "locked", MAP,
-                                        "s-before", "s-between", "s-after", "s-gone", "sparse" };
+                                        "s-before", "s-between", "s-after", "s-gone", "sparse", "journal", "entries" };
     rados_ioctx_t missing;
     unsigned i;
     int ret;
@@ -1022,6 +1156,8 @@ int main(int argc, char **argv)
     data();
     replicas();
     snapshots();
+    deep_copy();
+    journal();
     header();
     timestamps();
     names();

@@ -4,6 +4,7 @@
 
 #include <stdarg.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 
 #include "internal.h"
@@ -177,6 +178,11 @@ void ceph_note(const char *format, ...)
     va_start(args, format);
     length = vsnprintf(history + history_used, left, format, args);
     va_end(args);
+    if (getenv("QBR_CEPH_TRACE")) {
+        va_start(args, format);
+        vfprintf(stderr, format, args);
+        va_end(args);
+    }
     if (length > 0) {
         history_used += (size_t)length < left ? (size_t)length : left - 1;
     }

@@ -225,6 +225,40 @@ enum ceph_stage { CEPH_PREPARING = 1, CEPH_PREPARED, CEPH_EXECUTING, CEPH_EXECUT
 /* Gives an image the feature 'migrating' and a record, or changes its record. */
 void ceph_set_migration(const char *image, enum ceph_role role, enum ceph_stage stage);
 
+/* How the target of a migration differs from its source. A @count of 0 keeps the source's objects. */
+struct ceph_target {
+    unsigned order;
+    uint64_t unit;
+    uint64_t count;
+    bool flatten;
+};
+/* As 'rbd migration prepare' of an image that is closed: it becomes @source, and an empty target with its snapshots takes its name. */
+void ceph_prepare_migration(const char *image, const char *source, struct ceph_target target);
+/* As 'rbd migration commit': removes the source, an object at a time, and then the record. Nobody is notified. */
+void ceph_commit_migration(const char *image);
+
+/* --- Journals ------------------------------------------------------------------------------------------------------------- */
+
+/*
+ * Gives an image the feature 'journaling', a journal with the tag 0, and a mirror that has all its versions. One image can have that.
+ * From now on these are violations: an entry that librbd could misread, a change of the image's bytes for which there is no entry behind
+ * the commit position that is durable as all earlier ones are, an event that stops a mirror, and a trim of what the mirror still needs.
+ */
+void ceph_journal(const char *image, unsigned order, unsigned splay_width);
+/* Another client begins a tag. */
+void ceph_journal_tag(bool is_primary);
+/* It appends an event of that type, with those members; without @members it loses that entry. The name of the entry's object. */
+const char *ceph_journal_append(uint32_t type, const void *members, size_t length);
+/* How many entries are behind the image's commit position. */
+unsigned ceph_journal_uncommitted(void);
+/* The oldest set of objects that exists. */
+uint64_t ceph_journal_minimum_set(void);
+/* The mirror plays at most @count entries by librbd's rules, and commits its position. */
+void ceph_mirror_play(unsigned count);
+bool ceph_mirror_is_connected(void);
+/* It plays all entries. Then its size, its snapshots or its bytes differ from the image's as the text says; "" if nothing does. */
+const char *ceph_mirror_difference(void);
+
 /* --- Object maps: an image with CEPH_OBJECT_MAP has one ------------------------------------------------------------------- */
 
 /*
@@ -305,7 +339,7 @@ void ceph_namespace(const char *name);
  *
  * KIND is read, write, write_full, append, zero, truncate, remove, create, stat, assert, exec (then there is the method in
  * place of the range), hint (size and flags in place of the range), notify. The snapshots follow changes, "@ID" reads of a snapshot, "balance" or "localize" reads of replicas,
- * "= ERROR" failures.
+ * "= ERROR" failures. With the variable QBR_CEPH_TRACE the lines are printed as errors, too.
  */
 const char *ceph_log(void);
 void ceph_log_clear(void);

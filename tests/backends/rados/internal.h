@@ -131,6 +131,7 @@ struct header {
     uint64_t unit;
     uint64_t count;
     uint64_t overlap;
+    uint64_t snapshot_limit;
     int64_t data_pool;
     /* Seconds since 1970; 0 until a client sets them. */
     uint32_t access_time;
@@ -245,6 +246,8 @@ int lock_call(struct object *object, const char *method, uint64_t client, struct
               bool may_change);
 /* The same for the methods of object maps (object_map.c). */
 int map_call(struct object *object, const char *method, struct bytes input, struct bytes *reply, bool may_change);
+/* The same for the class "journal" (journal.c). */
+int journal_call(struct object *object, const char *method, struct bytes input, struct bytes *reply, bool may_change);
 /* A header that says so. */
 struct header *class_new_header(uint64_t size, uint8_t order, uint64_t features, const char *prefix);
 /* Lists an image of format 2 in the directory of the pool "rbd", unless it is there. With the lock. */
@@ -379,6 +382,64 @@ int map_state(const char *name, uint64_t number);
 
 /* A client has changed the cluster (observer.c). With the lock. */
 void observer_changed(struct client *client);
+
+/* --- Images as a whole (content.c, migration.c); with the lock --------------------------------------------------------------- */
+
+/* Where a byte of a data object is in its image. */
+uint64_t content_position(const struct header *header, uint64_t object, uint64_t offset);
+/* Reads whole sectors of an image or of a snapshot, through its parents and the source of its migration. */
+void content_read(const char *image, uint64_t snap, uint64_t offset, size_t length, unsigned char *bytes);
+/* Whether the source of a migration has newer bytes than a data object of its target may have. */
+bool migration_is_incomplete(const struct object *data);
+
+/* --- Journals (journal.c, mirror.c); with the lock ---------------------------------------------------------------------------- */
+
+#define MAX_SPLAY 8
+
+/* An entry, and the object that has it. */
+struct place {
+    uint64_t object;
+    uint64_t tag;
+    uint64_t number;
+};
+
+/* A commit position; the newest entry is first. */
+struct position {
+    uint32_t count;
+    struct place at[MAX_SPLAY];
+};
+
+struct blob {
+    uint32_t length;
+    unsigned char data[64];
+};
+
+struct reader {
+    char id[32];
+    struct blob data;
+    struct position position;
+    uint8_t state;
+};
+
+/* The header of a journal, which is the data of its object here. There is one class of tags. */
+struct journal {
+    uint8_t order;
+    uint8_t splay_width;
+    int64_t pool;
+    uint64_t minimum_set;
+    uint64_t active_set;
+    unsigned readers;
+    struct reader reader[4];
+    uint64_t tags;
+    struct blob tag[];
+};
+
+/* The journal of an image in the pool "rbd"; NULL if it has none. */
+struct journal *journal_of(const char *image);
+struct reader *journal_reader(struct journal *journal, const char *id);
+/* Checks a change of an object of the image with a mirror; @changed is what the object is about to become. */
+void mirror_before_change(const struct op *op, const struct object *changed);
+void mirror_after_change(const struct op *op);
 
 /* --- Watches (watch.c); with the lock ---------------------------------------------------------------------------------------- */
 

@@ -399,7 +399,8 @@ bool map_keeps_content(const struct op *op)
     if (!header || !header->header) {
         return false;
     }
-    return !strcmp(first->method, "sparsify") || (first->kind == ASSERT_VERSION && (last->kind == TRUNCATE || last->kind == REMOVE))
+    return !strcmp(first->method, "sparsify") || !strcmp(first->method, "assert_snapc_seq")
+        || (first->kind == ASSERT_VERSION && (last->kind == TRUNCATE || last->kind == REMOVE))
         /* A copyup for all snapshots. */
         || (first->kind == CREATE && header->header->snapshots && !op->context.count);
 }
@@ -458,7 +459,7 @@ static const char *wrong;
 
 static void look(const struct object *object)
 {
-    if (object->exists && state_of(object) == CEPH_ABSENT) {
+    if (object->exists && state_of(object) == CEPH_ABSENT && !migration_is_incomplete(object)) {
         wrong = "a valid object map says that an object isn't there that is";
     }
 }

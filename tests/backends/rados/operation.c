@@ -546,7 +546,9 @@ static int perform_writes(struct op *op)
     if (ret || !changed) {
         store_discard(copy);
     } else {
+        mirror_before_change(op, copy);
         store_keep(object, copy, &op->context);
+        mirror_after_change(op);
         op->completion->version = object->version;
         map_check_done(op, existed);
         if (!map_keeps_content(op)) {
