@@ -342,3 +342,58 @@ TEST(rbd_create_of_one_name_by_two_makes_one_image)
     CHECK_INT(ret[0] + ret[1], -EEXIST);
     check_size("pool=rbd,image=a", ret[0] ? 1024 : 512, 4 << 20);
 }
+
+#define JOURNALED "layering,exclusive-lock,object-map,journaling"
+#define NEW_IMAGE "size=#65536,location.pool=rbd,location.image=a"
+
+TEST(rbd_create_makes_a_journal_as_configured)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(512, 0);
+    unsigned i;
+
+    ceph_setting("rbd_default_features", JOURNALED);
+    ceph_setting("rbd_journal_splay_width", "1");
+    CHECK_INT(create(NEW_IMAGE, NULL), 0);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    for (i = 0; i < 2; i++) {
+        CHECK_INT(rbd_write(&bs, 0, qiov), 0);
+    }
+    CHECK_INT(ceph_log_count("append journal_data.2."), 2);
+    CHECK_INT(ceph_log_count(".0 0+4096 [0:]"), 2);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
+TEST(rbd_create_whose_journal_fails_leaves_nothing_behind)
+{
+    unsigned objects, step;
+
+    CHECK_INT(create("size=#512,location.pool=rbd,location.image=other", NULL), 0);
+    objects = ceph_objects();
+    ceph_setting("rbd_default_features", JOURNALED);
+    for (step = 0; step < 3; step++) {
+        Error *error = NULL;
+
+        ceph_pass_objects();
+        ceph_delay_object("journal.", CEPH_WRITE_OP, step, 1, ETIMEDOUT);
+        CHECK_INT(create(NEW_IMAGE, &error), -ETIMEDOUT);
+        CHECK_CONTAINS(error->message, "creating its journal");
+        error_free(error);
+        ceph_do_delayed();
+        CHECK_INT(ceph_objects(), objects);
+    }
+    CHECK_INT(create(NEW_IMAGE, NULL), 0);
+}
+
+TEST(rbd_create_refuses_a_journal_with_an_impossible_order)
+{
+    Error *error = NULL;
+
+    ceph_setting("rbd_default_features", JOURNALED);
+    ceph_setting("rbd_journal_order", "27");
+    CHECK_INT(create(NEW_IMAGE, &error), -EDOM);
+    CHECK_CONTAINS(error->message, "rbd_journal_order");
+    error_free(error);
+    CHECK(!ceph_image_exists(IMAGE));
+}
