@@ -177,6 +177,18 @@ TEST(rbd_journal_has_the_maintenance_of_another_client)
     close_and_compare(&bs);
 }
 
+TEST(rbd_journal_takes_a_write_that_begins_in_the_middle_of_a_stripe)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_striped_image_with(IMAGE, 3 * OBJECT, ORDER, BLOCK, 3, MAPPED);
+    ceph_journal(IMAGE, 16, 2);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(write_at(&bs, 2 * BLOCK, 3 * BLOCK, 7), 0);
+    check_image(&bs, 2 * BLOCK, 3 * BLOCK, 7);
+    close_and_compare(&bs);
+}
+
 TEST(rbd_journal_entries_of_writes_that_wait_together_share_appends)
 {
     enum { COUNT = 10 };
