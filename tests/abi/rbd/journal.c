@@ -189,6 +189,18 @@ TEST(rbd_journal_takes_a_write_that_begins_in_the_middle_of_a_stripe)
     close_and_compare(&bs);
 }
 
+TEST(rbd_journal_that_has_a_part_of_a_write_tears_no_sector)
+{
+    BlockDriverState bs = { 0 };
+
+    journaled_node(&bs);
+    ceph_fail_object(ENTRIES "2.a.1", CEPH_WRITE_OP, 0, 1, EIO);
+    CHECK_INT(write_at(&bs, 0, 4 * BLOCK, 7), -EIO);
+    check_image(&bs, 0, 3 * BLOCK, 7);
+    check_image(&bs, 3 * BLOCK, BLOCK, 3 * BLOCK);
+    close_and_compare(&bs);
+}
+
 TEST(rbd_journal_entries_of_writes_that_wait_together_share_appends)
 {
     enum { COUNT = 10 };

@@ -26,8 +26,9 @@ use crate::errno::{Errno, ToErrno};
 use crate::host::{Completion, RangeLock, Request, Signal};
 use crate::range::ByteRange;
 
-/// The least data in an entry of a long write, in bytes, whatever `rbd_journal_max_payload_bytes` says.
-const MIN_DATA: usize = 512;
+/// The sizes of a guest's sectors in bytes. An entry may have the smaller one, whatever `rbd_journal_max_payload_bytes` says.
+const SECTOR: usize = 512;
+const LARGE_SECTOR: usize = 4096;
 
 /// The journal of an image while this client appends to it, with one tag.
 #[derive(Debug)]
@@ -117,13 +118,13 @@ impl Journal {
         })
     }
 
-    /// The most bytes of a write that one event has.
+    /// The most bytes of a write that one event has. These are whole sectors, as a replay may find only the first events of a write.
     pub(crate) fn max_write(&self) -> usize {
         let payload = self.layout.object_size().saturating_sub(OVERHEAD);
-        payload
-            .min(self.owner.settings.config().journal.max_payload)
-            .saturating_sub(WRITE_OVERHEAD)
-            .max(MIN_DATA)
+        let data =
+            payload.min(self.owner.settings.config().journal.max_payload).saturating_sub(WRITE_OVERHEAD);
+        let sector = if data < LARGE_SECTOR { SECTOR } else { LARGE_SECTOR };
+        data.saturating_sub(data.checked_rem(sector).unwrap_or(0)).max(SECTOR)
     }
 
     /// Appends the events of a change of the image's data within `range`, and calls `apply` when they are safe. The caller has a guard.
