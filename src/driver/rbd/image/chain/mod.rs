@@ -148,15 +148,15 @@ impl Chain {
         self.overlap.fetch_min(size, Ordering::AcqRel);
     }
 
-    /// How many bytes of a migration's source show in a target of `size` bytes; 0 for other images.
-    pub(super) fn migration_overlap(&self, size: i64) -> i64 {
-        let source = self.ancestry().migration().map_or(0, |target| target.source().overlap);
-        size.min(i64::try_from(source).unwrap_or(i64::MAX))
+    /// The size of the source in bytes, if the image needs the source of a migration; else 0.
+    pub(super) fn source_size(&self) -> u64 {
+        self.ancestry().migration().map_or(0, |target| target.source().overlap)
     }
 
     /// Raises the overlap of a migration's target that has grown to `size` bytes, as a refresh would. The caller has the exclusive guard.
     pub(super) fn restore_migration_overlap(&self, size: i64) {
-        self.overlap.fetch_max(self.migration_overlap(size), Ordering::AcqRel);
+        self.overlap
+            .fetch_max(size.min(i64::try_from(self.source_size()).unwrap_or(i64::MAX)), Ordering::AcqRel);
     }
 
     /// Whether the parent shows in an object while the image lacks it.

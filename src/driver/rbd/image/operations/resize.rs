@@ -4,6 +4,9 @@
 //! Changing the size. Source: RBD format document, sections 3.3 and 17.
 //!
 //! A shrink removes the data before it changes the header. A crash in between leaves holes, and never old data in an image that grows again.
+//!
+//! The header of a migration's target has no overlap that could be lowered: the source shows in every missing object below both sizes. So
+//! empty objects hide the source while the size changes, in either direction.
 
 use std::ops::Range;
 
@@ -15,7 +18,7 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::object_map::MAX_OBJECTS;
 use crate::driver::rbd::format::operation::Operation;
-use crate::driver::rbd::format::striping::{check_size, ObjectRange};
+use crate::driver::rbd::format::striping::{check_size, Layout, ObjectRange};
 use crate::driver::rbd::format::{calls, format1};
 use crate::driver::rbd::image::state::{ImageState, WriteContext};
 use crate::driver::rbd::journal::OpRecord;
@@ -92,6 +95,7 @@ pub(super) async fn run(task: Task<'_>, size: u64, allow_shrink: bool) -> Result
 
 /// Sets the raw size, for a caller with the exclusive guard.
 pub(super) async fn set_raw_size(task: Task<'_>, context: &WriteContext, size: u64) -> Result<(), Error> {
+    let source_size = task.chain.source_size();
     let steps = async {
         if size < task.state.size().unsigned_abs() {
             let shrink = Shrink::new(task.state, size);
@@ -100,12 +104,11 @@ pub(super) async fn set_raw_size(task: Task<'_>, context: &WriteContext, size: u
                 let objects = shrink.shown(task).filter(|object| shrink.is_gone(task, *object));
                 task.objects.copyup().materialize_all(task.rq, context, objects).await?;
             }
-            shrink.lower_overlap(task).await?;
-            task.discard(context)
-                .remove(|| shrink.objects.clone().filter(|object| shrink.is_gone(task, *object)), WINDOW)
-                .await?;
+            shrink.lower_overlap(task, context).await?;
+            let gone = || shrink.objects.clone().filter(|object| shrink.is_gone(task, *object));
+            free(task, context, gone, WINDOW).await?;
         }
-        commit(task, context, size).await
+        commit(task, context, size, source_size).await
     };
     // After an error only the header knows the size: a step whose answer was lost may have succeeded.
     steps.await.inspect_err(|_| task.state.require_refresh())
@@ -115,7 +118,7 @@ pub(super) async fn set_raw_size(task: Task<'_>, context: &WriteContext, size: u
 async fn shrink_beside_guest(task: Task<'_>, shrink: Shrink, record: OpRecord) -> Result<(), Error> {
     let guard = task.exclusive().await?;
     shrink.cut_last_objects(task, &guard).await?;
-    let has_snapshots = guard.has_snapshots();
+    let (has_snapshots, source_size) = (guard.has_snapshots(), task.chain.source_size());
     drop(guard);
     if has_snapshots {
         let keep = async |task: Task<'_>, context: &WriteContext, object| match shrink.is_gone(task, object) {
@@ -125,7 +128,7 @@ async fn shrink_beside_guest(task: Task<'_>, shrink: Shrink, record: OpRecord) -
         task.for_each_object(shrink.shown(task), keep).await?;
     }
     let guard = task.exclusive().await?;
-    shrink.lower_overlap(task).await?;
+    shrink.lower_overlap(task, &guard).await?;
     drop(guard);
     let mut rest = shrink.objects.clone();
     while !rest.is_empty() {
@@ -136,17 +139,39 @@ async fn shrink_beside_guest(task: Task<'_>, shrink: Shrink, record: OpRecord) -
         let mut some = rest.start..end;
         let gone = some.by_ref().filter(|object| shrink.is_gone(task, *object) && may_exist(object));
         let gone: Vec<u64> = gone.take(task.concurrency().saturating_mul(WINDOWS_PER_GUARD)).collect();
-        task.discard(&guard).remove(|| gone.iter().copied(), task.concurrency()).await?;
+        free(task, &guard, || gone.iter().copied(), task.concurrency()).await?;
         drop(guard);
         rest.start = some.start;
         task.notify_progress(&shrink.objects, rest.start).await;
     }
     let guard = task.exclusive().await?;
-    record.finish(task.rq, commit(task, &guard, shrink.size).await).await
+    record.finish(task.rq, commit(task, &guard, shrink.size, source_size).await).await
 }
 
-/// Changes the size in the header and in the object map.
-async fn commit(task: Task<'_>, context: &WriteContext, size: u64) -> Result<(), Error> {
+/// Removes objects that a shrink cuts off. Those that hide the source of a migration only become empty.
+async fn free<O: Iterator<Item = u64>>(
+    task: Task<'_>,
+    context: &WriteContext,
+    objects: impl Fn() -> O,
+    concurrency: usize,
+) -> Result<(), Error> {
+    if !context.is_migrating {
+        return task.discard(context).remove(objects, concurrency).await;
+    }
+    let object_size = task.state.layout().object_size();
+    task.discard(context).zero(|| objects().map(move |object| ObjectRange::of(object, 0, object_size))).await
+}
+
+/// The objects that an image of `larger` bytes has, and one of `smaller` bytes lacks.
+fn objects_between(layout: Layout, smaller: u64, larger: u64) -> impl Iterator<Item = u64> {
+    let first = layout.object_count(smaller).saturating_sub(layout.stripe_count());
+    (first..layout.object_count(larger)).filter(move |object| layout.object_length(*object, smaller) == 0)
+}
+
+/// Changes the size in the header and in the object map. `source_size` is [`Chain::source_size`] when the resize began.
+///
+/// [`Chain::source_size`]: crate::driver::rbd::image::chain::Chain::source_size
+async fn commit(task: Task<'_>, context: &WriteContext, size: u64, source_size: u64) -> Result<(), Error> {
     let Task { rq, state, .. } = task;
     let (new, old, count) = (check_size(size)?, state.header_size(), state.layout().object_count(size));
 
@@ -155,7 +180,9 @@ async fn commit(task: Task<'_>, context: &WriteContext, size: u64) -> Result<(),
     }
     if new > old && context.is_migrating {
         // DIVERGES: what a shrink has cut off a migration's target reads as zeroes when the image grows again.
-        hide_source(task, context, old, new).await?;
+        // The shrink has cut the objects that have bytes below the old end.
+        let shown = || objects_between(state.layout(), old.unsigned_abs(), size.min(source_size));
+        task.discard(context).create_empty(shown).await?;
     }
     if new != old {
         let op = match &state.header().kind {
@@ -169,6 +196,9 @@ async fn commit(task: Task<'_>, context: &WriteContext, size: u64) -> Result<(),
         task.chain.limit_overlap(new);
         task.chain.restore_migration_overlap(new);
     }
+    if new <= old {
+        task.discard(context).remove(|| objects_between(state.layout(), size, source_size), WINDOW).await?;
+    }
     // Also if an earlier attempt has set the size: the kernel's client refuses a map that is too long.
     let Some(map) = &context.map else { return Ok(()) };
     match map.resize(state.owner(), rq, count).await {
@@ -176,15 +206,6 @@ async fn commit(task: Task<'_>, context: &WriteContext, size: u64) -> Result<(),
         Err(Error::Errno(errno)) if is_full(errno) => Ok(()),
         result => result,
     }
-}
-
-/// Before a migration's target grows from `old` to `new` bytes: creates empty objects where the source would show again, as the header
-/// can't record that the target was smaller. The objects with bytes below `old` were cut by the shrink.
-async fn hide_source(task: Task<'_>, context: &WriteContext, old: i64, new: i64) -> Result<(), Error> {
-    let (layout, shown) = (task.state.layout(), task.chain.migration_overlap(new));
-    let is_new = |range: &ObjectRange| layout.object_length(range.object, old.unsigned_abs()) == 0;
-    let objects = || layout.objects(ByteRange::between(old.min(shown), shown)).filter(is_new);
-    task.discard(context).create_empty(|| objects().map(|range| range.object)).await
 }
 
 /// A shrink from the raw size `old` to `size`.
@@ -228,14 +249,16 @@ impl Shrink {
     }
 
     /// Keeps the parent from showing again where objects are removed. The caller has the exclusive guard.
-    async fn lower_overlap(&self, task: Task<'_>) -> Result<(), Error> {
+    async fn lower_overlap(&self, task: Task<'_>, context: &WriteContext) -> Result<(), Error> {
         if task.chain.overlap() > self.size {
             // Setting a smaller size for a moment lowers the overlap for good.
             task.state
                 .header()
                 .change(task.rq, set_size(set_size(WriteOp::new()?, self.size), self.old))
                 .await?;
-            task.chain.limit_overlap(check_size(self.size)?);
+            if !context.is_migrating {
+                task.chain.limit_overlap(check_size(self.size)?);
+            }
         }
         Ok(())
     }
