@@ -6,6 +6,8 @@
  *
  * Every sector that is read is compared with what it may hold, and every snapshot with what the image was. In the end each client gets
  * the lock again, and none that lives was shut out.
+ *
+ * Some images have a journal, whose mirror has to equal them in the end. Some are the target of a live migration.
  */
 
 #include <pthread.h>
@@ -76,6 +78,9 @@ static pthread_mutex_t shortage = PTHREAD_MUTEX_INITIALIZER;
 static pthread_mutex_t tracking = PTHREAD_MUTEX_INITIALIZER;
 static atomic_bool trial_over;
 static bool has_parent_cache;
+static bool has_journal;
+/* The image needs the source of its migration; the source is still there. Only the thread of the trial changes these. */
+static bool is_migrating, has_source;
 
 /* --- What goes wrong ------------------------------------------------------------------------------------------------------- */
 
@@ -439,6 +444,13 @@ static void goto_snapshot(void)
         return;
     }
     hold_all();
+    if (is_migrating) {
+        calm();
+        CHECK_INT(rbd.snapshot_goto(&node->bs, snapshot->name), -EBUSY);
+        go_on();
+        let_all_go();
+        return;
+    }
     cut = picture_sectors(snapshot->picture) < sectors ? sectors - picture_sectors(snapshot->picture) : 0;
     begun_cut = history_begin(sectors - cut, cut, 0);
     begun = picture_begin(snapshot->picture);
@@ -553,6 +565,23 @@ static void operator_flatten(void)
     if (!data_start || !ceph_image_snapshots(IMAGE)) {
         served("a flatten", order_flatten());
     }
+}
+
+/* 'rbd migration execute', and at the next call 'rbd migration commit'. */
+static void operator_migrate(void)
+{
+    if (is_migrating) {
+        ceph_set_migration(IMAGE, CEPH_TARGET, CEPH_EXECUTING);
+        if (!served("a migration", order_migrate())) {
+            return;
+        }
+        ceph_set_migration(IMAGE, CEPH_TARGET, CEPH_EXECUTED);
+        is_migrating = false;
+    } else if (has_source) {
+        ceph_commit_migration(IMAGE);
+        has_source = false;
+    }
+    ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
 }
 
 /* Maintenance that changes no byte, beside everything else. */
@@ -701,6 +730,9 @@ static void *trouble(void *opaque)
     (void)opaque;
     while (!trial_over) {
         usleep(chaos_below(3000));
+        if (has_journal) {
+            ceph_mirror_play(chaos_below(100));
+        }
         switch (chaos_below(7)) {
         case 0 ... 1:
             talk();
@@ -795,6 +827,51 @@ static void make_image(void)
     clients = features & CEPH_EXCLUSIVE_LOCK ? 1 + chaos_below(CLIENTS) : 1;
 }
 
+/* Gives the image a history, and makes it the target of a migration, often with other objects. */
+static void prepare_migration(void)
+{
+    struct ceph_target target = { .flatten = chaos_one_in(3) };
+    unsigned all = clients, versions = 1 + chaos_below(4), i;
+
+    clients = 1;
+    rbd_open_ok(&nodes[0].bs, image_options(), QBR_O_RDWR);
+    nodes[0].sectors = sectors;
+    nodes[0].bs.serialise = serialise;
+    while (versions--) {
+        if (chaos_one_in(3)) {
+            resize();
+        }
+        for (i = chaos_below(20); i; i--) {
+            co_join(co_start(loop_default(), one_request, &nodes[0]));
+        }
+        if (versions) {
+            create_snapshot();
+        }
+    }
+    rbd_close(&nodes[0].bs);
+    clients = all;
+    /* The data of an encrypted image begins at a set of objects. */
+    if (chaos_one_in(2) && !data_start) {
+        target.order = 12 + chaos_below(3);
+        target.count = stripe_count = chaos_one_in(3) ? 2 + chaos_below(2) : 1;
+        target.unit = stripe_count > 1 ? SECTOR << chaos_below(3) : 1 << target.order;
+        object_sectors = (1 << target.order) / SECTOR;
+    }
+    /* As for a flatten; see operator_flatten(). */
+    target.flatten &= !data_start || !snapshot_count;
+    ceph_prepare_migration(IMAGE, "source", target);
+    is_migrating = has_source = true;
+}
+
+/* Small objects, so that sets fill up and are trimmed. */
+static void make_journal(void)
+{
+    ceph_journal(IMAGE, 12 + chaos_below(5), 1 + chaos_below(4));
+    ceph_configure("rbd_journal_commit_age", chaos_one_in(4) ? "5" : "0.001");
+    ceph_configure("rbd_journal_max_payload_bytes", chaos_one_in(2) ? "16384" : "2000");
+    has_journal = true;
+}
+
 /* Every client can write, and sees the same. */
 static void check_all(void)
 {
@@ -833,7 +910,7 @@ static void check_all(void)
 CHAOS(rbd)
 {
     static void (*const changes[])(void) = { resize, create_snapshot, create_snapshot, goto_snapshot, delete_snapshot, reopen, migrate, ask_size,
-                                               operator_snapshot, operator_shrink, operator_flatten };
+                                               operator_snapshot, operator_shrink, operator_flatten, operator_migrate };
     struct loop *loops[LOOPS];
     struct co *workers[CLIENTS][WORKERS];
     pthread_t troublemaker, operator;
@@ -848,6 +925,13 @@ CHAOS(rbd)
     make_image();
     /* Before there may be no thread for it. */
     loop_default();
+    if (chaos_one_in(3)) {
+        prepare_migration();
+    }
+    /* librbd has no journal for an encrypted image. */
+    if ((features & CEPH_EXCLUSIVE_LOCK) && !data_start && chaos_one_in(2)) {
+        make_journal();
+    }
     ceph_shuffle(chaos_below);
     ceph_fates(choose_fate);
     /* Without it librados never gives up. */
@@ -912,11 +996,19 @@ CHAOS(rbd)
     }
     ceph_do_delayed();
     check_all();
+    if (has_source) {
+        operator_migrate();
+        operator_migrate();
+        check_all();
+    }
     CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
     for (i = 0; i < clients; i++) {
         rbd.close(&nodes[i].bs);
     }
     ceph_wait_for_no_client();
+    if (has_journal) {
+        CHECK_TEXT(ceph_mirror_difference(), "");
+    }
     if (has_parent_cache) {
         daemon_stop();
     }
