@@ -351,6 +351,52 @@ TEST(rbd_journal_read_in_flight_during_a_replay_starts_again)
     qiov_free(other);
 }
 
+TEST(rbd_journal_is_not_replayed_for_another_client_after_the_lock_has_gone)
+{
+    BlockDriverState bs = { 0 };
+    BDRVReopenState state = { .bs = &bs };
+    struct order order = order_rebuild(), second = order_sparsify(BLOCK);
+
+    journaled_node(&bs);
+    fail_after_the_append(&bs);
+    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+    CHECK_INT(order_send(&order), 0);
+    ceph_wait_for_held(1);
+    ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
+    CHECK_INT(order_send(&second), 0);
+    info_wait(1);
+    /* The second request waits for the replay of the first one. */
+    CHECK_INT(rbd.reopen_prepare(&state, NULL, NULL), 0);
+    rbd.reopen_commit(&state);
+    ceph_release_all();
+    CHECK_INT(order_result(&order, 1), -ERESTART);
+    CHECK_INT(order_result(&second, 1), -ERESTART);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    rbd_close(&bs);
+}
+
+/* The target of the machine's migration may have the lock by then. */
+TEST(rbd_journal_read_in_flight_does_not_take_the_lock_of_a_node_that_has_become_inactive)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(BLOCK);
+    struct rbd_request *read;
+
+    journaled_image();
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
+    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = BLOCK, .qiov = qiov });
+    ceph_wait_for_held(1);
+    ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
+    CHECK_INT(rbd.inactivate(&bs), 0);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(read), 0);
+    check_image(&bs, 0, BLOCK, 0);
+    CHECK_INT(ceph_log_count(" lock ["), 0);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
 /* The OSD of @object doesn't answer at first. */
 static void check_lock_stays_until_settled(BlockDriverState *bs, const char *object, const char *late)
 {

@@ -46,7 +46,7 @@ impl Image {
                 // Rare branches are on the heap, which keeps the future of a request small.
                 Err(Error::ParentMoved) => Box::pin(self.refresh.reopen_parents(rq)).await?,
                 Err(Error::ReplayDue) => {
-                    Box::pin(self.operations.replay().run(rq))
+                    Box::pin(self.operations.replay().run(rq, || true))
                         .await
                         .map_err(|error| self.state.header().check_error(error))?;
                 }
@@ -331,6 +331,11 @@ impl Image {
             let task = Task { rq, state, chain, objects, refresh, lock, progress: &Progress::new(requester) };
             match self.operations.execute(task, operation).await {
                 Err(Error::LockLost) if requester.is_some() => Err(Errno::from_code(libc::ERESTART).into()),
+                // The lock is never acquired for another client.
+                Err(Error::ReplayDue) if requester.is_some() => {
+                    let is_serving = || state.owner().lock.is_serving();
+                    self.operations.replay().run(rq, is_serving).await.and(Err(Error::Again))
+                }
                 Err(Error::LockLost) if !is_repeatable => Ok(Err(Error::LockLost)),
                 result => result.map(Ok),
             }

@@ -59,8 +59,10 @@ pub(crate) struct Replay {
     last: Mutex<Option<(Instant, Result<(), Errno>)>>,
     /// How many replays have begun to apply entries.
     count: AtomicU64,
-    /// Reads go on without a replay: the journal was refused, or the node is inactive.
+    /// Reads go on without a replay, as the last one has found that the image can't be written.
     is_waived: AtomicBool,
+    /// Reads go on without a replay, as the lock is for another process.
+    is_inactive: AtomicBool,
 }
 
 impl Replay {
@@ -72,8 +74,8 @@ impl Replay {
         refresh: Arc<Refresh>,
         lock: Arc<ExclusiveLock>,
     ) -> Self {
-        let (running, last, count, is_waived) = Default::default();
-        Self { state, chain, objects, cache, refresh, lock, running, last, count, is_waived }
+        let (running, last, count, is_waived, is_inactive) = Default::default();
+        Self { state, chain, objects, cache, refresh, lock, running, last, count, is_waived, is_inactive }
     }
 
     fn last(&self) -> MutexGuard<'_, Option<(Instant, Result<(), Errno>)>> {
@@ -85,10 +87,16 @@ impl Replay {
         self.state.needs_replay()
             && self.state.access() == Access::Write
             && !self.is_waived.load(Ordering::Acquire)
+            && !self.is_inactive.load(Ordering::Acquire)
     }
 
-    /// Sets whether reads go on without a replay, and so without the lock.
-    pub(crate) fn set_waived(&self, is_waived: bool) {
+    /// Sets whether the node is inactive. Its reads do not acquire the lock then.
+    pub(crate) fn set_inactive(&self, is_inactive: bool) {
+        self.is_inactive.store(is_inactive, Ordering::Release);
+        self.set_waived(false);
+    }
+
+    fn set_waived(&self, is_waived: bool) {
         self.is_waived.store(is_waived, Ordering::Release);
     }
 
@@ -106,7 +114,7 @@ impl Replay {
     /// As [`Replay::run`]. An image that can't be written is read as it is.
     /// Returns how the read's attempt ends: with [`Error::Again`], unless the cluster has failed.
     pub(crate) async fn run_for_read(self: &Arc<Self>, rq: &Request) -> Error {
-        match self.run(rq).await {
+        match self.run(rq, || self.is_due_for_read()).await {
             Err(Error::Errno(errno)) if !is_full(errno) && self.is_due_for_read() => return errno.into(),
             Err(_) => self.set_waived(true),
             Ok(()) => {}
@@ -115,16 +123,21 @@ impl Replay {
     }
 
     /// Makes one attempt to replay, unless another request has replayed meanwhile. The caller has no guard, and starts again afterwards.
+    /// The lock is only acquired while `is_needed` is true.
     ///
     /// # Errors
     /// Why nothing can be written.
-    pub(crate) async fn run(self: &Arc<Self>, rq: &Request) -> Result<(), Error> {
+    pub(crate) async fn run(
+        self: &Arc<Self>,
+        rq: &Request,
+        is_needed: impl Fn() -> bool,
+    ) -> Result<(), Error> {
         let _range_guard = self.running.lock(rq, 0..1).await?;
         if !self.state.needs_replay() {
             return Ok(());
         }
         self.last().filter(|(ended, _)| ended.elapsed() < RETRY).map_or(Ok(()), |(_, result)| result)?;
-        match self.attempt(rq).await {
+        match self.attempt(rq, is_needed).await {
             Ok(()) => {
                 *self.last() = Some((Instant::now(), Ok(())));
                 self.set_waived(false);
@@ -145,12 +158,12 @@ impl Replay {
         }
     }
 
-    async fn attempt(self: &Arc<Self>, rq: &Request) -> Result<(), Error> {
+    async fn attempt(self: &Arc<Self>, rq: &Request, is_needed: impl Fn() -> bool) -> Result<(), Error> {
         if !self.state.is_lock_owner() {
             // `rbd-mirror` keeps the lock of an image that is not primary.
             journal::check_primary(rq, self.state.header()).await?;
         }
-        let mut guard = self.lock.exclusive_if(rq, Purpose::Replay, || true).await?.ok_or(Errno::EIO)?;
+        let mut guard = self.lock.exclusive_if(rq, Purpose::Replay, is_needed).await?.ok_or(Error::Again)?;
         let ownership = self.lock.ownership();
         if let Some(old) = &guard.journal {
             old.abandon();

@@ -121,7 +121,7 @@ impl Image {
     pub(crate) fn inactivate(&self) -> Result<(), Error> {
         let owner = self.state.owner();
         self.node.was_active.store(true, Ordering::Release);
-        self.operations.replay().set_waived(true);
+        self.operations.replay().set_inactive(true);
         owner.lock.set_wanted(false);
         let (done, released) = channel();
         owner.jobs.inactivate(done);
@@ -150,7 +150,7 @@ impl Image {
     /// `ETIMEDOUT` if the header can't be read within [`TIMEOUT`]. The node stays inactive until another attempt succeeds.
     pub(crate) fn invalidate_cache(&self) -> Result<(), Error> {
         let image = self.state.header().text();
-        self.operations.replay().set_waived(false);
+        self.operations.replay().set_inactive(false);
         self.refresh.invalidate();
         if self.state.owner().jobs.refresh(TIMEOUT) {
             return Ok(());
