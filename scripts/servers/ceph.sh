@@ -22,6 +22,9 @@
 #   scripts/servers/ceph.sh start-cache           start the parent cache, empty; clients use it with rbd_parent_cache_enabled
 #   scripts/servers/ceph.sh kill-cache            kill -9 of the parent cache; its files stay in the instance's folder cache/
 #   scripts/servers/ceph.sh stop-cache, cont-cache  let it hang, and go on
+#   scripts/servers/ceph.sh mirror POOL OTHER     have the running instance OTHER and this one mirror the images of POOL that are enabled
+#                                                 for it, both ways; starts an rbd-mirror for each
+#   scripts/servers/ceph.sh start-mirror          start this instance's rbd-mirror
 #   scripts/servers/ceph.sh wait-clean            wait until every placement group is active and clean
 #   scripts/servers/ceph.sh stop                  end all of it; pools and data stay for the next start
 #   scripts/servers/ceph.sh destroy               the same, and remove pools and data
@@ -118,6 +121,11 @@ admin socket =
 log file = $dir/log/clients.log
 immutable object cache sock = $run/cache.sock
 immutable object cache path = $dir/cache
+rbd mirror journal poll age = 0.1
+rbd mirror journal commit age = 0.5
+rbd mirror image state check interval = 1
+rbd mirror pool replayers refresh interval = 1
+rbd mirror image policy update throttle interval = 0.1
 
 [mon]
 mon data = $dir/mon
@@ -411,6 +419,26 @@ start_cache() {
     done
 }
 
+# Start rbd-mirror, which fetches the images of the peers.
+start_mirror() {
+    if daemon_pid "$dir/pid/mirror" > /dev/null; then return; fi
+    # It uses one file for both clusters, and finds that only by the environment.
+    grep -v '^fsid' "$conf" > "$dir/mirror.conf"
+    start_daemon "$dir/pid/mirror" "$dir/log/mirror.start" "$QBR_TOP/scripts/servers/in-root" "$suite" CEPH_CONF="$dir/mirror.conf" \
+        rbd-mirror -f --id admin --log-file "$dir/log/mirror.log" || die "the rbd-mirror of '$name' did not start"
+}
+
+# Make this instance and the one named $2 peers for the pool $1. Holds no lock, which the other instance's daemon would inherit.
+mirror() {
+    local pool=$1 one self=${BASH_SOURCE[0]}
+    for one in "$name" "$2"; do
+        QBR_CEPH=$one "$self" pool "$pool"
+        QBR_CEPH=$one "$self" rbd mirror pool enable "$pool" image
+    done
+    tree rbd mirror pool peer bootstrap create "$pool" | QBR_CEPH=$2 "$self" rbd mirror pool peer bootstrap import "$pool" -
+    for one in "$name" "$2"; do QBR_CEPH=$one "$self" start-mirror; done
+}
+
 # Start these OSDs, and wait until they are up.
 start_osds() {
     local i since=() before
@@ -488,8 +516,9 @@ stop() {
     local pids file ok=1
     mapfile -t pids < <(instance_pids)
     ((${#pids[@]} == 0)) || kill -CONT "${pids[@]}" 2> /dev/null || true
-    # It has nothing to save.
+    # These have nothing to save.
     ! daemon_pid "$dir/pid/cache" > /dev/null || kill_daemon cache
+    ! daemon_pid "$dir/pid/mirror" > /dev/null || kill_daemon mirror
     pids=()
     for file in "$dir"/pid/osd.*; do
         if [[ $file != *.tmp ]] && pid=$(daemon_pid "$file"); then pids+=("$pid"); fi
@@ -538,13 +567,13 @@ command=$1
 case $command in
 env) ;;
 start | pool | namespace | cli | rbd | rados | pids | osd-pid | kill-osd | start-osd | stop-osds | cont-osds | *-mon | *-cache | \
-    wait-clean | stop | destroy) need_root "$@" ;;
+    mirror | start-mirror | wait-clean | stop | destroy) need_root "$@" ;;
 *) usage ;;
 esac
 shift
 case $command in
 # These change the instance, one at a time.
-start | pool | kill-osd | start-osd | *-mon | *-cache | stop | destroy) take_lock "ceph-$name" ;;
+start | pool | kill-osd | start-osd | *-mon | *-cache | start-mirror | stop | destroy) take_lock "ceph-$name" ;;
 esac
 case $command in
 start)
@@ -623,6 +652,15 @@ stop-mon | cont-mon | stop-cache | cont-cache)
 start-cache)
     need_running
     start_cache
+    ;;
+mirror)
+    (($# == 2)) && [[ $2 != "$name" ]] || usage
+    need_running
+    mirror "$@"
+    ;;
+start-mirror)
+    need_running
+    start_mirror
     ;;
 kill-cache)
     need_instance
