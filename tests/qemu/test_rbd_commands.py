@@ -89,6 +89,14 @@ SCRIPTS = {
         f"image-meta set a long {'x' * 9000}", "mirror image snapshot a", refused("mirror image resync a"), refused("mirror image promote a"),
         refused("mirror pool disable {pool}"), "mirror image disable a", "mirror image enable a snapshot",
         *(Row(f"mirror {words}", is_demoted=True) for words in ("image demote a", "image promote a", "pool demote {pool}", "pool promote {pool}"))],
+    "journals": [
+        "feature enable a journaling", refused("feature disable a exclusive-lock"), "journal info --image a", "journal status --image a",
+        "journal client disconnect --image a --client-id nobody", "snap create a@s", "snap protect a@s", "snap unprotect a@s", "snap rename a@s a@t",
+        "snap limit set --limit 5 a", "image-meta set a color green", "resize -s 12M a", "sparsify a", "object-map rebuild a", "rename a b", "rename b a",
+        "snap remove a@t", *(Row(f"journal {words}", needs_the_lock=True, is_steady=True) for words in (
+            "inspect --image a", "export --image a --path exported.journal")),
+        "feature disable a journaling", "mirror pool enable {pool} image", "mirror image enable a journal", refused("feature disable a journaling"),
+        "mirror image disable a", "mirror pool enable {pool} pool", "mirror pool disable {pool}"],
     "the parent": [
         # After `migration commit --force` the C driver reads wrong data: test_rbd_live_migration.py has that for ours.
         refused("migration prepare a"), "migration prepare parent", "migration execute parent", refused("migration commit parent"),
@@ -101,9 +109,6 @@ SCRIPTS = {
 # The parent of a mirrored clone has to be mirrored, too.
 MIRRORED_PARENT = "mirror image enable parent snapshot"
 
-# The driver refuses images with a journal: test_rbd_refusals.py.
-LEFT_TO_JOURNALS = ("journal client disconnect", "journal export", "journal import", "journal info", "journal inspect", "journal reset",
-                    "journal status", "feature enable IMAGE journaling", "mirror image enable IMAGE journal", "mirror pool enable POOL pool")
 IRRELEVANT = {
     "only reads records, and tells no client": (
         "config global get", "config global list", "config image get", "config image list", "config pool get", "config pool list",
@@ -132,7 +137,7 @@ def every_subcommand_is_a_row_or_is_listed(t):
     check(len(known) > 100, known)
     commands = [row.command for script in SCRIPTS.values() for row in rows_of(script)]
     tried = {max((name for name in known if f"{command} ".startswith(f"{name} ")), key=len, default=None) for command in commands}
-    listed = {name for names in (LEFT_TO_JOURNALS, *IRRELEVANT.values()) for name in names}
+    listed = {name for names in IRRELEVANT.values() for name in names}
     check(not known - tried - listed, f"neither a row nor listed: {sorted(known - tried - listed)}")
     check(not tried & listed, f"both a row and listed: {sorted(tried & listed)}")
 

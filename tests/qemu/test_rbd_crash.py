@@ -93,7 +93,7 @@ class Versions:
             self._acknowledged = [one for one in self._acknowledged if one[0] not in done]
 
     def check(self, data):
-        """Compare with an image; how many sectors have something newer than what was durable."""
+        """Compare with an image, whose content is the only possible one from then on; how many sectors have something newer than what was durable."""
         check(len(data) == SIZE, len(data))
         newer = 0
         for sector, possible in enumerate(self._possible):
@@ -102,6 +102,8 @@ class Versions:
             if not fitting:
                 raise Failure(f"sector {sector} has {found[:16].hex()}, not what one of the writes {possible} put there")
             newer += fitting[-1] != possible[0]
+            possible[:] = fitting[-1:]
+        self._pending, self._acknowledged = {}, []
         return newer
 
 

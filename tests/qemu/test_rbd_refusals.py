@@ -2,12 +2,8 @@
 """Images that we can not use yet, or must not: refused by name and with what to do; read-only where that is safe."""
 
 from lib.harness import cases, check, check_equal, test
-from lib.model import compare
-from lib.nbd import Client, NbdError
 from lib.qmp import Daemon, QmpError
-from lib.rbd import MIB, FEATURES, POOL, c_cell, exported, fill, info, make, node, plain, read, snapshots, some_bytes, spec, url
-
-LOCKING = ("layering", "exclusive-lock")
+from lib.rbd import MIB, POOL, info, make, node, plain, spec, url
 
 
 def opens(t, name="a", writable=True):
@@ -18,60 +14,6 @@ def opens(t, name="a", writable=True):
         except QmpError as error:
             return str(error)
     return None
-
-
-def refused_for_writing(t, wanted, enable, names):
-    """Not written, with the feature and what to do in the message; read as it is."""
-    data = some_bytes(2 * MIB)
-    make(t, "a", 2 * MIB, wanted=wanted)
-    fill(t, data, cell=c_cell(t))
-    for feature in enable:
-        plain(t).rbd("feature", "enable", spec(t), feature)
-    error = opens(t)
-    check(error and all(name in error for name in names), error)
-    check(opens(t, writable=False) is None, "it can not be read")
-    compare(data, read(t, url(t)), "what we read")
-    with Daemon(t.cell, t.work) as daemon:
-        daemon.add(node(t, **{"read-only": True}))
-        try:
-            daemon.raw("blockdev-reopen", {"options": [node(t, **{"read-only": False})]})
-        except QmpError as error:
-            check(names[0] in str(error), error)
-        else:
-            check(False, "it was reopened for writing")
-        (found,) = daemon.command("query-named-block-nodes")
-        check(found["ro"], found)
-    compare(data, exported(t), "the image")
-
-
-rows = [("journaling is refused for writing", refused_for_writing, LOCKING, ["journaling"], ["journaling", "feature disable"])]
-cases("rbd_refusals", rows, core=True)
-
-
-@test(core=True)
-def feature_taken_away_as_the_message_says_lets_it_be_written(t):
-    make(t, "a", 2 * MIB, wanted=(*LOCKING, "journaling"))
-    check("journaling" in opens(t), "it was opened")
-    plain(t).rbd("feature", "disable", spec(t), "journaling", *(["exclusive-lock"] if FEATURES == ("layering",) else []))
-    check(opens(t) is None, opens(t))
-
-
-@test()
-def feature_enabled_while_it_is_open_stops_writes(t):
-    make(t, "a", 2 * MIB)
-    with Daemon(t.cell, t.work) as daemon:
-        daemon.add(node(t))
-        socket = daemon.export("r")
-        with Client(t.work, socket, "r") as client:
-            client.write(0, b"x" * 512)
-            plain(t).rbd("feature", "enable", spec(t), *(["exclusive-lock"] if FEATURES == ("layering",) else []), "journaling")
-            try:
-                client.write(512, b"y" * 512)
-            except NbdError as error:
-                check(error.code, error)
-            else:
-                check(False, "an image with a journal was written without one")
-            check(client.read(0, 512) == b"x" * 512, "read")
 
 
 @test()

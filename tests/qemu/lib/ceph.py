@@ -127,6 +127,9 @@ class Ceph:
     def rados(self, *args, stdin=None):
         return self._tool("rados", *args, stdin=stdin).decode()
 
+    def object_bytes(self, pool, name):
+        return self._tool("rados", "-p", pool, "get", name, "-")
+
     def omap(self, pool, name, key):
         """A value of an object's map, in hexadecimal."""
         return self._python(OMAP, pool, name, key)
@@ -183,6 +186,10 @@ class Ceph:
     def cache(self, action):
         """Start, kill, stop or cont the parent cache."""
         self._call(f"{action}-cache")
+
+    def mirror(self, pool, other):
+        """Have this cluster and `other` mirror a new pool to each other."""
+        self._call("mirror", pool, other.name)
 
     def cache_socket(self):
         return self._setting("immutable object cache sock")

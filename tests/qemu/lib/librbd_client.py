@@ -242,6 +242,29 @@ def describe(image_id):
     return found
 
 
+def versions(name):
+    """Of an image and its users' snapshots, by name: size, checksum, and whether it is protected. None while there is no such image."""
+    def of(image, snapshot):
+        image.set_snap(snapshot)
+        data = image.read(0, image.size()) if image.size() else b""
+        return [len(data), zlib.crc32(data), bool(snapshot) and image.is_protected_snap(snapshot)]
+
+    try:
+        with rbd.Image(pool, name, read_only=True) as image:
+            users = [one["name"] for one in image.list_snaps() if one["namespace"] == rbd.RBD_SNAP_NAMESPACE_TYPE_USER]
+            found = {"metadata": dict(image.metadata_list()), "features": image.features() & 0x7d, "overlap": image.overlap()}
+            return found | {f"@{one or ''}": of(image, one) for one in (None, *users)}
+    except rbd.Error:
+        return None
+
+
+def break_lock(name):
+    """Blocklist the dead owner of an image's lock, so that the next client need not wait for its watch to expire."""
+    with rbd.Image(pool, name) as image:
+        for owner in [one["owner"] for one in image.lock_get_owners()]:
+            image.lock_break(rbd.RBD_LOCK_MODE_EXCLUSIVE, owner)
+
+
 def remove_pool():
     cluster.delete_pool(pool.name)
 

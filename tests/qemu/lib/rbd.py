@@ -15,7 +15,7 @@ from .qmp import Daemon
 # images without a lock.
 FEATURES = tuple(os.environ.get("QBR_RBD_FEATURES", "").replace(",", " ").split()) or None
 BITS = {"layering": 1, "striping": 2, "exclusive-lock": 4, "object-map": 8, "fast-diff": 16, "deep-flatten": 32, "journaling": 64}
-POOL, DATA_POOL, ERASURE_POOL, SPACE = "rbd", "data", "erasure", "space"
+POOL, DATA_POOL, ERASURE_POOL, SPACE, MIRRORED_POOL = "rbd", "data", "erasure", "space", "both"
 MIB = 1 << 20
 
 
@@ -24,6 +24,7 @@ class Clusters:
 
     def __init__(self, name, suite):
         self._name, self._suite, self._lock, self._running = name, suite, threading.Lock(), {}
+        self._are_peers = False
 
     def _get(self, kind, **how):
         with self._lock:
@@ -52,6 +53,15 @@ class Clusters:
 
     def sturdy(self):
         return self._get("sturdy", osds=3, store="bluestore", mgr=True)
+
+    def peers(self):
+        """Two clusters with an rbd-mirror each, for the pool MIRRORED_POOL."""
+        near, far = self._get("near"), self._get("far")
+        with self._lock:
+            if not self._are_peers:
+                near.mirror(MIRRORED_POOL, far)
+                self._are_peers = True
+        return near, far
 
     def destroy(self):
         for ceph in self._running.values():

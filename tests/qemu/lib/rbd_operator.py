@@ -31,10 +31,10 @@ def check_data(condition, text):
 
 
 @contextlib.contextmanager
-def librbd(t, ceph=None):
+def librbd(t, ceph=None, pool=POOL):
     """A function that has lib/librbd_client.py do something. Its attribute `kill` kills that client."""
     ceph, script = ceph or plain(t), os.path.join(TOP, "tests", "qemu", "lib", "librbd_client.py")
-    argv = Tree.get(ceph.suite).argv(t.work, ceph.env | quick_keys(), ["python3", "-I", "-W", "ignore::DeprecationWarning", script, POOL])
+    argv = Tree.get(ceph.suite).argv(t.work, ceph.env | quick_keys(), ["python3", "-I", "-W", "ignore::DeprecationWarning", script, pool])
     with spawn(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
         def call(*words):
             print(json.dumps(words), file=client.stdin, flush=True)
