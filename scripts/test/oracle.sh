@@ -4,7 +4,7 @@
 #
 #   scripts/test/oracle.sh [--short] [--ops N] [--seed S] [--combo WORD] [--kind turns|twins] [--features NAMES] [--self-check] ...
 #
-# --short: about a minute, all combinations, for make check-all. Default: 577,000 operations, 3,850 in each of 150 trials. --self-check:
+# --short: about a minute, all combinations, for make check-all. Default: 3,850 operations in each trial. --self-check:
 # the C driver against itself, with some of its requests spoiled too, which has to be found. --erasure: images with their data in an
 # erasure-coded pool, on three OSDs with BlueStore. --features default: images as rbd create makes them, with the exclusive lock
 # and the object map; clients are killed, too, and the rbd tool changes the images meanwhile, also through our driver
@@ -12,7 +12,8 @@
 # both clone formats, which our driver reads through a parent cache that fails now and then. --encrypted: images with LUKS1 or LUKS2, of format 2, neither striped nor clones: Debian 12's librbd, which the C
 # driver uses, can't read all that it writes to those. Without --features or --combo there are three runs: with the feature layering alone,
 # with all of those, and with clones (not if they are encrypted). The latter two are of format 2 only, in parts that each have a cluster
-# of their own.
+# of their own. --journal: images with the default features and a journal of small objects. --migration: images that are migrated to
+# other layouts again and again, by turns. The runs without --features or --combo end with some trials of each of these two.
 # What else there is: tests/oracle/oracle.py --help.
 # Prints `ok - oracle ...` or `not ok - oracle ...` for each combination of format, object size, striping, data pool and namespace.
 #
@@ -114,9 +115,14 @@ case " ${options[*]} " in
         runs=("${parts[@]}")
         [[ " ${options[*]} " == *" --features "* ]] || runs+=("${parts[@]/%/ --features default}")
         ;;
+    *" --journal "* | *" --migration "*) runs=("${parts[@]}") ;;
     *" --features "*) runs=(format1 "${parts[@]}") ;;
-    *" --quick "*) runs=(format "format2 --features default" "format2-64K --features default --clones") ;;
-    *) runs=(format1 "${parts[@]}" "${runs[@]}") ;;
+    *" --quick "*)
+        runs=(format "format2 --features default" "format2-64K --features default --clones"
+            "format2-64K-striped --combo format2-64K-plain --journal --kind turns"
+            "format2-64K-striped --combo format2-64K-plain --features default --migration")
+        ;;
+    *) runs=(format1 "${parts[@]}" "${runs[@]}" "format2-64K --journal" "format2-64K --features default --migration") ;;
     esac
     for run in "${runs[@]}"; do
         [[ $run == "${runs[0]}" || " ${options[*]} " == *" --quick "* ]] || new_cluster

@@ -43,6 +43,16 @@ KNOWN = (
     ("encrypted images: resized by the rbd tool", "librbd 16 aborts if it has the lock then; the C driver closes the image before"),
     ("encrypted images: clones", "some reads and writes of librbd 16 fail with EINVAL, and it crashes; there are no such trials"),
     ("encrypted images: headers", "each driver makes its own; which of their objects exist is not compared"),
+    ("migration: a target that shrinks and grows", "librbd shows the source's data again; only our driver lets such a target grow"),
+    ("migration: a client that is killed in a shrink of the target", "the header can't record a smaller overlap, so the source shows "
+     "where objects were removed; nobody is killed in such a resize"),
+    ("migration: rollback before execute", "librbd leaves the source's newest data where it has not copied an object; ours refuses it"),
+    ("migration: deep copies that a kill has interrupted", "librbd reads an old snapshot's data there; the migration is executed first"),
+    ("migration: a snapshot of the source that is removed from the target", "librbd aborts in its next deep copy; only ours goes on then"),
+    ("migration: object maps of newer snapshots", "librbd repeats the deep copy of an object after a snapshot, and then calls it unchanged "
+     "in that snapshot's map; ours is held to the truth where librbd has copied nothing"),
+    ("migration: abort", "librbd drops the target's new snapshots, loses zeroes at the end of objects, and marks objects in the source's "
+     "map that are missing; such a target is only written, and the maps are rebuilt"),
     ("block status", "the C driver says data where there is no fast-diff; both must only never call data zeroes"),
 )
 ROOM = 4 << 20

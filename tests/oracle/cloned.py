@@ -96,7 +96,8 @@ class Cloned:
         if combo.namespace != parent.combo.namespace and parent.clone_format == 1:
             self.setup.tool("snap", "unprotect", f"{self.setup.spec(parent.combo, parent.name)}@{SNAPSHOT}")
             parent.clone_format = 2
-        self.setup.create(combo, name, None, layout, f"{self.setup.spec(parent.combo, parent.name)}@{SNAPSHOT}", parent.clone_format)
+        self.setup.create(combo, name, None, layout, f"{self.setup.spec(parent.combo, parent.name)}@{SNAPSHOT}", parent.clone_format,
+                          self.setup.journal_options(self.random))
 
     def _hide_parent(self):
         """Removes the parent's snapshot now and then: it stays in the trash for its clones."""

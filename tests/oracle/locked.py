@@ -37,14 +37,16 @@ class Locked:
 
     def _extra(self):
         """Instead of a usual step, now and then; whether it was done."""
-        if not self.locked or self.kind != "turns":
+        if not self.locked or self.kind != "turns" or self._will_abort() or self._must_stay_ours():
             return False
         chance = self.random.random()
-        if chance < KILL:
+        # Only a kill leaves entries to replay.
+        kill = KILL * (3 if self.setup.journal else 1)
+        if chance < kill:
             self._kill()
-        elif chance < KILL + TOOL:
+        elif chance < kill + TOOL:
             self._tool()
-        elif chance < KILL + TOOL + self.setup.maintenance and self.turn == 0 and self.model.size:
+        elif chance < kill + TOOL + self.setup.maintenance and self.turn == 0 and self.model.size:
             self._maintain()
         else:
             return False
@@ -215,6 +217,14 @@ class Locked:
         self.turn = 1 - self.turn
         if not other.is_open:
             self._open_unknown(other)
+        if self.setup.journal:
+            # The replay completes an operation that has begun.
+            other.worker.call(hands.READ, 0, 1)
+        if self._needs_source():
+            # librbd reads an object whose deep copy was interrupted as it is.
+            self._share_migration()
+            self._migration_tool("execute")
+            self._executed()
         if step.kind == "goto" and side.worker.has_librbd:
             # librbd puts the snapshot's map in its place before it brings the objects back: in between the map calls objects absent
             # that are there, and what a reader sees of them depends on whether it has looked at the map.
@@ -229,7 +239,8 @@ class Locked:
     def _last_step(self):
         """Something to be killed in; within the image, so that its size stays known."""
         size = self.model.size
-        kind = self.random.choice(("batch", "batch", "batch", "truncate", "create", "goto"))
+        kind = self.random.choice(("batch", "batch", "batch", "create") if self._needs_source() else
+                                  ("batch", "batch", "batch", "truncate", "create", "goto"))
         if kind == "create" and len(self.snapshots) < 6:
             return self.deeds.step("create", name=self.deeds.snapshot_name())
         if kind == "goto" and self.snapshots:
@@ -334,6 +345,9 @@ class Locked:
         if kind == "resize":
             step.length = self.deeds.new_size(self.model.size)
             step.length += step.length == self.model.size
+        if self._is_left_out(step):
+            return
+        self._keep_migration()
         self.log.append((self.steps, "rbd", step))
         if kind == "rollback":
             open_sides = [one for one in self.sides if one.is_open]

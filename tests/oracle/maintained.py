@@ -41,8 +41,11 @@ class Maintained:
                 said = tool.communicate(timeout=300)[1]
             finally:
                 tool.kill()
-        if tool.returncode and not (is_killed and tool.returncode == IS_DONE.get(step.kind)):
-            raise Difference(f"rbd {' '.join(words)}: exit status {tool.returncode}: {said[-800:]}")
+        if is_killed and tool.returncode == errno.EROFS and step.kind == "sparsify":
+            # The tool has done the work itself, and gives up when it loses the lock to the successor.
+            self.setup.tool(*words, "--no-progress")
+        elif tool.returncode and not (is_killed and tool.returncode == IS_DONE.get(step.kind)):
+            raise Difference(f"rbd {' '.join(words)}: exit status {tool.returncode}: {said[:600]} ... {said[-400:]}")
         self.outside = True
         self._note_maintenance(side, step, moment, size)
         self._compare_maps(True)
@@ -60,6 +63,7 @@ class Maintained:
         # The size in a request counts the LUKS header or not, as a kill leaves the work to the tool or not.
         kinds += [] if self.encryption else ["truncate", "truncate"]
         kinds += ["flatten"] * 4 if self.cloned and not self.flattened and not self._flatten_spoils_snapshots() else []
+        kinds = ["execute"] if self._needs_source() else kinds
         step = self.deeds.step(self.random.choice(kinds), length=size)
         if step.kind == "truncate":
             step.length = self.deeds.new_size(size)
@@ -67,6 +71,7 @@ class Maintained:
         elif step.kind in ("create", "delete"):
             step.name = self.deeds.snapshot_name() if step.kind == "create" else self.random.choice(list(self.snapshots))
         return step, {"rebuild": ("object-map", "rebuild", spec), "sparsify": ("sparsify", spec), "flatten": ("flatten", spec),
+                      "execute": ("migration", "execute", spec),
                       "create": ("snap", "create", f"{spec}@{step.name}"), "delete": ("snap", "rm", f"{spec}@{step.name}"),
                       "truncate": ("resize", spec, "-s", f"{step.length}B", "--allow-shrink")}[step.kind]
 
@@ -100,6 +105,7 @@ class Maintained:
         """Kill the owner. Its successor either gets the tool's repeated request, or begins when the tool has done the work itself."""
         side.worker.kill()
         self.kills += 1
+        self._share_migration()
         self.interrupted += not side.worker.wait_for_log(logged, b" is done", 0)
         self.vague = self.broken = True
         is_late = self.random.random() < 0.5
@@ -126,6 +132,8 @@ class Maintained:
             for one in json.loads(self.setup.tool("snap", "ls", "--all", self._spec(), "--format", "json")) if self.broken else ():
                 if one["namespace"]["type"] == "trash":
                     self.setup.tool("snap", "rm", self._spec(), "--snap-id", str(one["id"]), "--no-progress")
+        elif step.kind == "execute":
+            self._executed()
         elif step.kind == "flatten":
             self.flattened = True
             if "parent" in json.loads(self.setup.tool("info", self._spec(), "--format", "json")):

@@ -10,7 +10,8 @@ then objects, headers and snapshots are compared too. A model in memory says wha
 `ok - oracle NAME` or `not ok - oracle NAME`, then seed, step and what happened before, which --seed, --combo and --kind
 repeat. --encrypted encrypts the images of format 2, and compares what each driver decrypts. --self-check takes the C driver
 for both; --sabotage KIND:N makes the first worker spoil every N-th request of a kind (see worker.c), and the difference must be
-found.
+found. With --journal each driver continues the other's journal, and replays it after a kill. With --migration the image is the target
+of a live migration for much of the time.
 
 Needs a running Ceph; scripts/test/oracle.sh prepares everything.
 """
@@ -48,7 +49,7 @@ class Setup:
         self.features, self.run, self.rbd = args.features, args.run, args.rbd.split()
         self.every, self.full, self.history, self.quick = args.every, args.full, args.history, args.quick
         self.maps, self.clones, self.encrypted, self.out = args.maps, args.clones, args.encrypted, args.out
-        self.maintenance = args.maintenance
+        self.maintenance, self.journal, self.migration = args.maintenance, args.journal, args.migration
         self.cluster = Cluster(args.conf)
 
     def tool(self, *words):
@@ -69,7 +70,19 @@ class Setup:
     def spec(self, combo, name):
         return f"{self.pool}/{self.namespace + '/' if combo.namespace else ''}{name}"
 
-    def create(self, combo, name, size, layout, parent="", clone_format=2):
+    @staticmethod
+    def journal_layout(random):
+        """Order and splay width of a new journal. The objects are small, so that sets fill up and are trimmed all the time."""
+        return random.choice((14, 16, 18)), random.choice((1, 2, 4))
+
+    def journal_options(self, random):
+        """The same, as options of the tool."""
+        if not self.journal:
+            return []
+        order, width = self.journal_layout(random)
+        return ["--journal-object-size", f"{1 << order}B", "--journal-splay-width", str(width)]
+
+    def create(self, combo, name, size, layout, parent="", clone_format=2, options=()):
         """An image of `size` bytes, or a clone of the snapshot `parent`."""
         if parent:
             words = ["clone", parent, self.spec(combo, name), "--rbd-default-clone-format", str(clone_format)]
@@ -80,7 +93,7 @@ class Setup:
         # A clone takes over the striping of its parent if nothing is said.
         words += ["--stripe-unit", f"{layout.unit}B", "--stripe-count", str(layout.count)] if combo.striped or parent else []
         words += ["--data-pool", self.data_pool] if combo.data_pool else []
-        self.tool(*words)
+        self.tool(*words, *options)
 
     def remove(self, combo, name):
         self.tool("snap", "purge", self.spec(combo, name), "--no-progress")
@@ -129,6 +142,8 @@ def run_trial(args, combo, kind):
         setup.cluster.close()
         more = f", {trial.kills} kills, {trial.tools} times the rbd tool" if trial.locked else ""
         more += f", {trial.maintained} operations beside writes, {trial.interrupted} of them interrupted" if trial.maintained else ""
+        more += ", with a journal" if args.journal else ""
+        more += f", {trial.migrations} migrations" if args.migration else ""
         more += f", {trial.encryption}" if trial.encryption else ""
         return True, [f"ok - {title} ({trial.steps} operations, {trial.cached} of them with a cache, {trial.bytes >> 20} MiB compared{more}, "
                       f"{time.monotonic() - begin:.1f} s; slowest: {slowest[0]:.1f} s, {slowest[1]} {slowest[2][:60]})"], trial.steps
@@ -165,6 +180,8 @@ def main():
     parser.add_argument("--features", default="layering", help="names, or default: what rbd create gives")
     parser.add_argument("--clones", action="store_true", help="images of format 2 are clones")
     parser.add_argument("--encrypted", action="store_true", help="images of format 2 are encrypted, with LUKS1 or LUKS2")
+    parser.add_argument("--journal", action="store_true", help="images have the default features and a journal")
+    parser.add_argument("--migration", action="store_true", help="images are migrated to other layouts again and again; by turns only")
     parser.add_argument("--maintenance", type=float, default=0.006, help="the share of our turns in which we work for the rbd tool")
     parser.add_argument("--go-on", action="store_true", help="do the other trials too when one has found a difference")
     parser.add_argument("--list", action="store_true")
@@ -175,14 +192,18 @@ def main():
     if args.encrypted and args.clones:
         parser.error("librbd 16 fails with encrypted clones")
 
-    args.features = DEFAULT if args.features == "default" else args.features
+    if args.migration and (args.encrypted or args.clones or "twins" in args.kind):
+        parser.error("--migration is by turns, and neither for encrypted images nor for clones")
+
+    args.features = f"{DEFAULT},journaling" if args.journal else DEFAULT if args.features == "default" else args.features
     if args.known:
         print("\n".join(f"{what}: {why}" for what, why in KNOWN))
         return 0
-    kinds = args.kind or ["turns", "twins"]
+    kinds = args.kind or (["turns"] if args.migration else ["turns", "twins"])
     names = [combo.name for combo in combos()]
     # librbd can't read striped images that it has encrypted itself.
     known = [combo for combo in combos() if not (args.encrypted and combo.striped)]
+    known = [combo for combo in known if combo.form == 2 or not (args.journal or args.migration)]
     trials = [(combo, kind) for combo in known for kind in kinds if not args.combo or any(word == combo.name or (word in combo.name and word not in names) for word in args.combo)]
     if args.list:
         print("\n".join(f"{combo.name} {kind}" for combo, kind in trials))

@@ -13,6 +13,7 @@ from deeds import UNITS, Deeds
 from encrypted import SECRET, Encrypted
 from locked import Locked
 from maintained import Maintained
+from migrated import Migrated
 from model import PAGE, Layout
 from state import Image
 
@@ -24,7 +25,7 @@ class Side:
         self.worker, self.name, self.reader, self.is_open = worker, name, None, False
 
 
-class Trial(Checks, Locked, Cloned, Encrypted, Maintained):
+class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
     """`kind` is "turns": both drivers on one image; or "twins": each on its own. `setup` is the Setup of oracle.py."""
 
     def __init__(self, setup, combo, kind, seed, workers):
@@ -52,6 +53,7 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained):
         self.outside = False
         self._prepare()
         self._prepare_clones()
+        self._prepare_migrations()
 
     # --- names ---
 
@@ -78,7 +80,7 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained):
             if self.by_drivers:
                 self._create_by_driver(side)
             elif not self.cloned:
-                self.setup.create(self.combo, name, self.model.size + self.layout.start, self.layout)
+                self.setup.create(self.combo, name, self.model.size + self.layout.start, self.layout, options=self.setup.journal_options(self.random))
             self.images.append(Image(self.setup.cluster, self.setup.pool, self.setup.namespace if self.combo.namespace else "", name,
                                      self.combo.form))
         if self.by_drivers:
@@ -95,6 +97,8 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained):
         settings = {"rbd_default_features": self.setup.features, "rbd_default_format": combo.form}
         if combo.striped:
             settings |= {"rbd_default_stripe_unit": layout.unit, "rbd_default_stripe_count": layout.count}
+        if self.setup.journal:
+            settings["rbd_journal_order"], settings["rbd_journal_splay_width"] = self.setup.journal_layout(self.random)
         if combo.data_pool:
             settings |= {"rbd_default_data_pool": self.setup.data_pool}
         name = f"rbd:{self.setup.pool}/{self.setup.namespace + '/' if combo.namespace else ''}{side.name}:conf={self.setup.conf}"
@@ -107,6 +111,7 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained):
 
     def end(self):
         """The last look, also by the rbd tool; a quick run leaves most of the images where they are."""
+        self._end_migration()
         self.check(True)
         self._check_children()
         if not self.setup.quick and self.kind == "twins" and self.combo.name in ("format1-64K-plain", "format2-64K-plain"):
@@ -141,16 +146,18 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained):
     # --- one step ---
 
     def step(self):
-        if self.kind == "turns":
+        if self.kind == "turns" and not self._is_our_migration():
             self._pass_on()
         self.cached += self.flags & hands.CACHE != 0
         if self.cloned and not self.flattened and self.random.random() < FLATTEN:
             self._flatten()
-        if self._extra():
+        if self._migrate() or self._extra():
             if self.setup.maps:
                 self._compare_maps(True)
             return
         step = self.deeds.next(self.model.size, self.snapshots)
+        while self._is_left_out(step, not self.sides[self.turn].worker.has_librbd):
+            step = self.deeds.next(self.model.size, self.snapshots)
         self.log.append((self.steps, self.sides[self.turn].worker.name if self.kind == "turns" else "both", step))
         getattr(self, f"_{step.kind}", self._io)(step)
         self.steps += 1
@@ -385,7 +392,7 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained):
         words = text.split("(object ")
         if len(words) > 1:
             wanted = int(words[1].split(")")[0])
-            same = [entry for entry in self.log if entry[2].kind in ("truncate", "goto", "create", "delete") or
+            same = [entry for entry in self.log if entry[2].kind.startswith(("truncate", "goto", "create", "delete", "tool", "migration")) or
                     any(wanted in self.layout.objects(*one) for one in entry[2].ranges)]
             lines += [f"steps that may have touched object {wanted}:"]
             lines += [f"  {number} {who}: {str(step)[:400]}" for number, who, step in same[-15:]]
