@@ -214,6 +214,15 @@ def lockers(image_id):
         return [client for client, _, _ in (image.list_lockers() or {"lockers": []})["lockers"]]
 
 
+def trash():
+    """The names of the images in the trash. The bindings' own list fails on the source of a migration."""
+    with rados.ReadOpCtx() as op, contextlib.suppress(rados.ObjectNotFound):
+        entries, _ = pool.get_omap_vals(op, "", "id_", 1000)
+        pool.operate_read_op(op, "rbd_trash")
+        return sorted(value[11:11 + int.from_bytes(value[7:11], "little")].decode() for _, value in entries)
+    return []
+
+
 def describe(image_id):
     """What the cluster knows of an image but for its data and its lock, without the names and times that differ from run to run."""
     def of_snapshot(image, one):
@@ -227,7 +236,7 @@ def describe(image_id):
     def snapshots(image):
         return [of_snapshot(image, one) for one in list(image.list_snaps())]
 
-    found = {"images": sorted(rbd.RBD().list(pool)), "trash": sorted(one["name"] for one in rbd.RBD().trash_list(pool))}
+    found = {"images": sorted(rbd.RBD().list(pool)), "trash": trash()}
     with rbd.Image(pool, image_id=image_id, read_only=True) as image:
         found |= {"size": image.size(), "features": image.features(), "op features": image.op_features(), "flags": image.flags(),
                   "overlap": image.overlap(), "metadata": dict(image.metadata_list()), "limit": image.get_snap_limit(),
