@@ -8,8 +8,8 @@ use libfuzzer_sys::fuzz_target;
 use qemu_block_rs::driver::quorum::vote;
 
 fuzz_target!(|contents: Vec<Vec<u8>>| {
-    let votes = vote::on_content(contents.iter().map(Vec::as_slice).enumerate());
-    let Some(winner) = votes.winner() else {
+    let ballot = vote::on_content(contents.iter().map(Vec::as_slice).enumerate());
+    let Some(winner) = ballot.winner() else {
         assert!(contents.is_empty());
         return;
     };
@@ -21,5 +21,5 @@ fuzz_target!(|contents: Vec<Vec<u8>>| {
     // Of several such versions the last one to appear wins.
     let first_seen = |content: &Vec<u8>| contents.iter().position(|other| other == content).unwrap();
     assert!(contents.iter().filter(|other| votes(other) == most).all(|other| first_seen(other) <= winner.children[0]));
-    assert_eq!(votes.losers(winner).count(), contents.len() - most);
+    assert_eq!(ballot.bad_children(winner).count(), contents.len() - most);
 });

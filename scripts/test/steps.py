@@ -113,6 +113,8 @@ def others(driver, host):
     yield Step("chaos", ALL, 2, f"{ABI} --chaos 60 {driver or ''}", ("archive",))
     yield Step("loom", CHECK, 1, "scripts/test/rust.sh loom")
     yield Step("rustdoc", CHECK, 1, "scripts/test/rust.sh doc")
+    # They are only compiled.
+    yield Step("fuzz-targets", ALL, 1, "scripts/test/rust.sh fuzz-targets")
     yield Step("unit-oldest-rust", ALL, 1.5, f"scripts/test/rust.sh --in {host} test", tree)
     yield Step("rustdoc-oldest-rust", ALL, 1, f"scripts/test/rust.sh --in {host} doc", tree)
     for version, tiers in VERSIONS.items():
