@@ -91,10 +91,10 @@ SCRIPTS = {
         *(Row(f"mirror {words}", is_demoted=True) for words in ("image demote a", "image promote a", "pool demote {pool}", "pool promote {pool}"))],
     "journals": [
         "feature enable a journaling", refused("feature disable a exclusive-lock"), "journal info --image a", "journal status --image a",
-        "journal client disconnect --image a --client-id nobody", "snap create a@s", "snap protect a@s", "snap unprotect a@s", "snap rename a@s a@t",
+        refused("journal client disconnect --image a --client-id nobody"), "snap create a@s", "snap protect a@s", "snap unprotect a@s", "snap rename a@s a@t",
         "snap limit set --limit 5 a", "image-meta set a color green", "resize -s 12M a", "sparsify a", "object-map rebuild a", "rename a b", "rename b a",
         "snap remove a@t", *(Row(f"journal {words}", needs_the_lock=True, is_steady=True) for words in (
-            "inspect --image a", "export --image a --path exported.journal")),
+            "inspect --image a", "export --image a --path exported.journal", "reset --image a")),
         "feature disable a journaling", "mirror pool enable {pool} image", "mirror image enable a journal", refused("feature disable a journaling"),
         "mirror image disable a", "mirror pool enable {pool} pool", "mirror pool disable {pool}"],
     "the parent": [
@@ -108,6 +108,8 @@ SCRIPTS = {
 }
 # The parent of a mirrored clone has to be mirrored, too.
 MIRRORED_PARENT = "mirror image enable parent snapshot"
+# librbd opens no encrypted image with a journal.
+IMPOSSIBLE = (("the parent", "plain image"), ("journals", "encrypted clone"))
 
 IRRELEVANT = {
     "only reads records, and tells no client": (
@@ -121,6 +123,7 @@ IRRELEVANT = {
         "mirror snapshot schedule add", "mirror snapshot schedule list", "mirror snapshot schedule remove", "mirror snapshot schedule status",
         "perf image iostat", "perf image iotop", "trash purge schedule add", "trash purge schedule list", "trash purge schedule remove",
         "trash purge schedule status"),
+    "appends to a journal without the lock, so it is only for an image that nobody has open": ("journal import",),
     "starts or stops another client, as in test_rbd_lock.py": ("device attach", "device detach", "device list", "device map", "device unmap"),
 }
 
@@ -259,6 +262,8 @@ def compare_drivers(t, script, kind, data_pool=None):
     ceph, rows = t.clusters.sturdy() if data_pool else plain(t), rows_of(script)
     if kind != "plain image" and script is SCRIPTS["mirroring"]:
         rows.insert(2, Row(MIRRORED_PARENT))
+    if kind != "plain image" and script is SCRIPTS["journals"]:
+        rows.insert(rows.index(Row("mirror pool enable {pool} image")), Row("flatten a"))
     if kind == "clone" and t.cell.servers == "bookworm":
         # librbd 16 gives a clone no key of its own.
         rows = [replace(row, fails=True) if row.command.startswith("encryption format") else row for row in rows]
@@ -281,6 +286,6 @@ def compare_drivers(t, script, kind, data_pool=None):
 
 
 cases("rbd_commands", [(f"{name} on a busy {kind} are no worse than with the C driver", compare_drivers, script, kind)
-                       for name, script in SCRIPTS.items() for kind in KINDS if (name, kind) != ("the parent", "plain image")])
+                       for name, script in SCRIPTS.items() for kind in KINDS if (name, kind) not in IMPOSSIBLE])
 cases("rbd_commands", [("size and space with erasure coding are no worse than with the C driver", compare_drivers,
                         SCRIPTS["size and space"], "plain image", ERASURE_POOL)], alone=True)

@@ -7,7 +7,7 @@
 use std::ffi::{CStr, CString};
 
 use super::calls::Call;
-use super::encoding::Encoder;
+use super::encoding::{DecodeError, Decoder, Encoder};
 use super::features::Features;
 use super::header::Snapshot;
 use super::names::ImageId;
@@ -90,6 +90,23 @@ pub fn mode_get() -> Call {
 #[must_use]
 pub fn is_pool_mode(reply: &[u8]) -> bool {
     reply == 2_u32.to_le_bytes()
+}
+
+/// For [`DIRECTORY`]: the record of an image; `ENOENT` if the image is not mirrored.
+#[must_use]
+pub fn image_get(image: &ImageId) -> Call {
+    Call::rbd(c"mirror_image_get", Encoder::new().bytes(image.as_str().as_bytes()))
+}
+
+/// Whether the reply to [`image_get`] says that mirroring by journal is enabled.
+///
+/// # Errors
+/// If the reply is damaged.
+pub fn is_by_journal(reply: &[u8]) -> Result<bool, DecodeError> {
+    Decoder::new("mirror_image_get", reply).versioned("MirrorImage", 2, |version, d| {
+        d.bytes("global_image_id")?;
+        Ok(d.u8("state")? == 1 && (version < 2 || d.u8("mode")? == 0))
+    })
 }
 
 /// For [`DIRECTORY`]: the call that has an image mirrored by its journal, and the notification that tells `rbd-mirror`.

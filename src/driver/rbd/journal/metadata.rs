@@ -4,6 +4,7 @@
 //! The header of a journal: who reads the journal and how far, which sets of objects exist, and whether the image is primary.
 
 use std::ffi::CString;
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::backend::rados::PoolHandle;
@@ -185,10 +186,7 @@ impl JournalHeader {
             }
         }
         if needed > minimum_set {
-            let pool = self.data_pool(layout)?.also_when_full();
-            let remove = |number: &u64| Ok(pool.remove(rq, &self.data_object(*number)));
-            let objects = layout.object(minimum_set, 0)..layout.object(needed, 0);
-            for_each(rq, objects, remove, |_, ret| unless_gone(Errno::check(ret)).map(drop)).await?;
+            self.remove_sets(rq, layout, minimum_set..needed).await?;
             match self.call(rq, &header::set_minimum_set(needed)).await {
                 // A mirror trims, too.
                 Err(errno) if errno.code() != libc::ESTALE => return Err(errno.into()),
@@ -196,6 +194,21 @@ impl JournalHeader {
             }
         }
         self.notify(rq).await;
+        Ok(())
+    }
+
+    async fn remove_sets(&self, rq: &Request, layout: Layout, sets: Range<u64>) -> Result<(), Error> {
+        let pool = self.data_pool(layout)?.also_when_full();
+        let remove = |number: &u64| Ok(pool.remove(rq, &self.data_object(*number)));
+        let objects = layout.object(sets.start, 0)..layout.object(sets.end, 0);
+        Ok(for_each(rq, objects, remove, |_, ret| unless_gone(Errno::check(ret)).map(drop)).await?)
+    }
+
+    /// Removes the entries, and then the header.
+    pub(super) async fn remove(&self, rq: &Request) -> Result<(), Error> {
+        let Metadata { layout, minimum_set, active_set, .. } = self.read(rq).await?;
+        self.remove_sets(rq, layout, minimum_set..active_set.saturating_add(1)).await?;
+        unless_gone(self.pool.remove(rq, &self.object).await.and_then(Errno::check))?;
         Ok(())
     }
 

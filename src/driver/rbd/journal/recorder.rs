@@ -304,6 +304,18 @@ impl Journal {
         Ok(true)
     }
 
+    /// Removes the journal. The caller has the exclusive guard.
+    ///
+    /// # Errors
+    /// The cluster's.
+    pub(crate) async fn remove(&self, rq: &Request) -> Result<(), Error> {
+        // After a crash no replay may apply the entries that are left over newer ones.
+        self.commit(rq).await?;
+        self.abandon();
+        self.settle(rq).await?;
+        self.header.remove(rq).await
+    }
+
     /// Whether the last commit is older than `rbd_journal_commit_age`.
     pub(crate) fn is_commit_due(&self) -> bool {
         let age = self.committed.lock().unwrap_or_else(PoisonError::into_inner).1.elapsed();

@@ -11,12 +11,12 @@ use super::task::Task;
 use crate::backend::rados::WriteOp;
 use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::error::{unless_gone, Error};
-use crate::driver::rbd::format::calls;
 use crate::driver::rbd::format::features::{Features, Flags};
 use crate::driver::rbd::format::names::ImageId;
 use crate::driver::rbd::format::notify::Message;
 use crate::driver::rbd::format::object_map::{ObjectMap, State};
 use crate::driver::rbd::format::operation::Operation;
+use crate::driver::rbd::format::{calls, mirror};
 use crate::driver::rbd::image::state::WriteContext;
 use crate::driver::rbd::owner::lock::Event;
 use crate::driver::rbd::owner::object_map::{self, INVALID};
@@ -30,15 +30,15 @@ const MUTABLE: Features = MAPS.union(Features::EXCLUSIVE_LOCK).union(Features::J
 /// Switches features on or off.
 ///
 /// # Errors
-/// `EINVAL` for a feature that can't be switched, or that another one needs; `ENOTSUP` for journaling, which the requester then switches itself:
-/// it has the settings of a new journal, and ends the mirroring of an old one.
+/// `EINVAL` for a feature that can't be switched, or that another one or a mirror needs. After `ENOTSUP` the requester does the work itself:
+/// only it has the settings of a new journal, and can end the mirroring of an old one.
 pub(super) async fn update(task: Task<'_>, features: Features, enable: bool) -> Result<(), Error> {
     let Task { rq, state, .. } = task;
     let allowed = if enable { MUTABLE } else { MUTABLE.union(Features::DEEP_FLATTEN) };
     let (Kind::Format2(image), true) = (&state.header().kind, allowed.contains(features)) else {
         return Err(Errno::EINVAL.into());
     };
-    if features.contains(Features::JOURNALING) {
+    if enable && features.contains(Features::JOURNALING) {
         return Err(Errno::ENOTSUP.into());
     }
     let mut guard = task.exclusive().await?;
@@ -47,6 +47,12 @@ pub(super) async fn update(task: Task<'_>, features: Features, enable: bool) -> 
     let new = if enable { old.union(features) } else { old.without(features) };
     if new.intersects(MUTABLE) && !new.contains(Features::EXCLUSIVE_LOCK) {
         return Err(Errno::EINVAL.into());
+    }
+    if let Some(journal) = guard.journal.as_ref().filter(|_| !new.contains(Features::JOURNALING)) {
+        check_not_mirrored(task, image).await?;
+        // In this order the requester can complete the work after a crash, as after one of librbd.
+        journal.remove(rq).await?;
+        guard.journal = None;
     }
     let record = task.record(&guard, Operation::UpdateFeatures { features, enable }).await?;
     let steps = async {
@@ -72,6 +78,15 @@ pub(super) async fn update(task: Task<'_>, features: Features, enable: bool) -> 
         state.owner().transition(Event::Doubt);
     });
     record.finish(rq, result).await
+}
+
+/// Checks that no mirror may need the journal.
+async fn check_not_mirrored(task: Task<'_>, image: &ImageId) -> Result<(), Error> {
+    let calls = [mirror::mode_get(), mirror::image_get(image)];
+    let asked = task.state.header().lookup(task.rq).ask(mirror::DIRECTORY, &calls).await;
+    let Some(replies) = unless_gone(asked)? else { return Ok(()) };
+    let is_needed = !mirror::is_pool_mode(replies.bytes(0)) && mirror::is_by_journal(replies.last())?;
+    Err(if is_needed { Errno::EINVAL } else { Errno::ENOTSUP }.into())
 }
 
 /// Flags the maps of the image and of its snapshots as invalid, and then creates empty ones, or removes them.
