@@ -58,7 +58,7 @@ class Versions:
             if all(sectors.stop <= other.start or other.stop <= sectors.start for other in busy):
                 return sectors
 
-    def submit(self, client):
+    def submit(self, client, with_fua=True):
         """Send a write or a flush."""
         if self.random.random() < 0.08:
             self._pending[client.submit(nbd.FLUSH)] = None, range(0), list(self._acknowledged)
@@ -67,7 +67,7 @@ class Versions:
         number, sectors = self._last, self._sectors()
         for sector in sectors:
             self._possible[sector].append(number)
-        is_durable = self.random.random() < 0.05
+        is_durable = self.random.random() < 0.05 and with_fua
         flags = nbd.FUA if is_durable else 0
         if self.random.random() < 0.1:
             self._zeroes.add(number)

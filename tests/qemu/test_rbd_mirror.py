@@ -145,10 +145,12 @@ def race(client, randomly):
 @test()
 def after_a_kill_the_other_driver_replays_and_the_mirror_is_equal(t):
     versions, newer = Versions(SEED), 0
-    with Mirrored(t, "journal", SIZE, "--journal-object-size", "256K", "--object-size", "1M") as image:
+    with Mirrored(t, "journal", SIZE, "--journal-object-size", "2M", "--object-size", "1M") as image:
         image.rbd("mirror image enable IMAGE journal")
+        # librbd splits a longer write in the middle of a sector, which a kill then leaves half written.
+        whole = {"cell": c_cell(t), "conf": image.near.with_settings(t.path("librbd.conf"), rbd_journal_max_payload_bytes=0)}
         for number in range(CRASHES + 1):
-            served = image.serve(c_cell(t) if number % 2 else t.cell, cache={"direct": number % 8 >= 6})
+            served = image.serve(**(whole if number % 2 else {}), cache={"direct": number % 8 >= 6})
             with served.daemon, served.client as client:
                 try:
                     newer += versions.check(client.read_all()) > 0
@@ -160,7 +162,8 @@ def after_a_kill_the_other_driver_replays_and_the_mirror_is_equal(t):
                 for _ in range(versions.random.randrange(1, 200)):
                     while client.in_flight >= depth:
                         versions.receive(client)
-                    versions.submit(client)
+                    # The C driver has no FUA, and QEMU leaves out the flush in its place if the last request was a flush.
+                    versions.submit(client, with_fua=not number % 2)
                 served.daemon.kill()
             image.ask[image.near]("break_lock", image.name)
     t.note(f"{CRASHES} programs killed; after {newer} of them there was something newer than what had to be there")
