@@ -159,7 +159,7 @@ class Disk:
             daemon.quit()
 
     def check_librbd(self):
-        found, expected = self._ask("versions", self.passphrase), [*self.snapshots.items(), (None, self.head)]
+        found, expected = self._ask("checksums_of_versions", self.passphrase), [*self.snapshots.items(), (None, self.head)]
         check_equal([name for name, _ in found], [name for name, _ in expected])
         for (name, checksums), (_, data) in zip(found, expected):
             right = [zlib.crc32(data[at:at + BLOCK]) for at in range(0, len(data), BLOCK)]
@@ -480,7 +480,7 @@ def killed_during_execute(t, is_finished_by_librbd):
             tool.wait()
         for watcher in plain(t).rbd_json("status", disk.spec)["watchers"]:
             plain(t).cli("osd", "blocklist", "add", watcher["address"])
-        found = dict(other("versions", t.image(disk.name), None))[None]
+        found = dict(other("checksums_of_versions", t.image(disk.name), None))[None]
         check(found[0] != zlib.crc32(disk.head[:BLOCK]), "the deep copy of the first object is complete, or librbd has learned to see that it is not")
         disk.check_ours()
         if is_finished_by_librbd:

@@ -107,7 +107,7 @@ def change(name, passphrase, steps):
             getattr(image, method)(*arguments)
 
 
-def versions(name, passphrase):
+def checksums_of_versions(name, passphrase):
     """The name and the checksums() of each snapshot, and last, with the name None, of the image."""
     with rbd.Image(pool, name, read_only=True) as image:
         snapshots = [(one["name"], one["id"]) for one in image.list_snaps()]
