@@ -340,6 +340,30 @@ cases("rbd_live_migration", [
      [[("resize", 5 * MIB)], [("write", 4 * MIB - BLOCK, 2 * BLOCK, 42), ("write", 3 * MIB + 5 * OBJECT, BLOCK, 43), ("discard", 4 * MIB - OBJECT, OBJECT)]])])
 
 
+@test()
+def source_that_was_rolled_back_to_a_removed_snapshot_is_copied(t):
+    """librbd's own deep copy loses the data of such a source."""
+    with librbd(t) as other:
+        disk = Disk.new(t, other).change([*FIRST, ("create_snap", "s1"), ("create_snap", "s2")])
+        disk.rbd("snap", "rollback", f"{disk.spec}@s2")
+        disk.change([("remove_snap", "s2")]).prepare().finish()
+
+
+@test()
+def execute_leaves_no_object_behind_the_end(t):
+    """librbd's shrink copies no empty object of the source for the snapshots."""
+    with librbd(t) as other:
+        disk = Disk.new(t, other).change([("write", 0, MIB, 1)])
+
+        def name():
+            return f"{plain(t).rbd_json('info', disk.spec)['block_name_prefix']}.{40:016x}"
+
+        plain(t).rados("-p", POOL, "create", name())
+        disk.rbd("object-map", "rebuild", disk.spec)
+        disk.prepare().change([("create_snap", "n1"), ("resize", MIB)]).finish()
+        check_equal(other("exists", name()), False)
+
+
 def maintenance_of_a_target(t, commands, is_clone=False):
     with librbd(t) as other:
         disk = Disk.new(t, other, "first").change([*HISTORY, ("write", 20 * OBJECT, OBJECT, 11)])

@@ -114,6 +114,13 @@ def checksums_of_versions(name, passphrase):
     return [(snapshot_name, checksums(name, passphrase, number)) for snapshot_name, number in [*snapshots, (None, None)]]
 
 
+def exists(key):
+    try:
+        return pool.stat(key) is not None
+    except rados.ObjectNotFound:
+        return False
+
+
 def wait_for_object(name, number):
     """Until a data object exists, for a minute at most."""
     with rbd.Image(pool, name, read_only=True) as image:

@@ -15,12 +15,12 @@ use super::change::{Change, Condition, Mutation};
 use super::new_object::trim_zeroes;
 use super::sender::Sender;
 use crate::driver::rbd::cluster::window::WINDOW;
-use crate::driver::rbd::error::Error;
+use crate::driver::rbd::error::{unless_gone, Error};
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::migration::Source;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::chain::{Ancestry, Chain, MigrationTarget, Parent, ParentLink, Parents};
-use crate::driver::rbd::image::state::{ImageState, WriteContext};
+use crate::driver::rbd::image::state::{ImageState, WhenFull, WriteContext};
 use crate::driver::rbd::owner::snapshot_maps;
 use crate::errno::Errno;
 use crate::host::{Buffer, RangeLock, Request, RwLock};
@@ -150,7 +150,9 @@ impl DeepCopy {
         // A source that is being removed lacks objects.
         source.revalidate(rq).await?;
         self.update_maps(rq, context, target.source(), &versions, object).await?;
-        let mut old = Vec::new();
+        let is_cut_off =
+            object >= self.state.object_count() && versions.last().is_some_and(|head| head.exists);
+        let (mut old, range) = (Vec::new(), ObjectRange::of(object, 0, self.state.layout().object_size()));
         for mut version in versions.into_iter().filter(|version| version.differs) {
             let new = match version.content.take() {
                 None if version.exists => self.read(rq, &version, object).await?,
@@ -160,7 +162,6 @@ impl DeepCopy {
                 if version.exists { Change::Version { old: &old, new: &new } } else { Change::Remove };
             let older = context.snap_context.ids().iter().copied().filter(|id| *id <= version.seq);
             let pool = self.state.data().pool.with_snapshots(version.seq, &older.collect::<Vec<_>>())?;
-            let range = ObjectRange::of(object, 0, self.state.layout().object_size());
             let mutation =
                 Mutation { range, condition: Condition::OlderThan(version.seq), change: Some(change) };
             match self.sender.send(rq, context, &pool, mutation).await? {
@@ -169,6 +170,11 @@ impl DeepCopy {
                 result => result?,
             }
             old = new;
+        }
+        if is_cut_off {
+            // Only a snapshot from before a shrink has the last version.
+            let mutation = Mutation { range, condition: Condition::None, change: Some(Change::Remove) };
+            unless_gone(self.sender.send(rq, context, context.pool(WhenFull::Try), mutation).await?)?;
         }
         Ok(())
     }
