@@ -333,6 +333,7 @@ cases("rbd_live_migration", [
     ("target that shrinks and grows at once keeps its snapshots", target_changes, [[("resize", MIB), ("resize", 3 * MIB)]], LATE),
     ("target that shrinks, gets a snapshot and grows keeps its snapshots", target_changes,
      [[("resize", MIB), ("create_snap", "n1")], [("resize", 3 * MIB)]], LATE),
+    ("target that shrinks twice keeps a valid object map", target_changes, [[("resize", 2 * MIB), ("resize", MIB)]], FIRST),
     ("snapshot made before a shrink of the target keeps its data", target_changes, [[("create_snap", "n1"), ("resize", MIB)]]),
     ("snapshots made between a shrink and a growth of the target keep their data", target_changes,
      [[("resize", MIB), ("create_snap", "n1")], [("resize", 3 * MIB), ("create_snap", "n2")]]),

@@ -197,7 +197,11 @@ async fn commit(task: Task<'_>, context: &WriteContext, size: u64, source_size: 
         task.chain.restore_migration_overlap(new);
     }
     if new <= old {
-        task.discard(context).remove(|| objects_between(state.layout(), size, source_size), WINDOW).await?;
+        // An earlier shrink has removed the objects behind the end of the map, and an update there would fail.
+        let end = context.map.as_ref().map_or(u64::MAX, |map| map.states().len());
+        let hiding =
+            || objects_between(state.layout(), size, source_size).take_while(move |object| *object < end);
+        task.discard(context).remove(hiding, WINDOW).await?;
     }
     // Also if an earlier attempt has set the size: the kernel's client refuses a map that is too long.
     let Some(map) = &context.map else { return Ok(()) };
