@@ -44,11 +44,14 @@ KNOWN = (
     ("encrypted images: clones", "some reads and writes of librbd 16 fail with EINVAL, and it crashes; there are no such trials"),
     ("encrypted images: headers", "each driver makes its own; which of their objects exist is not compared"),
     ("migration: a target that shrinks and grows", "librbd shows the source's data again; only our driver lets such a target grow"),
-    ("migration: a client that is killed in a shrink of the target", "the header can't record a smaller overlap, so the source shows "
-     "where objects were removed; nobody is killed in such a resize"),
+    ("migration: a client that is killed in a resize of the target", "with librbd the source shows where objects were removed, and ours "
+     "may leave empty objects behind the end; nobody is killed in such a resize"),
     ("migration: rollback before execute", "librbd leaves the source's newest data where it has not copied an object; ours refuses it"),
     ("migration: deep copies that a kill has interrupted", "librbd reads an old snapshot's data there; the migration is executed first"),
     ("migration: a snapshot of the source that is removed from the target", "librbd aborts in its next deep copy; only ours goes on then"),
+    ("migration: a source that has lost a snapshot, or was rolled back", "librbd's deep copies may lose data; only ours copies from it"),
+    ("migration: a new snapshot that is larger than the source", "librbd's reads fail with EINVAL until the execute; only ours reads it"),
+    ("migration: block status before execute", "the C driver may abort with librbd 16; only ours is asked"),
     ("migration: object maps of newer snapshots", "librbd repeats the deep copy of an object after a snapshot, and then calls it unchanged "
      "in that snapshot's map; ours is held to the truth where librbd has copied nothing"),
     ("migration: abort", "librbd drops the target's new snapshots, loses zeroes at the end of objects, and marks objects in the source's "
@@ -172,7 +175,7 @@ class Checks:
                 sizes = [image.sizes_at(ids[number][name], self.layout.object_count(model.size)) for number, image in enumerate(self.images)]
                 if self._differ_in_size(*sizes, model):
                     self._unequal(f"objects at the snapshot {name!r}", *sizes)
-            for side in readers:
+            for side in [side for side in readers if not self._misreads(side, name)]:
                 ret, text = side.worker.open(self.address(side.name, name), slot=2)
                 self._expect(side, f"open at {name!r}", ret, 0, text.encode())
                 self._length_at(side, model, name)

@@ -37,12 +37,12 @@ class Locked:
 
     def _extra(self):
         """Instead of a usual step, now and then; whether it was done."""
-        if not self.locked or self.kind != "turns" or self._will_abort() or self._must_stay_ours():
+        if not self.locked or self.kind != "turns" or self._will_abort():
             return False
         chance = self.random.random()
         # Only a kill leaves entries to replay.
         kill = KILL * (3 if self.setup.journal else 1)
-        if chance < kill:
+        if chance < kill and not self._must_stay_ours():
             self._kill()
         elif chance < kill + TOOL:
             self._tool()
@@ -112,6 +112,7 @@ class Locked:
 
     def _maps_after(self, kind, name, by=None):
         """What becomes of the known differences: `kind` of step on the snapshot `name`; `by` which side, None for the tool."""
+        self.is_thinned |= kind in ("goto", "delete")
         if kind == "goto":
             self.overstated.add(None)
             if self.kind == "twins" or by is not self.sides[0] or self.sides[0].worker.has_librbd:
@@ -417,6 +418,7 @@ class Locked:
 
     def _learn_snapshot(self, side, name, before, after):
         """Each byte of the snapshot is what it was before the writes in flight, or after them."""
+        side = self.sides[0] if self._misreads(side, name) else side
         ret, text = side.worker.open(self.address(side.name, name), slot=2)
         self._expect(side, f"open at {name!r}", min(ret, 0), 0, text.encode())
         model = before.copy()

@@ -78,6 +78,7 @@ class Maintained:
     def _write_beside(self, tool, side, step, address):
         """Batches of requests until the tool has ended. Returns the models between which a new snapshot lies, and whether there was a kill."""
         logged, wants_kill, is_killed, moment = os.path.getsize(side.worker.log), self.random.random() < KILLED, False, None
+        wants_kill &= not self._must_stay_ours()
         while tool.poll() is None:
             parts = self._some(("read", "write", "zeroes", "discard"), (4, 8, 2, 2)).parts
             parts = [part for part in parts if part.offset + part.length <= step.length]

@@ -10,8 +10,8 @@ from state import Image
 
 # How often, of all steps, a migration is prepared; and how often one goes to its next stage.
 PREPARE, ADVANCE = 0.05, 0.015
-# How many migrations end with an abort; and in how many only our driver copies objects.
-ABORTED, OURS = 0.2, 0.5
+# How many migrations end with an abort; and in how many our driver copies the objects although librbd could.
+ABORTED, OURS = 0.2, 0.2
 
 
 @dataclass
@@ -24,6 +24,8 @@ class Migration:
     copied: set
     will_abort: bool
     is_ours: bool
+    # See Migrated.is_thinned.
+    is_thinned: bool
     is_executed: bool = False
 
 
@@ -32,6 +34,8 @@ class Migrated:
 
     def _prepare_migrations(self):
         self.migration, self.migrations = None, 0
+        # The image has lost a snapshot or was rolled back. librbd's deep copies of such a source may lose data.
+        self.is_thinned = False
 
     def _needs_source(self):
         return self.migration is not None and not self.migration.is_executed
@@ -43,8 +47,13 @@ class Migrated:
         return self._needs_source() and self.migration.is_ours
 
     def _must_stay_ours(self):
-        """Whether a snapshot of the source was removed from the target. librbd aborts in each deep copy then."""
-        return self._needs_source() and not self.migration.snapshots <= set(self.snapshots)
+        """Whether librbd must copy nothing. It aborts if a snapshot of the source was removed from the target."""
+        return self._needs_source() and (self.migration.is_thinned or not self.migration.snapshots <= set(self.snapshots))
+
+    def _misreads(self, side, name):
+        """Whether librbd fails to read this snapshot: one made since prepare that is larger than the source."""
+        return (side.worker.has_librbd and self._needs_source() and name not in self.migration.snapshots
+                and (self.snapshots[name] if name in self.snapshots else self.model).size > self.migration.size)
 
     def _keep_migration(self):
         """Before the tool does something: as the owner of the lock our driver does the work."""
@@ -63,7 +72,7 @@ class Migrated:
         """Instead of a usual step, now and then; whether it was done."""
         if not self._is_our_migration():
             self._share_migration()
-        if not self.setup.migration or self.random.random() >= (ADVANCE if self.migration else PREPARE):
+        if not self.setup.migration or not self.model.size or self.random.random() >= (ADVANCE if self.migration else PREPARE):
             return False
         if not self.migration:
             self._prepare_migration()
@@ -100,8 +109,8 @@ class Migrated:
         options = ["--object-size", f"{1 << order}B", "--stripe-unit", f"{unit}B", "--stripe-count", str(count)]
         options += ["--data-pool", self.setup.data_pool] if self.random.random() < 0.3 else []
         self.migration = Migration(self.layout, self.model.size, set(self.snapshots), self.copied, self.random.random() < ABORTED,
-                                   self.random.random() < OURS)
-        self.copied = set()
+                                   self.is_thinned or self.random.random() < OURS, self.is_thinned)
+        self.copied, self.is_thinned = set(), False
         self.migrations += 1
         self._replace_image(Layout(order, unit, count), "prepare", self._spec(), *options, *self.setup.journal_options(self.random))
 
@@ -126,7 +135,8 @@ class Migrated:
         self.check(False)
 
     def _abort_migration(self):
-        layout, self.copied, self.migration = self.migration.layout, self.migration.copied, None
+        layout, self.copied, self.is_thinned = self.migration.layout, self.migration.copied, self.migration.is_thinned
+        self.migration = None
         self._replace_image(layout, "abort")
         # librbd marks objects in the source's map that it does not create.
         self._rebuild()
@@ -143,12 +153,16 @@ class Migrated:
         if step.parts:
             return any(self._is_left_out(part, by_ours) for part in step.parts)
         kind = step.kind.removeprefix("tool ")
+        if kind == "status":
+            return self._needs_source() and not by_ours
+        if kind == "snapshot":
+            return self._misreads(self.sides[self.turn], step.name)
         end = step.length if kind in ("truncate", "resize") else step.offset + step.length if kind in ("write", "zeroes") else 0
         if self._will_abort() and (end > self.model.size or kind in ("zeroes", "discard", "truncate", "resize", "create", "delete", "goto", "rollback")):
             return True
         if self._needs_source() and kind == "delete" and step.name in self.migration.snapshots:
             return not (by_ours and self.migration.is_ours and self.model.size)
-        if self._must_stay_ours() and kind == "truncate" and not step.length:
+        if self._must_stay_ours() and kind in ("truncate", "resize") and not step.length:
             # Without a byte to write our driver would not get the lock for the execute.
             return True
         return self._needs_source() and (kind in ("goto", "rollback") or self.model.size < min(end, self.migration.size) and not by_ours)
