@@ -109,6 +109,15 @@ static void journaled_image(void)
     ceph_journal(IMAGE, 16, 2);
 }
 
+static void journaled_clone(void)
+{
+    ceph_image("parent", SIZE, ORDER, CEPH_LAYERING);
+    fill_objects("parent", 0, 2, 0);
+    mapped_image();
+    ceph_set_parent(IMAGE, "parent", ceph_snapshot("parent", "one"), SIZE);
+    ceph_journal(IMAGE, 16, 2);
+}
+
 static int64_t write_at(BlockDriverState *bs, int64_t offset, size_t bytes, uint64_t position)
 {
     QEMUIOVector *qiov = qiov_bytes(bytes, position);
@@ -446,6 +455,18 @@ TEST(rbd_journal_operation_whose_result_is_unknown_is_completed)
     close_and_compare(&bs);
 }
 
+/* The entries may be in another pool, which has space. */
+TEST(rbd_journal_discard_that_a_full_pool_refuses_hides_the_parent_as_the_mirror_does)
+{
+    BlockDriverState bs = { 0 };
+
+    journaled_clone();
+    open_and_replay(&bs);
+    ceph_fail_object("rbd_data.a.", CEPH_WRITE_OP, 0, 1, ENOSPC);
+    CHECK_INT(rbd_discard(&bs, 0, OBJECT), 0);
+    close_and_compare(&bs);
+}
+
 /* --- Replaying what librbd has left ------------------------------------------------------------------------------------------- */
 
 TEST(rbd_journal_replay_applies_writes_and_discards_in_their_order)
@@ -618,11 +639,7 @@ TEST(rbd_journal_replay_completes_a_resize)
 
 TEST(rbd_journal_replay_completes_a_flatten)
 {
-    ceph_image("parent", SIZE, ORDER, CEPH_LAYERING);
-    fill_objects("parent", 0, 2, 0);
-    mapped_image();
-    ceph_set_parent(IMAGE, "parent", ceph_snapshot("parent", "one"), SIZE);
-    ceph_journal(IMAGE, 16, 2);
+    journaled_clone();
     put_operation();
     append(FLATTEN);
     replay_and_compare();

@@ -27,7 +27,7 @@ pub(crate) struct Discard<'a> {
 }
 
 impl Discard<'_> {
-    /// Frees the whole blocks in a range of the image. In a full pool the parent may go on showing there.
+    /// Frees the whole blocks in a range of the image. In a full pool the parent may go on showing there, unless the image has a journal.
     ///
     /// # Errors
     /// The cluster's; a restart.
@@ -68,7 +68,9 @@ impl Discard<'_> {
             continues
         });
         let events = exact.into_iter().map(|range| Event::Discard(range, 0));
-        Box::pin(journal.record(self.rq, range, events, async || self.unmap(purpose, blocks).await)).await
+        // A mirror has zeroes there, so the image needs them also in a full pool.
+        let apply = async || self.unmap(Purpose::Write, blocks).await;
+        Box::pin(journal.record(self.rq, range, events, apply)).await
     }
 
     /// Frees ranges of objects for an operation, which has its own event in a journal. They read as zeroes afterwards. `ranges`
