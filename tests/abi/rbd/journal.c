@@ -467,6 +467,58 @@ TEST(rbd_journal_discard_that_a_full_pool_refuses_hides_the_parent_as_the_mirror
     close_and_compare(&bs);
 }
 
+/* The header can't be read again, with an error that would be a refusal of the snapshot itself. */
+TEST(rbd_journal_has_a_snapshot_that_exists_although_a_later_step_has_failed)
+{
+    BlockDriverState bs = { 0 };
+
+    journaled_node(&bs);
+    ceph_fail_object("rbd_header.", CEPH_READ_OP, 1, 1, EPERM);
+    CHECK_INT(rbd_snapshot(&bs, "one"), -EPERM);
+    CHECK_INT(write_at(&bs, 0, BLOCK, 7), 0);
+    CHECK_INT(ceph_image_snapshots(IMAGE), 1);
+    messages_forget();
+    close_and_compare(&bs);
+}
+
+TEST(rbd_journal_has_a_shrink_that_has_cut_data_before_it_was_refused)
+{
+    BlockDriverState bs = { 0 };
+
+    journaled_node(&bs);
+    ceph_fail_object("rbd_header.", CEPH_WRITE_OP, 0, 1, EDQUOT);
+    CHECK_INT(rbd_truncate(&bs, OBJECT), -EDQUOT);
+    CHECK_INT(write_at(&bs, 0, BLOCK, 7), 0);
+    close_and_compare(&bs);
+}
+
+TEST(rbd_journal_has_a_rollback_that_has_changed_data_before_it_was_refused)
+{
+    BlockDriverState bs = { 0 };
+
+    journaled_node(&bs);
+    CHECK_INT(rbd_snapshot(&bs, "one"), 0);
+    CHECK_INT(write_at(&bs, 0, 2 * OBJECT, 7), 0);
+    ceph_fail_some(CEPH_ROLLBACK, 1, 1, EDQUOT);
+    CHECK_INT(rbd.snapshot_goto(&bs, "one"), -EDQUOT);
+    CHECK_INT(write_at(&bs, 0, BLOCK, 8), 0);
+    messages_forget();
+    close_and_compare(&bs);
+}
+
+TEST(rbd_journal_gets_no_entry_after_an_operation_has_lost_the_lock)
+{
+    BlockDriverState bs = { 0 };
+
+    journaled_node(&bs);
+    ceph_fail_object(MAP, CEPH_WRITE_OP, 0, 1, EBUSY);
+    CHECK_INT(rbd_truncate(&bs, OBJECT), 0);
+    CHECK_CONTAINS(warning_take(), "has lost its exclusive lock");
+    CHECK_CONTAINS(ceph_log(), "tag_create");
+    CHECK(strstr(strstr(ceph_log(), "= -16"), "append " ENTRIES) > strstr(ceph_log(), "tag_create"));
+    close_and_compare(&bs);
+}
+
 /* --- Replaying what librbd has left ------------------------------------------------------------------------------------------- */
 
 TEST(rbd_journal_replay_applies_writes_and_discards_in_their_order)

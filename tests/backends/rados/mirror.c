@@ -176,6 +176,9 @@ static void check_append(uint64_t object, struct input in)
         entry = add_entry(tag, number);
         entry->object = object;
         bytes_put(&entry->event, event.at, event.left);
+        if (open_event(entry->event.data, &event) == OP_FINISH && (int8_t)event.at[19] < 0) {
+            complain("an operation has failed, which stops a mirror");
+        }
     }
 }
 

@@ -356,7 +356,16 @@ impl OpRecord {
         Ok(Self(first.map(|first| (Arc::clone(journal), first))))
     }
 
-    /// Appends the result of the operation, if that is certain, and passes it on. The caller has the exclusive guard.
+    /// As [`OpRecord::finish`], for an operation that may have changed the image before it has failed. Only a success is appended.
+    ///
+    /// # Errors
+    /// That of `result`.
+    pub(crate) async fn finish_steps<T>(self, rq: &Request, result: Result<T, Error>) -> Result<T, Error> {
+        self.finish(rq, Ok(result?)).await
+    }
+
+    /// Appends the result of the operation, if that is certain, and passes it on. A refusal must have left the image unchanged. The caller
+    /// has the exclusive guard.
     ///
     /// # Errors
     /// That of `result`.

@@ -77,7 +77,7 @@ pub(super) async fn update(task: Task<'_>, features: Features, enable: bool) -> 
         state.require_refresh();
         state.owner().transition(Event::Doubt);
     });
-    record.finish(rq, result).await
+    record.finish_steps(rq, result).await
 }
 
 /// Checks that no mirror may need the journal.

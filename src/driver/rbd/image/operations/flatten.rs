@@ -37,7 +37,7 @@ pub(super) async fn run(task: Task<'_>) -> Result<Option<ParentSpec>, Error> {
     let record = task.record(&guard, Operation::Flatten).await?;
     // After an error only the header knows how far the detach has come.
     let detached = detach(task, &guard).await.inspect_err(|_| state.require_refresh());
-    let orphan = record.finish(rq, detached).await?;
+    let orphan = record.finish_steps(rq, detached).await?;
     task.refresh.refresh(rq, &mut guard).await.map(|()| orphan)
 }
 

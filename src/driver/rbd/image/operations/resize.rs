@@ -65,7 +65,7 @@ async fn record(task: Task<'_>, context: &WriteContext, size: u64) -> Result<OpR
 /// As [`set_raw_size`], for a resize that is an operation of its own.
 pub(super) async fn record_and_set(task: Task<'_>, context: &WriteContext, size: u64) -> Result<(), Error> {
     let record = record(task, context, size).await?;
-    record.finish(task.rq, set_raw_size(task, context, size).await).await
+    record.finish_steps(task.rq, set_raw_size(task, context, size).await).await
 }
 
 /// See [`Operation::Resize`].
@@ -145,7 +145,7 @@ async fn shrink_beside_guest(task: Task<'_>, shrink: Shrink, record: OpRecord) -
         task.notify_progress(&shrink.objects, rest.start).await;
     }
     let guard = task.exclusive().await?;
-    record.finish(task.rq, commit(task, &guard, shrink.size, source_size).await).await
+    record.finish_steps(task.rq, commit(task, &guard, shrink.size, source_size).await).await
 }
 
 /// Removes objects that a shrink cuts off. Those that hide the source of a migration only become empty.

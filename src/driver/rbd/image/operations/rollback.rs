@@ -36,7 +36,7 @@ pub(super) async fn run(
     let ancestry = open_parents(task, context, &snapshot).await?;
     check_encryption(task, &snapshot, &ancestry).await?;
     let record = task.record(context, Operation::Rollback(name.clone())).await?;
-    record.finish(task.rq, roll_back(task, context, &snapshot, &ancestry).await).await
+    record.finish_steps(task.rq, roll_back(task, context, &snapshot, &ancestry).await).await
 }
 
 async fn roll_back(

@@ -51,10 +51,15 @@ pub(super) async fn create(
         }
     }
     let record = task.record(context, Operation::SnapCreate(name.clone(), Quiesce::Skip)).await?;
-    record.finish(rq, add(task, context, name).await).await
+    record.finish(rq, add(task, context, name).await).await?
 }
 
-async fn add(task: Task<'_>, context: &mut WriteContext, name: &SnapshotName) -> Result<u64, Error> {
+/// The inner error is that of a step after the snapshot was added.
+async fn add(
+    task: Task<'_>,
+    context: &mut WriteContext,
+    name: &SnapshotName,
+) -> Result<Result<u64, Error>, Error> {
     let Task { rq, state, .. } = task;
     let mut tries: u32 = 0;
     let (id, has_map) = loop {
@@ -93,7 +98,7 @@ async fn add(task: Task<'_>, context: &mut WriteContext, name: &SnapshotName) ->
         None => Ok(()),
     };
     // The snapshot exists whatever has become of the map, and no write may go out before the refresh.
-    task.refresh.refresh(rq, context).await.and(mapped).map(|()| id)
+    Ok(task.refresh.refresh(rq, context).await.and(mapped).map(|()| id))
 }
 
 /// Frees the id and the object map of a snapshot that was not created. An error only leaks them.
@@ -165,7 +170,7 @@ async fn remove(
     let record = task.record(context, Operation::SnapRemove(name)).await?;
     // After an error only the header knows how far the removal has come.
     let removed = remove_records(task, context, snapshot).await.inspect_err(|_| task.state.require_refresh());
-    let orphan = record.finish(task.rq, removed).await?;
+    let orphan = record.finish_steps(task.rq, removed).await?;
     task.refresh.refresh(task.rq, context).await.map(|()| orphan)
 }
 
