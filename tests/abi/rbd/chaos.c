@@ -7,7 +7,7 @@
  * Every sector that is read is compared with what it may hold, and every snapshot with what the image was. In the end each client gets
  * the lock again, and none that lives was shut out.
  *
- * Some images have a journal, whose mirror has to equal them in the end. Some are the target of a live migration.
+ * Some images have a journal, whose mirror has to equal them in the end. Some images, and some parents, are the target of a live migration.
  */
 
 #include <pthread.h>
@@ -81,6 +81,8 @@ static bool has_parent_cache;
 static bool has_journal;
 /* The image needs the source of its migration; the source is still there. Only the thread of the trial changes these. */
 static bool is_migrating, has_source;
+/* The same for the parent. */
+static bool is_parent_migrating, has_parent_source;
 
 /* --- What goes wrong ------------------------------------------------------------------------------------------------------- */
 
@@ -584,12 +586,37 @@ static void operator_migrate(void)
     ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
 }
 
+/* The same for the parent, whose only snapshot has all its objects. Its clones are not notified. */
+static void migrate_parent(void)
+{
+    const unsigned char *bytes;
+    size_t length;
+    unsigned i;
+
+    if (is_parent_migrating) {
+        for (i = 0; i < MAX_SECTORS * SECTOR >> 12; i++) {
+            if ((bytes = ceph_bytes(ceph_data("oldparent", i), &length))) {
+                ceph_put(ceph_data("parent", i), bytes, length);
+            }
+        }
+        ceph_set_migration("parent", CEPH_TARGET, CEPH_EXECUTED);
+        is_parent_migrating = false;
+    } else if (has_parent_source) {
+        ceph_commit_migration("parent");
+        has_parent_source = false;
+    }
+}
+
 /* Maintenance that changes no byte, beside everything else. */
 static void *maintain(void *opaque)
 {
     while (!trial_over) {
         usleep(chaos_below(6000));
-        switch (chaos_below(7)) {
+        switch (chaos_below(8)) {
+        case 7:
+            /* Its requester dies before it records the result. */
+            served("a migration", order_migrate());
+            break;
         case 0:
             if (!data_start) {
                 operator_flatten();
@@ -760,6 +787,7 @@ static void make_parent(void)
     unsigned overlap = chaos_one_in(2) ? sectors : 1 + chaos_below(sectors);
     unsigned char *bytes = malloc(size * SECTOR);
     unsigned i, count;
+    uint64_t snapshot;
 
     ceph_image("parent", overlap * SECTOR, order, CEPH_LAYERING);
     for (i = 0; i < overlap; i += size) {
@@ -772,7 +800,13 @@ static void make_parent(void)
             history_end(i, count, history_begin(i, count, value), true);
         }
     }
-    ceph_set_parent(IMAGE, "parent", ceph_snapshot("parent", "one"), data_start + overlap * SECTOR);
+    snapshot = ceph_snapshot("parent", "one");
+    if (chaos_one_in(3)) {
+        ceph_prepare_migration("parent", "oldparent", (struct ceph_target) { 0 });
+        is_parent_migrating = has_parent_source = true;
+        snapshot++;
+    }
+    ceph_set_parent(IMAGE, "parent", snapshot, data_start + overlap * SECTOR);
     free(bytes);
 }
 
@@ -910,7 +944,7 @@ static void check_all(void)
 CHAOS(rbd)
 {
     static void (*const changes[])(void) = { resize, create_snapshot, create_snapshot, goto_snapshot, delete_snapshot, reopen, migrate, ask_size,
-                                               operator_snapshot, operator_shrink, operator_flatten, operator_migrate };
+                                               operator_snapshot, operator_shrink, operator_flatten };
     struct loop *loops[LOOPS];
     struct co *workers[CLIENTS][WORKERS];
     pthread_t troublemaker, operator;
@@ -979,6 +1013,12 @@ CHAOS(rbd)
     for (i = 0; i < steps; i++) {
         usleep(chaos_below(3000));
         changes[chaos_below(sizeof(changes) / sizeof(changes[0]))]();
+        if (has_source && chaos_one_in(4)) {
+            operator_migrate();
+        }
+        if (chaos_one_in(3)) {
+            migrate_parent();
+        }
         if (snapshot_count && chaos_one_in(4)) {
             check_snapshot(&snapshots[chaos_below(snapshot_count)]);
         }
