@@ -81,7 +81,9 @@ static bool has_parent_cache;
 static bool has_journal;
 /* The image needs the source of its migration; the source is still there. Only the thread of the trial changes these. */
 static bool is_migrating, has_source;
-/* The same for the parent. */
+/* The migration flattens the image. */
+static bool flattens;
+/* The same as the first two, for the parent. */
 static bool is_parent_migrating, has_parent_source;
 
 /* --- What goes wrong ------------------------------------------------------------------------------------------------------- */
@@ -407,6 +409,12 @@ static void resize(void)
     let_all_go();
 }
 
+/* Snapshots of a clone with a key of its own keep a header that only opens with a parent, as with librbd. */
+static bool may_take_snapshot(void)
+{
+    return snapshot_count < MAX_PICTURES && !(data_start && is_migrating && flattens);
+}
+
 static void create_snapshot(void)
 {
     struct node *node = any_node();
@@ -415,7 +423,7 @@ static void create_snapshot(void)
     struct co *writer = NULL;
     uint64_t since;
 
-    if (snapshot_count == MAX_PICTURES) {
+    if (!may_take_snapshot()) {
         return;
     }
     snprintf(snapshot->name, sizeof(snapshot->name), "s%u", number++);
@@ -532,7 +540,7 @@ static void operator_snapshot(void)
     uint64_t since = history_now();
     static unsigned number;
 
-    if (snapshot_count < MAX_PICTURES) {
+    if (may_take_snapshot()) {
         snprintf(snapshot->name, sizeof(snapshot->name), "o%u", number++);
         if (served("an operator's snapshot", order_snap_create(snapshot->name, 0, 2 * chaos_below(3)))) {
             snapshot->picture = picture_take(sectors, since);
@@ -864,7 +872,7 @@ static void make_image(void)
 /* Gives the image a history, and makes it the target of a migration, often with other objects. */
 static void prepare_migration(void)
 {
-    struct ceph_target target = { .flatten = chaos_one_in(3) };
+    struct ceph_target target = { 0 };
     unsigned all = clients, versions = 1 + chaos_below(4), i;
 
     clients = 1;
@@ -891,8 +899,8 @@ static void prepare_migration(void)
         target.unit = stripe_count > 1 ? SECTOR << chaos_below(3) : 1 << target.order;
         object_sectors = (1 << target.order) / SECTOR;
     }
-    /* As for a flatten; see operator_flatten(). */
-    target.flatten &= !data_start || !snapshot_count;
+    /* See may_take_snapshot(). */
+    flattens = target.flatten = chaos_one_in(3) && (!data_start || !snapshot_count);
     ceph_prepare_migration(IMAGE, "source", target);
     is_migrating = has_source = true;
 }

@@ -138,6 +138,22 @@ static uint32_t open_event(const unsigned char *event, struct input *members)
 
 /* --- What the owner has to keep to ------------------------------------------------------------------------------------------ */
 
+/* An operation that has failed stops a mirror. Only a quota can't be checked before the operation begins. */
+static void check_result(const struct entry *entry)
+{
+    struct input in;
+    int32_t result;
+
+    if (open_event(entry->event.data, &in) == OP_FINISH) {
+        take_u64(&in);
+        take_u64(&in);
+        result = take_u32(&in);
+        if (result < 0 && result != -EDQUOT) {
+            complain("an operation is recorded with the result %d", result);
+        }
+    }
+}
+
 static void check_append(uint64_t object, struct input in)
 {
     const struct journal *journal = journal_of(image);
@@ -176,9 +192,7 @@ static void check_append(uint64_t object, struct input in)
         entry = add_entry(tag, number);
         entry->object = object;
         bytes_put(&entry->event, event.at, event.left);
-        if (open_event(entry->event.data, &event) == OP_FINISH && (int8_t)event.at[19] < 0) {
-            complain("an operation has failed, which stops a mirror");
-        }
+        check_result(entry);
     }
 }
 
