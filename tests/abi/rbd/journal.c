@@ -406,6 +406,27 @@ TEST(rbd_journal_read_in_flight_does_not_take_the_lock_of_a_node_that_has_become
     qiov_free(qiov);
 }
 
+TEST(rbd_journal_that_changes_after_the_lock_has_gone_is_not_taken_for_damaged)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(BLOCK);
+    struct rbd_request *read;
+
+    journaled_node(&bs);
+    fail_after_the_append(&bs);
+    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = BLOCK, .qiov = qiov });
+    ceph_wait_for_held(1);
+    ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
+    CHECK_INT(rbd.inactivate(&bs), 0);
+    ceph_fill(ENTRIES "2.a.0", 100, 4, 0);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(read), 0);
+    CHECK_INT(errors_reported(), 0);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
 /* The OSD of @object doesn't answer at first. */
 static void check_lock_stays_until_settled(BlockDriverState *bs, const char *object, const char *late)
 {

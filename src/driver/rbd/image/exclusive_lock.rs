@@ -200,6 +200,11 @@ impl ExclusiveLock {
         self.ownership.load(Ordering::Acquire)
     }
 
+    /// Whether this client has owned the lock ever since [`ExclusiveLock::ownership`] was `ownership`.
+    pub(super) fn is_held_since(&self, ownership: u64) -> bool {
+        self.owner().lock.state() == State::Locked && self.ownership() == ownership
+    }
+
     /// Tells the user once why nothing can be written, as a request only returns an errno.
     pub(super) fn report(&self, error: &Error) {
         if matches!(error, Error::Errno(_) | Error::Blocklisted(_)) {

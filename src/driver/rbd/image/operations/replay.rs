@@ -180,7 +180,12 @@ impl Replay {
         drop(guard);
         // A rollback blocks its thread, and so does the open of a pool.
         let this = Arc::clone(self);
-        spawn_waiting(rq, move || run(async |rq| this.replay(rq, ownership).await)).await?
+        let replayed = spawn_waiting(rq, move || run(async |rq| this.replay(rq, ownership).await)).await?;
+        match replayed {
+            // The next owner appends and trims, so the objects that were read need not fit together.
+            Err(Error::Journal { .. }) if !self.lock.is_held_since(ownership) => Err(Error::Again),
+            replayed => replayed,
+        }
     }
 
     /// Runs one step with guards of its own.

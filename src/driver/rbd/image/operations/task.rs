@@ -17,7 +17,6 @@ use crate::driver::rbd::image::objects::{Discard, Objects};
 use crate::driver::rbd::image::refresh::Refresh;
 use crate::driver::rbd::image::state::{ExclusiveGuard, ImageState, Purpose, SharedGuard, WriteContext};
 use crate::driver::rbd::journal::OpRecord;
-use crate::driver::rbd::owner::lock::State as Lock;
 use crate::errno::Errno;
 use crate::host::Request;
 
@@ -100,9 +99,7 @@ impl<'a> Task<'a> {
 
     fn may_go_on(self) -> bool {
         let owner = self.state.owner();
-        let is_same_ownership =
-            |ownership| owner.lock.state() == Lock::Locked && self.lock.ownership() == ownership;
-        self.progress.replay.is_none_or(is_same_ownership)
+        self.progress.replay.is_none_or(|ownership| self.lock.is_held_since(ownership))
             && self
                 .progress
                 .requester
