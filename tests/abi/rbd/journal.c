@@ -513,6 +513,18 @@ TEST(rbd_journal_has_a_shrink_that_has_cut_data_before_it_was_refused)
     close_and_compare(&bs);
 }
 
+TEST(rbd_journal_replay_does_not_leave_out_a_shrink_for_lack_of_space)
+{
+    BlockDriverState bs = { 0 };
+
+    journaled_node(&bs);
+    ceph_fail_object("rbd_header.", CEPH_WRITE_OP, 0, 2, EDQUOT);
+    CHECK_INT(rbd_truncate(&bs, OBJECT), -EDQUOT);
+    CHECK_INT(write_at(&bs, 0, BLOCK, 7), -EDQUOT);
+    CHECK_INT(write_at(&bs, 0, BLOCK, 7), 0);
+    close_and_compare(&bs);
+}
+
 TEST(rbd_journal_has_a_rollback_that_has_changed_data_before_it_was_refused)
 {
     BlockDriverState bs = { 0 };

@@ -316,7 +316,11 @@ async fn execute(task: Task<'_>, operation: &Operation) -> Result<(), Error> {
     task.refresh.notify_header_update(task.rq).await;
     let Err(error) = result else { return Ok(()) };
     let errno = error.errno();
-    if !is_refusal(errno) && ![libc::EBUSY, libc::EFBIG, libc::ERANGE, libc::ENOSYS].contains(&errno.code()) {
+    let is_final =
+        is_refusal(errno) || [libc::EBUSY, libc::EFBIG, libc::ERANGE, libc::ENOSYS].contains(&errno.code());
+    // For a new snapshot `EDQUOT` is also the limit of snapshots, which nobody can raise before the replay.
+    let needs_space = is_full(errno) && !matches!(operation, Operation::SnapCreate(..));
+    if !is_final || needs_space {
         return Err(error);
     }
     if ![Errno::EEXIST, Errno::ENOENT, Errno::EINVAL].contains(&errno) {
