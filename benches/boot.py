@@ -44,6 +44,12 @@ def requests():
         return [(kind, int(offset), int(length)) for kind, offset, length in (line.split() for line in lines if line[0] != "#")]
 
 
+def idle_seconds():
+    """For how long the average processor of this machine has been idle."""
+    with open("/proc/stat", encoding="ascii") as stat:
+        return int(stat.readline().split()[4]) / os.sysconf("SC_CLK_TCK") / os.cpu_count()
+
+
 class Boot:
     """The template, its clones and the parent cache. QBR_BENCH_* in the environment say where things are."""
 
@@ -95,7 +101,7 @@ class Boot:
         shutil.rmtree(files)
 
     def _replay(self, subject, name, cache):
-        """The seconds that one clone takes, without its open."""
+        """The seconds that one clone takes, without its open, and the part of them in which the machine's processors were busy."""
         settings = [f"conf={self._conf}", "rbd_cache_writethrough_until_flush=false"]
         settings += ["rbd_parent_cache_enabled=true", f"immutable_object_cache_sock={SOCKET}"] if subject in ("cold", "warm") else []
         commands = [f"{'read' if kind == 'r' else 'write'} -q {offset} {length}" for kind, offset, length in self._requests]
@@ -106,11 +112,11 @@ class Boot:
                 ":".join([f"rbd:{self._pool.name}/{name}", *settings])]
         with Client(argv, env) as client:
             client.wait_for("GiB")
-            begin = time.monotonic()
+            begin, idle = time.monotonic(), idle_seconds()
             client.wait_for("GiB")
-            seconds = time.monotonic() - begin
+            seconds, idle = time.monotonic() - begin, idle_seconds() - idle
             client.wait()
-        return seconds
+        return seconds, 1 - idle / seconds
 
     def measure(self, subject, parents, clones, cache):
         """One sample, for each of the clones."""
@@ -119,23 +125,24 @@ class Boot:
             self._clone(parents, name)
         before = self._counters()
         with ThreadPoolExecutor(clones) as threads:
-            seconds = list(threads.map(lambda name: self._replay(subject, name, cache), names))
+            seconds, busy = zip(*threads.map(lambda name: self._replay(subject, name, cache), names))
         reads, size = (after - first for first, after in zip(before, self._counters()))
         for name in names:
             rbd.RBD().remove(self._pool, name)
-        return {"seconds": sum(seconds) / clones, "reads": reads / clones, "mib": size / clones / 2**20}
+        return {"seconds": sum(seconds) / clones, "reads": reads / clones, "mib": size / clones / 2**20, "busy": sum(busy) / clones}
 
 
 def rows(results):
     for name, samples in results.items():
         for subject in SUBJECTS:
-            figures = [form.format(middle(samples, subject, field)) for field, form in (("seconds", "{:.2f}"), ("reads", "{:.0f}"), ("mib", "{:.0f}"))]
+            forms = {"seconds": "{:.2f}", "reads": "{:.0f}", "mib": "{:.0f}", "busy": "{:.0%}"}
+            figures = [form.format(middle(samples, subject, field)) for field, form in forms.items()]
             against = [ratios(samples, "c", subject, "seconds"), *(ratios(samples, subject, "c", field) for field in ("reads", "mib"))]
             yield [name, *figures, *map(ratio_text, against), SUBJECTS[subject]]
 
 
 def write(results, folder):
-    text = "\n".join(table(["each clone", "seconds", "reads", "MiB", "speed/c", "reads/c", "MiB/c", ""], rows(results))) + "\n"
+    text = "\n".join(table(["each clone", "seconds", "reads", "MiB", "processors", "speed/c", "reads/c", "MiB/c", ""], rows(results))) + "\n"
     points = [(name, {subject: span([run["seconds"] for run in runs]) for subject, runs in samples.items()}) for name, samples in results.items()]
     series = [(subject, label, COLOURS[subject]) for subject, label in SUBJECTS.items()]
     picture = plot.bars("Seconds for the I/O of a clone's first boot, round trip 1 ms (less is better)", points, series)

@@ -133,7 +133,9 @@ class Rbd:
         if work.client:
             return self._served(work, count)
         name = "null-co://" if subject == "null" else self._name(work.image or IMAGE) + CACHED_AT_ONCE
-        argv = bench(self.qemu_img, work, count, "-f", "raw", name)
+        # The first read replays a journal. The C driver's open has such a read, and QEMU's probe of the format gives ours one, too.
+        raw = () if "journaling" in self._features and subject in DRIVERS else ("-f", "raw")
+        argv = bench(self.qemu_img, work, count, *raw, name)
         make = {NEW: self._clone, EMPTY: self._create_wide}.get(work.image)
         return self._anew(work.image, make(work.image), argv) if make else argv
 
