@@ -89,7 +89,7 @@ fn rbd(out: &std::path::Path) {
         "create_(read|write)_op",
         "release_(read|write)_op",
         "read_op_(assert_exists|checksum|exec|read)",
-        "write_op_(append|assert_version|assert_exists|create|write|write_full|writesame|zero|truncate|remove|exec|set_alloc_hint2)",
+        "write_op_(append|assert_version|assert_exists|cmpext|create|write|write_full|writesame|zero|truncate|remove|exec|set_alloc_hint2)",
         "pool_list",
         "watch3",
         "watch_flush",

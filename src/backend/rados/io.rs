@@ -240,6 +240,8 @@ unsafe extern "C" fn completed_detached<F: FnOnce(Result<(), Errno>)>(
     // SAFETY: the pointer came from `Box::into_raw` in `submit_detached`, and the library calls back once.
     let ended = unsafe { Box::from_raw(ended.cast::<F>()) };
     // A panic has printed its message, and there is no caller to report it to.
+    // A comparison that fails returns this value less the offset of the difference.
+    let ret = if ret <= -4095 { -libc::EILSEQ } else { ret };
     let _printed = unwind::catch(|| ended(Errno::check(ret.into()).map(drop)));
 }
 

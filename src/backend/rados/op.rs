@@ -20,11 +20,12 @@ use crate::sys::rados::{
     rados_checksum_type_t_LIBRADOS_CHECKSUM_TYPE_XXHASH64, rados_create_read_op, rados_create_write_op,
     rados_read_op_assert_exists, rados_read_op_checksum, rados_read_op_exec, rados_read_op_read,
     rados_release_read_op, rados_release_write_op, rados_write_op_append, rados_write_op_assert_exists,
-    rados_write_op_assert_version, rados_write_op_create, rados_write_op_exec, rados_write_op_remove,
-    rados_write_op_set_alloc_hint2, rados_write_op_truncate, rados_write_op_write, rados_write_op_write_full,
-    rados_write_op_zero, LIBRADOS_ALLOC_HINT_FLAG_COMPRESSIBLE, LIBRADOS_ALLOC_HINT_FLAG_INCOMPRESSIBLE,
-    LIBRADOS_CREATE_EXCLUSIVE, LIBRADOS_CREATE_IDEMPOTENT, LIBRADOS_OPERATION_BALANCE_READS,
-    LIBRADOS_OPERATION_FULL_TRY, LIBRADOS_OPERATION_LOCALIZE_READS, LIBRADOS_OPERATION_ORDER_READS_WRITES,
+    rados_write_op_assert_version, rados_write_op_cmpext, rados_write_op_create, rados_write_op_exec,
+    rados_write_op_remove, rados_write_op_set_alloc_hint2, rados_write_op_truncate, rados_write_op_write,
+    rados_write_op_write_full, rados_write_op_zero, LIBRADOS_ALLOC_HINT_FLAG_COMPRESSIBLE,
+    LIBRADOS_ALLOC_HINT_FLAG_INCOMPRESSIBLE, LIBRADOS_CREATE_EXCLUSIVE, LIBRADOS_CREATE_IDEMPOTENT,
+    LIBRADOS_OPERATION_BALANCE_READS, LIBRADOS_OPERATION_FULL_TRY, LIBRADOS_OPERATION_LOCALIZE_READS,
+    LIBRADOS_OPERATION_ORDER_READS_WRITES,
 };
 
 /// The output of one step of a [`ReadOp`], or of a notify.
@@ -379,6 +380,15 @@ impl WriteOp {
     pub fn write(self, bytes: &[u8], offset: u64) -> Self {
         // SAFETY: the operation is ours, and the library copies the bytes.
         unsafe { rados_write_op_write(self.0.as_ptr(), bytes.as_ptr().cast(), bytes.len(), offset) }
+        self
+    }
+
+    /// Fails the operation unless the object has `bytes` at `offset`. [`PoolHandle::change_detached`] reports that as `EILSEQ`.
+    #[must_use]
+    pub fn assert_bytes(self, bytes: &[u8], offset: u64) -> Self {
+        let (op, place) = (self.0.as_ptr(), bytes.as_ptr().cast());
+        // SAFETY: the operation is ours, the library copies the bytes, and the place for a result may be NULL.
+        unsafe { rados_write_op_cmpext(op, place, bytes.len(), offset, ptr::null_mut()) }
         self
     }
 

@@ -212,7 +212,7 @@ TEST(rbd_journal_that_has_a_part_of_a_write_tears_no_sector)
 
 TEST(rbd_journal_entries_of_writes_that_wait_together_share_appends)
 {
-    enum { COUNT = 10 };
+    enum { COUNT = 16 };
     BlockDriverState bs = { 0 };
     struct rbd_request *writes[COUNT];
     QEMUIOVector *qiov = qiov_bytes(512, 7);
@@ -225,13 +225,40 @@ TEST(rbd_journal_entries_of_writes_that_wait_together_share_appends)
     }
     /* The loop has started all of them when a later request ends. */
     check_image(&bs, BLOCK, BLOCK, BLOCK);
-    CHECK_INT(ceph_held(), 2);
+    CHECK_INT(ceph_held(), 8);
     ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
     ceph_release_all();
     for (i = 0; i < COUNT; i++) {
         CHECK_INT(rbd_finish(writes[i]), 0);
     }
-    CHECK_INT(ceph_log_count("append " ENTRIES), 4);
+    CHECK(ceph_log_count("append " ENTRIES) <= 10);
+    close_and_compare(&bs);
+    qiov_free(qiov);
+}
+
+TEST(rbd_journal_gets_no_append_behind_one_that_has_failed)
+{
+    enum { COUNT = 3 };
+    BlockDriverState bs = { 0 };
+    struct rbd_request *writes[COUNT];
+    QEMUIOVector *qiov = qiov_bytes(512, 7);
+    unsigned i;
+
+    filled_image();
+    ceph_journal(IMAGE, 16, 1);
+    open_and_replay(&bs);
+    ceph_fail_object(ENTRIES, CEPH_WRITE_OP, 0, 1, EIO);
+    ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
+    for (i = 0; i < COUNT; i++) {
+        writes[i] = rbd_start_write(&bs, i * OBJECT, qiov);
+    }
+    ceph_wait_for_held(COUNT);
+    ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
+    ceph_release_all();
+    for (i = 0; i < COUNT; i++) {
+        CHECK_INT(rbd_finish(writes[i]), -EIO);
+    }
+    CHECK_INT(write_at(&bs, 0, BLOCK, 8), 0);
     close_and_compare(&bs);
     qiov_free(qiov);
 }

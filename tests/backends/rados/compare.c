@@ -1102,6 +1102,12 @@ static void journal(void)
         rados_write_op_append(op, "entry", 5);
         operate(io, "append", "entries", op);
     }
+    for (i = 0; i < 4; i++) {
+        op = rados_create_write_op();
+        rados_write_op_cmpext(op, i == 1 ? "ex" : "en", 2, i == 2 ? 50 : 5, NULL);
+        rados_write_op_append(op, "more", 4);
+        operate(io, "append behind", i == 3 ? "no entries" : "entries", op);
+    }
     do_read(io, "entries", 100, 0);
     call_journal("client_register", "\1\0\0\0m\0\0\0\0", 9);
     create_tag(2, 0);

@@ -265,6 +265,7 @@ enum kind {
     CREATE,
     ASSERT_EXISTS,
     ASSERT_VERSION,
+    ASSERT_BYTES,
     WRITE,
     WRITE_FULL,
     APPEND,

@@ -276,14 +276,15 @@ static void check_commit(const struct op *op, const struct position *new)
 void mirror_before_change(const struct op *op, const struct object *changed)
 {
     int64_t data = number_of(op, "rbd_data.", 16), entries = number_of(op, "journal_data.2.", 10);
+    const struct member *last = &op->member[op->count - 1];
 
     if (data >= 0) {
         before = read_object(data);
-    } else if (entries >= 0 && op->member[0].kind == APPEND) {
+    } else if (entries >= 0 && last->kind == APPEND) {
         if (store_find(2, "", ceph_header(image))->lock.holder != op->client->number) {
             complain("an entry was appended without the lock");
         }
-        check_append(entries, (struct input) { .at = op->member[0].input.data, .left = op->member[0].length });
+        check_append(entries, (struct input) { .at = last->input.data, .left = last->length });
     } else if (*image && !strcmp(op->member[0].method, "client_commit")) {
         check_commit(op, &journal_reader((struct journal *)changed->data, "")->position);
     }

@@ -126,6 +126,11 @@ void rados_write_op_assert_version(rados_write_op_t write_op, uint64_t ver)
     add(write_op, (struct member) { .kind = ASSERT_VERSION, .offset = ver }, NULL, 0);
 }
 
+void rados_write_op_cmpext(rados_write_op_t write_op, const char *cmp_buf, size_t cmp_len, uint64_t off, int *prval)
+{
+    add(write_op, (struct member) { .kind = ASSERT_BYTES, .offset = off, .length = cmp_len, .result = prval }, cmp_buf, cmp_len);
+}
+
 void rados_write_op_create(rados_write_op_t write_op, int exclusive, const char *category)
 {
     (void)category;
@@ -315,6 +320,7 @@ static const char *const kinds[] = {
     [READ] = "read", [STAT] = "stat", [EXEC] = "exec", [CREATE] = "create", [ASSERT_EXISTS] = "assert",
     [ASSERT_VERSION] = "assert", [WRITE] = "write", [WRITE_FULL] = "write_full", [ZERO] = "zero",
     [TRUNCATE] = "truncate", [REMOVE] = "remove", [ALLOC_HINT] = "hint", [CHECKSUM] = "checksum", [APPEND] = "append",
+    [ASSERT_BYTES] = "assert",
 };
 
 static unsigned sparse_reads;
@@ -474,6 +480,13 @@ static int write_member(const struct op *op, const struct member *member, struct
             return -EOVERFLOW;
         }
         return object->version > member->offset ? -ERANGE : 0;
+    case ASSERT_BYTES:
+        for (size_t i = 0; i < member->length; i++) {
+            if (member->input.data[i] != (member->offset + i < object->length ? object->data[member->offset + i] : 0)) {
+                return -4095 - (int)i;
+            }
+        }
+        return 0;
     case WRITE:
         *changed = true;
         store_write(object, member->offset, member->input.data, member->length);

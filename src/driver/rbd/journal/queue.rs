@@ -3,8 +3,8 @@
 
 //! The entries of one tag on their way: queued, appended, *safe*, applied. No I/O.
 //!
-//! An entry is safe when it and all earlier ones are durable. Each splay offset has at most one append in flight. Entries that come meanwhile
-//! go out together in the next one, and no append follows one that has failed. A new set begins only when the old one is complete, as a
+//! An entry is safe when it and all earlier ones are durable. Each splay offset has a few appends in flight. Entries that come meanwhile go out
+//! together in the next one. An append succeeds only behind the one before, so an object never has a gap. A new set begins only when the old one is complete, as a
 //! reader never returns to an older set.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -15,6 +15,8 @@ use crate::errno::Errno;
 
 /// Appends end at a multiple of this many bytes, so that an OSD need not read a block in order to complete it.
 const ALIGNMENT: usize = 4096;
+/// The most appends in flight for one object. With fewer, entries would wait for the round trips of earlier ones.
+const MAX_IN_FLIGHT: usize = 4;
 
 /// The entries of one tag.
 #[derive(Debug)]
@@ -40,8 +42,15 @@ struct Lane {
     /// The size that the object of the newest set has with all queued entries, in bytes.
     size: usize,
     queued: VecDeque<Append>,
-    /// The first entry of the append that is in flight, or has failed.
-    sent: Option<u64>,
+    /// The appends that are in flight, or have failed; the oldest first.
+    sent: VecDeque<Start>,
+}
+
+/// The first entry of an append, and where it begins in its object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Start {
+    pub(super) id: EntryId,
+    pub(super) offset: usize,
 }
 
 /// Entries for one object.
@@ -50,9 +59,9 @@ pub(super) struct Append {
     pub(super) splay_offset: usize,
     pub(super) set: u64,
     pub(super) bytes: Vec<u8>,
-    first: u64,
-    /// Where the bytes begin in the object.
-    start: usize,
+    pub(super) start: Start,
+    /// The append before, unless that is known to be durable. The object must have it.
+    pub(super) behind: Option<Start>,
 }
 
 impl Queue {
@@ -105,14 +114,16 @@ impl Queue {
         }
         let set = self.newest_set();
         let lane = self.lanes.get_mut(splay_offset).ok_or(Errno::EINVAL)?;
+        let id = EntryId { tag: self.tag, number };
+        let start = Start { id, offset: lane.size };
         let mut append = match lane.queued.back() {
             Some(last) if last.set == set => lane.queued.pop_back(),
             _ => None,
         }
-        .unwrap_or(Append { splay_offset, set, bytes: Vec::new(), first: number, start: lane.size });
+        .unwrap_or(Append { splay_offset, set, bytes: Vec::new(), start, behind: None });
         let reserved = append.bytes.try_reserve(length.saturating_add(ALIGNMENT));
         if reserved.is_ok() {
-            entry::encode(&mut append.bytes, EntryId { tag: self.tag, number }, payload);
+            entry::encode(&mut append.bytes, id, payload);
             lane.size = lane.size.saturating_add(length);
             self.next = number.saturating_add(1);
         }
@@ -125,19 +136,20 @@ impl Queue {
         let (active_set, newest_set) = (self.active_set, self.newest_set());
         let lane = self.lanes.iter_mut().find(|lane| lane.is_ready(active_set))?;
         let mut append = lane.queued.pop_front()?;
-        let end = append.start.saturating_add(append.bytes.len()).next_multiple_of(ALIGNMENT);
-        append.bytes.resize(end.saturating_sub(append.start), 0);
+        let end = append.start.offset.saturating_add(append.bytes.len()).next_multiple_of(ALIGNMENT);
+        append.bytes.resize(end.saturating_sub(append.start.offset), 0);
         if append.set == newest_set {
             lane.size = end;
         }
-        lane.sent = Some(append.first);
+        append.behind = lane.sent.back().copied();
+        lane.sent.push_back(append.start);
         Some(append)
     }
 
-    /// Records that the append of a splay offset is durable.
-    pub(super) fn set_durable(&mut self, splay_offset: usize) {
-        if let Some(lane) = self.lanes.get_mut(splay_offset) {
-            lane.sent = None;
+    /// Records that an append is durable.
+    pub(super) fn set_durable(&mut self, append: Start) {
+        if let Some(lane) = self.lanes.get_mut(self.layout.splay_offset(append.id.number)) {
+            lane.sent.retain(|sent| *sent != append);
         }
     }
 
@@ -153,7 +165,7 @@ impl Queue {
     /// The set that has to become active, as all entries of the active one are durable and further ones wait.
     pub(super) fn next_set(&self) -> Option<u64> {
         let next = self.lanes.iter().filter_map(|lane| lane.queued.front()).map(|append| append.set).min()?;
-        (next > self.active_set && self.lanes.iter().all(|lane| lane.sent.is_none())).then_some(next)
+        (next > self.active_set && self.lanes.iter().all(|lane| lane.sent.is_empty())).then_some(next)
     }
 
     /// Records that the journal's header has a new active set.
@@ -163,8 +175,9 @@ impl Queue {
 
     /// The number of the first entry that is not safe.
     pub(super) fn safe(&self) -> u64 {
-        let first = |lane: &Lane| lane.sent.or(lane.queued.front().map(|append| append.first));
-        self.lanes.iter().filter_map(first).min().unwrap_or(self.next)
+        let first =
+            |lane: &Lane| lane.sent.front().copied().or(lane.queued.front().map(|append| append.start));
+        self.lanes.iter().filter_map(first).map(|start| start.id.number).min().unwrap_or(self.next)
     }
 
     /// The commit position: behind the entries that are safe and applied, as all earlier ones are.
@@ -186,7 +199,7 @@ impl Queue {
 
 impl Lane {
     fn is_ready(&self, active_set: u64) -> bool {
-        self.sent.is_none() && self.queued.front().is_some_and(|append| append.set == active_set)
+        self.sent.len() < MAX_IN_FLIGHT && self.queued.front().is_some_and(|append| append.set == active_set)
     }
 }
 
@@ -214,30 +227,41 @@ mod tests {
 
     fn complete_all(queue: &mut Queue) {
         while let Some(append) = queue.take() {
-            queue.set_durable(append.splay_offset);
+            queue.set_durable(append.start);
         }
     }
 
     #[test]
     fn entries_that_wait_together_go_out_together() {
+        let mut queue =
+            Queue::new(Layout { order: 20, splay_width: 1, pool: None }, 7, 3, &[0], Position::default());
+        let sent = [(); MAX_IN_FLIGHT].map(|()| {
+            push(&mut queue, 1, 10);
+            queue.take().unwrap()
+        });
+        push(&mut queue, 3, 10);
+        assert!(queue.take().is_none(), "the object has enough appends in flight");
+        queue.set_durable(sent[0].start);
+        assert_eq!(numbers(&queue.take().unwrap()), [4, 5, 6]);
+    }
+
+    #[test]
+    fn append_names_the_one_before_while_that_is_in_flight() {
         let mut queue = queue([0, 0]);
         push(&mut queue, 1, 10);
-        assert_eq!(numbers(&queue.take().unwrap()), [0]);
-        push(&mut queue, 5, 10);
-        assert_eq!(numbers(&queue.take().unwrap()), [1, 3, 5]);
-        assert!(queue.take().is_none(), "each object has an append in flight");
-        queue.set_durable(0);
-        assert_eq!(numbers(&queue.take().unwrap()), [2, 4]);
+        let first = queue.take().unwrap();
+        push(&mut queue, 2, 10);
+        assert_eq!([first.behind, queue.take().unwrap().behind], [None, Some(first.start)]);
     }
 
     #[test]
     fn entry_is_safe_only_after_all_earlier_ones() {
         let mut queue = queue([0, 0]);
         push(&mut queue, 2, 10);
-        assert!(queue.take().is_some() && queue.take().is_some());
-        queue.set_durable(1);
+        let [first, second] = [(); 2].map(|()| queue.take().unwrap().start);
+        queue.set_durable(second);
         assert_eq!(queue.safe(), 0);
-        queue.set_durable(0);
+        queue.set_durable(first);
         assert_eq!(queue.safe(), 2);
     }
 
@@ -252,10 +276,10 @@ mod tests {
     fn next_set_begins_when_the_active_one_is_durable() {
         let mut queue = queue([0, 0]);
         push(&mut queue, 3, 10_000);
-        assert!(queue.take().is_some() && queue.take().is_some());
-        queue.set_durable(0);
+        let [first, second] = [(); 2].map(|()| queue.take().unwrap().start);
+        queue.set_durable(first);
         assert!(!queue.has_work());
-        queue.set_durable(1);
+        queue.set_durable(second);
         assert_eq!((queue.take().is_none(), queue.next_set()), (true, Some(4)));
         queue.set_active_set(4);
         assert_eq!(queue.take().map(|append| (append.set, numbers(&append))), Some((4, vec![2])));

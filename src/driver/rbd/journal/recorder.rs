@@ -17,14 +17,14 @@ use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::cluster::window::for_each;
 use crate::driver::rbd::error::{ignore, is_refusal, unless_gone, Error};
 use crate::driver::rbd::format::encoding::Time;
-use crate::driver::rbd::format::journal::entry::OVERHEAD;
+use crate::driver::rbd::format::journal::entry::{self, OVERHEAD};
 use crate::driver::rbd::format::journal::event::{Event, WRITE_OVERHEAD};
 use crate::driver::rbd::format::journal::header::{self, Layout, Position};
 use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::owner::Owner;
 use crate::errno::{Errno, ToErrno};
 use crate::host::{Completion, RangeLock, Request, Signal};
-use crate::range::ByteRange;
+use crate::range::{as_u64, ByteRange};
 
 /// The sizes of a guest's sectors in bytes. An entry may have the smaller one, whatever `rbd_journal_max_payload_bytes` says.
 const SECTOR: usize = 512;
@@ -39,6 +39,8 @@ pub(crate) struct Journal {
     pool: PoolHandle,
     /// The callbacks of appends share it.
     state: Arc<Mutex<State>>,
+    /// Appends are submitted under this mutex, in the order in which they leave the queue.
+    sending: Mutex<()>,
     /// Changes of the same bytes are applied in the order of their entries.
     ranges: RangeLock,
     /// The position that the header has, and when that was stored.
@@ -112,6 +114,7 @@ impl Journal {
             pool: header.data_pool(*layout)?,
             header,
             state: Arc::new(Mutex::new(State { queue, abandoned: None, in_flight: 0, waiting: Vec::new() })),
+            sending: Mutex::new(()),
             ranges: RangeLock::default(),
             committed: Mutex::new((position, Instant::now())),
             is_unsettled: AtomicBool::new(false),
@@ -196,20 +199,25 @@ impl Journal {
             state.in_flight = state.in_flight.saturating_add(1);
             Some(append)
         };
+        let _sending = self.sending.lock().unwrap_or_else(PoisonError::into_inner);
         while let Some(append) = take() {
-            let (state, splay_offset) = (Arc::clone(&self.state), append.splay_offset);
+            let (state, start) = (Arc::clone(&self.state), append.start);
             let ended = move |result: Result<(), Errno>| {
                 let mut state = lock(&state);
                 if result.is_ok() {
-                    state.queue.set_durable(splay_offset);
+                    state.queue.set_durable(start);
                 }
                 let woken = state.end(result);
                 drop(state);
                 drop(woken);
             };
-            let name = self.header.data_object(self.layout.object(append.set, splay_offset));
-            let submit =
-                |op: WriteOp| self.pool.change_detached(&name, op.append(&append.bytes), ended.clone());
+            let name = self.header.data_object(self.layout.object(append.set, append.splay_offset));
+            let submit = |mut op: WriteOp| {
+                if let Some(before) = append.behind {
+                    op = op.assert_bytes(&Vec::from_iter(entry::head(before.id)), as_u64(before.offset));
+                }
+                self.pool.change_detached(&name, op.append(&append.bytes), ended.clone())
+            };
             if let Err(errno) = WriteOp::new().and_then(submit) {
                 ended(Err(errno));
             }
@@ -223,7 +231,9 @@ impl Journal {
             _ if state.queue.safe() >= end => return Step::Done(Ok(())),
             // No operation outlives the requests that it was sent for.
             Some(errno) if state.in_flight == 0 => {
-                return Step::Done(Err(errno.map_or(Error::ReplayDue, Error::from)))
+                // `EILSEQ`: an object does not have what this client has appended, as after `rbd journal reset`.
+                let errno = errno.filter(|errno| errno.code() != libc::EILSEQ);
+                return Step::Done(Err(errno.map_or(Error::ReplayDue, Error::from)));
             }
             Some(_) => {}
             None => match state.queue.next_set() {

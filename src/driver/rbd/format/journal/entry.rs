@@ -53,18 +53,22 @@ impl<'a> Entry<'a> {
     }
 }
 
+/// The first bytes of an entry, which no other entry has.
+pub fn head(id: EntryId) -> impl Iterator<Item = u8> {
+    PREAMBLE
+        .to_le_bytes()
+        .into_iter()
+        .chain([VERSION])
+        .chain(id.number.to_le_bytes())
+        .chain(id.tag.to_le_bytes())
+}
+
 /// Appends an entry whose payload is the concatenation of `payload`, which is shorter than 4 GiB.
 pub fn encode(to: &mut Vec<u8>, id: EntryId, payload: &[&[u8]]) {
     let start = to.len();
     let length = u32::try_from(payload.iter().map(|part| part.len()).sum::<usize>()).unwrap_or(u32::MAX);
-    let head: [&[u8]; 5] = [
-        &PREAMBLE.to_le_bytes(),
-        &[VERSION],
-        &id.number.to_le_bytes(),
-        &id.tag.to_le_bytes(),
-        &length.to_le_bytes(),
-    ];
-    head.iter().chain(payload).for_each(|part| to.extend_from_slice(part));
+    to.extend(head(id).chain(length.to_le_bytes()));
+    payload.iter().for_each(|part| to.extend_from_slice(part));
     let checksum = checksum(to.get(start..).unwrap_or_default());
     to.extend_from_slice(&checksum.to_le_bytes());
 }
