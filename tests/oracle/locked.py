@@ -151,7 +151,7 @@ class Locked:
         """What librbd has written down of an image's maps since the last call."""
         with open(os.path.join(os.path.dirname(self.setup.conf), "log", "clients.log"), encoding="utf-8", errors="replace") as file:
             lines = [line.strip() for line in file if f"{image.prefix}." in line and "object map error" in line]
-        known, self.known_errors[image.name] = self.known_errors.get(image.name, 0), len(lines)
+        known, self.known_errors[image.prefix] = self.known_errors.get(image.prefix, 0), len(lines)
         return lines[known:]
 
     def _rebuild(self):
