@@ -226,6 +226,10 @@ TEST(rbd_journal_entries_of_writes_that_wait_together_share_appends)
     /* The loop has started all of them when a later request ends. */
     check_image(&bs, BLOCK, BLOCK, BLOCK);
     CHECK_INT(ceph_held(), 8);
+    /* An OSD keeps the order of an object's appends. So the next ones are held until these have ended. */
+    for (i = 0; i < 8; i++) {
+        CHECK(ceph_release(0));
+    }
     ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
     ceph_release_all();
     for (i = 0; i < COUNT; i++) {
