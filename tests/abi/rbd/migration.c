@@ -268,6 +268,33 @@ TEST(rbd_migration_refuses_a_rollback_until_it_is_executed)
     check_versions();
 }
 
+TEST(rbd_migration_keeps_an_object_changed_in_the_map_of_a_snapshot_when_it_is_copied_again)
+{
+    BlockDriverState bs = { 0 };
+    uint64_t newer;
+
+    ceph_image(IMAGE, SIZE, ORDER, FAST);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(write_at(&bs, 3 * OBJECT, BLOCK, 1), 0);
+    rbd_close(&bs);
+    ceph_prepare_migration(IMAGE, "source", (struct ceph_target) { 0 });
+    open_as_owner(&bs);
+    CHECK_INT(write_at(&bs, 3 * OBJECT, BLOCK, 2), 0);
+    snapshot(&bs, 0);
+    CHECK_INT(write_at(&bs, 3 * OBJECT, BLOCK, 3), 0);
+    rbd_close(&bs);
+    newer = ceph_snapshot(IMAGE, "newer");
+    /* Without the object the next client can't see that the deep copy was made. */
+    open_as_owner(&bs);
+    CHECK_INT(rbd_truncate(&bs, OBJECT), 0);
+    rbd_close(&bs);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(write_at(&bs, 0, BLOCK, 4), 0);
+    CHECK_INT(order_run(order_migrate()), 0);
+    CHECK_INT(ceph_map_state_at(IMAGE, newer, 3), CEPH_EXISTS);
+    rbd_close(&bs);
+}
+
 TEST(rbd_migration_that_is_committed_without_a_notification_is_read_from_the_target)
 {
     BlockDriverState bs = { 0 }, reader = { .name = "reader" };

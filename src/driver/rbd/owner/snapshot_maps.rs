@@ -187,7 +187,8 @@ pub(crate) async fn before_copyup(
     Ok(())
 }
 
-/// Sets the state of one object in the map of a snapshot.
+/// Sets the state of one object in the map of a snapshot. Only an absent object becomes clean: a deep copy may be repeated after the guest
+/// has changed the object.
 pub(crate) async fn set(
     header: &Header,
     rq: &Request,
@@ -196,7 +197,8 @@ pub(crate) async fn set(
     state: State,
 ) -> Result<(), Errno> {
     let Kind::Format2(id) = &header.kind else { return Ok(()) };
-    let call = object_map::update(object, object.saturating_add(1), state, None);
+    let current = (state == State::Clean).then_some(State::Absent);
+    let call = object_map::update(object, object.saturating_add(1), state, current);
     header.call_object(rq, &id.object_map(Some(snapshot)), &call).await
 }
 
