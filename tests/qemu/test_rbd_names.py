@@ -2,7 +2,7 @@
 """File names of rbd: every spelling in the field opens the image that the C driver opens, and calls it by the same name."""
 
 from lib.harness import cases, check, test
-from lib.rbd import MIB, SPACE, both, both_fail, c_cell, file_name, image_json, make, plain, spec, url
+from lib.rbd import MIB, SPACE, both, both_fail, both_with_old_settings, c_cell, file_name, image_json, make, plain, spec, url
 
 # Of what the C driver loses of these, the file name that it tells does not open the image again.
 LOST_BY_C = ("=keyvalue-pairs", "key-secret", "auth-client-required")
@@ -32,7 +32,7 @@ def opened(t, text, size):
     """Opened by both, as the same image, and under the same name."""
     images(t)
     name = filled(t, text)
-    ours, c = both(t, "info", "--output=json", name)
+    ours, c = both_with_old_settings(t, "info", "--output=json", name)
     check(ours.status == 0 and c.status == 0 and not ours.err, f"ours:\n{ours}\nC driver:\n{c}")
     found, expected = file_name(ours.out), file_name(c.out)
     for key in LOST_BY_C:

@@ -9,7 +9,7 @@ import threading
 
 from lib.harness import Skip, cases, check, test
 from lib.qmp import Daemon, QmpError
-from lib.rbd import MIB, SPACE, both, both_fail, c_cell, file_name, image_json, io, make, node, plain, spec, url
+from lib.rbd import MIB, SPACE, both, both_fail, both_with_old_settings, c_cell, file_name, image_json, io, make, node, plain, spec, url
 
 LOST_BY_C = ("key-secret", "auth-client-required", "encrypt", "=keyvalue-pairs")
 
@@ -146,7 +146,7 @@ def legacy_file_name_with_a_secret_beside_it_opens_the_image(t):
     (host, port), *_ = plain(t).monitors
     name = f"rbd:{spec(t)}:id=vm:auth_supported=cephx\\;none:mon_host={host}\\:{port}\\;{host}\\:{port}"
     options = {"driver": "raw", "file": {"driver": "rbd", "filename": name, "password-secret": "s"}}
-    for done in both(t, "info", *secret(t), "--output=json", image_json(options)):
+    for done in both_with_old_settings(t, "info", *secret(t), "--output=json", image_json(options)):
         check(done.status == 0 and f'"virtual-size": {3 * MIB}' in done.out, done)
 
 

@@ -195,6 +195,19 @@ TEST(rbd_parse_filename_gives_options_that_open)
     options_free(options);
 }
 
+TEST(rbd_open_takes_auth_supported_also_if_librados_has_dropped_it)
+{
+    BlockDriverState bs = { .name = "node" };
+    struct options *options = options_new("");
+
+    ceph_image(IMAGE, OBJECT, ORDER, 0);
+    rbd.parse_filename("rbd:rbd/a:auth_supported=none", as_qdict(options), NULL);
+    CHECK_INT(rbd.open(&bs, as_qdict(options), 0, NULL), 0);
+    CHECK_TEXT(ceph_client_setting("auth_client_required"), "none");
+    rbd_close(&bs);
+    options_free(options);
+}
+
 TEST(rbd_parse_filename_of_nonsense_changes_nothing)
 {
     static const char *const names[] = { "", "rbd:", "rbd:pool", "nbd:rbd/a", "rbd:rbd/a:key", "/rbd/a" };

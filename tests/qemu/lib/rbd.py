@@ -165,6 +165,14 @@ def both(t, *args, program="qemu-img", **more):
     return ours, c_cell(t).run(program, *args, cwd=t.work, **more)
 
 
+def both_with_old_settings(t, *args):
+    """As `both`. With Ceph 20 the C driver refuses auth_supported, and then gets the setting's newer name."""
+    ours, c = both(t, *args)
+    if "invalid conf option auth_supported" in c.err:
+        c = c_cell(t).run("qemu-img", *(arg.replace("auth_supported", "auth_client_required") for arg in args), cwd=t.work)
+    return ours, c
+
+
 def both_fail(t, *args, names=(), reason=None, **more):
     """Refused by both, in an orderly way and, if there is one, for the same reason at the end of the message; ours says `names`."""
     ours, c = both(t, *args, **more)

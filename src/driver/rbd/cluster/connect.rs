@@ -121,13 +121,22 @@ fn configure(options: &Options, key: Option<&CString>) -> Result<Cluster, Error>
     // Ignore errors: librados only refuses a setting that it doesn't know.
     TUNED.iter().for_each(|(name, value)| ignore(cluster.set_default(name, value)));
     for (name, value) in options.settings(key) {
-        cluster.set(name, value).map_err(|errno| {
+        cluster.set(current_name(&cluster, name), value).map_err(|errno| {
             // As in the C driver a key/value pair that can't be set is a wrong argument, whatever the library says.
             let errno = if errno == Errno::ENOENT { Errno::EINVAL } else { errno };
             Error::Setting { key: text(name), errno }
         })?;
     }
     Ok(cluster)
+}
+
+/// The name that this librados has for a setting. Ceph 20 has dropped `auth_supported`, which management programs still put into file names.
+// DIVERGES: `auth_supported` works with Ceph 20; the C driver refuses the file name there.
+fn current_name<'a>(cluster: &Cluster, name: &'a CStr) -> &'a CStr {
+    if name == c"auth_supported" && cluster.get(name).is_none() {
+        return c"auth_client_required";
+    }
+    name
 }
 
 /// Defaults that suit a block driver better than those of the library. Whatever an operator sets wins over them.
