@@ -201,7 +201,9 @@ def watch_is_lost_and_made_anew(t):
         finally:
             ours.cont()
         ours.wait_writes()
-        now = wait_for(lambda: [one for one in scene.lockers() if one[0] == owner[0] and one[1] != owner[1]], 20, "a new cookie")
+        # A cookie is the address of the watch in librados, so the new watch may get the old cookie.
+        now = wait_for(lambda: [one for one in scene.lockers() if one[0] == owner[0] and one[1] in scene.watch_cookies()], 20,
+                       "the cookie of the new watch")
         t.note(f"cookie before: {owner[1]}, after: {now[0][1]}")
         check(owner[2] in scene.watchers(), "there is no new watch")
         librbd.write().wait_writes(5)

@@ -29,7 +29,12 @@ def make_full(ceph, name):
     osds = json.loads(ceph.cli("osd", "ls", "--format", "json"))
     # The OSDs hear of it a moment later.
     for osd in osds:
-        wait_for(lambda osd=osd: json.loads(ceph.cli("tell", f"osd.{osd}", "status"))["newest_map"] >= epoch, 60, f"osd.{osd} knowing that")
+        wait_for(lambda osd=osd: newest_map(ceph, osd) >= epoch, 60, f"osd.{osd} knowing that")
+
+
+def newest_map(ceph, osd):
+    """The epoch of an OSD's newest map, which Ceph 20 reports as a string."""
+    return int(json.loads(ceph.cli("tell", f"osd.{osd}", "status"))["newest_map"])
 
 
 def is_full(ceph, name):

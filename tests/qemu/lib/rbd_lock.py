@@ -271,6 +271,10 @@ class Scene:
         """The addresses of all who have the image open."""
         return [one["address"] for one in self.ceph.rbd_json("status", self.spec)["watchers"]]
 
+    def watch_cookies(self):
+        """The cookie that the lock has if a client that has the image open owns it, for each of them."""
+        return [f"auto {one['cookie']}" for one in self.ceph.rbd_json("status", self.spec)["watchers"]]
+
     def rbd(self, *words):
         return self.ceph.rbd(*words)
 
