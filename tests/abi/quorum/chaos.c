@@ -437,7 +437,10 @@ static void remove_one(void)
         CHECK(!error);
         /* In a wild trial each of the others may have missed something at the same place. A read gives what they have there. */
         if (t.is_wild && warnings_reported()) {
-            warnings_take(1);
+            /* A second warning follows if now no child has the newest data there. */
+            bool has_no_source = strstr(warnings_keep(warnings_reported()), "no child is known to have");
+
+            warnings_take(1 + has_no_source);
             forget_content();
         }
         warnings_take(0);
