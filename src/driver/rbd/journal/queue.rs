@@ -8,6 +8,7 @@
 //! reader never returns to an older set.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::mem;
 
 use crate::driver::rbd::format::journal::entry::{self, EntryId, OVERHEAD};
 use crate::driver::rbd::format::journal::header::{Layout, Position};
@@ -44,6 +45,8 @@ struct Lane {
     queued: VecDeque<Append>,
     /// The appends that are in flight, or have failed; the oldest first.
     sent: VecDeque<Start>,
+    /// The buffer of an earlier append, empty. New memory costs more in page faults than copying the entries does.
+    buffer: Vec<u8>,
 }
 
 /// The first entry of an append, and where it begins in its object.
@@ -120,7 +123,13 @@ impl Queue {
             Some(last) if last.set == set => lane.queued.pop_back(),
             _ => None,
         }
-        .unwrap_or(Append { splay_offset, set, bytes: Vec::new(), start, behind: None });
+        .unwrap_or_else(|| Append {
+            splay_offset,
+            set,
+            bytes: mem::take(&mut lane.buffer),
+            start,
+            behind: None,
+        });
         let reserved = append.bytes.try_reserve(length.saturating_add(ALIGNMENT));
         if reserved.is_ok() {
             entry::encode(&mut append.bytes, id, payload);
@@ -144,6 +153,19 @@ impl Queue {
         append.behind = lane.sent.back().copied();
         lane.sent.push_back(append.start);
         Some(append)
+    }
+
+    /// Keeps the buffer of an append that was submitted, for the next one.
+    pub(super) fn keep_buffer(&mut self, mut append: Append) {
+        append.bytes.clear();
+        if let Some(lane) = self.lanes.get_mut(append.splay_offset) {
+            lane.buffer = append.bytes;
+        }
+    }
+
+    /// Frees the buffers that were kept.
+    pub(super) fn free_buffers(&mut self) {
+        self.lanes.iter_mut().for_each(|lane| lane.buffer = Vec::new());
     }
 
     /// Records that an append is durable.
@@ -252,6 +274,18 @@ mod tests {
         let first = queue.take().unwrap();
         push(&mut queue, 2, 10);
         assert_eq!([first.behind, queue.take().unwrap().behind], [None, Some(first.start)]);
+    }
+
+    #[test]
+    fn buffer_of_an_append_is_used_again_without_its_entries() {
+        let mut queue = queue([0, 0]);
+        push(&mut queue, 1, 10);
+        let first = queue.take().unwrap();
+        let place = first.bytes.as_ptr();
+        queue.keep_buffer(first);
+        push(&mut queue, 2, 10);
+        let second = queue.take().unwrap();
+        assert_eq!((second.bytes.as_ptr(), numbers(&second)), (place, vec![2]));
     }
 
     #[test]

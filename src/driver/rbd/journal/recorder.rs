@@ -221,6 +221,7 @@ impl Journal {
             if let Err(errno) = WriteOp::new().and_then(submit) {
                 ended(Err(errno));
             }
+            lock(&self.state).queue.keep_buffer(append);
         }
     }
 
@@ -296,11 +297,13 @@ impl Journal {
         self.header.settle(rq).await
     }
 
-    /// Stores the commit position, if it has moved. Returns whether it has. The caller has a guard, and is the only one who commits.
+    /// Stores the commit position, if it has moved. Returns whether it has. Also frees unused buffers. The caller has a guard, and is the
+    /// only one who commits.
     ///
     /// # Errors
     /// The cluster's.
     pub(crate) async fn commit(&self, rq: &Request) -> Result<bool, Errno> {
+        lock(&self.state).queue.free_buffers();
         let position = lock(&self.state).queue.position();
         let committed = || self.committed.lock().unwrap_or_else(PoisonError::into_inner);
         if position == committed().0 {
