@@ -240,6 +240,36 @@ TEST(rbd_journal_entries_of_writes_that_wait_together_share_appends)
     qiov_free(qiov);
 }
 
+TEST(rbd_journal_lets_a_flush_write_many_objects_together)
+{
+    enum { COUNT = 100 };
+    BlockDriverState bs = { 0 };
+    struct rbd_request *flush;
+    unsigned i;
+
+    ceph_image(IMAGE, COUNT * OBJECT, ORDER, CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK);
+    ceph_journal(IMAGE, 24, 1);
+    ceph_setting("rbd_cache_max_dirty_age", "1000");
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    check_hole(&bs, 0, BLOCK);
+    ceph_wait_for_log("notify " HEADER, 1);
+    CHECK_INT(rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = &bs }), 0);
+    for (i = 0; i < COUNT; i++) {
+        CHECK_INT(write_at(&bs, i * OBJECT, 512, 7), 0);
+    }
+    ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
+    flush = rbd_start(loop_default(), (struct rbd_request) { .op = R_FLUSH, .bs = &bs });
+    /* The append. */
+    CHECK_INT(ceph_wait_for_held(1), 1);
+    ceph_release(0);
+    CHECK_INT(ceph_wait_for_held(COUNT), COUNT);
+    ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(flush), 0);
+    CHECK_INT(ceph_log_count("append " ENTRIES), 1);
+    close_and_compare(&bs);
+}
+
 TEST(rbd_journal_gets_no_append_behind_one_that_has_failed)
 {
     enum { COUNT = 3 };

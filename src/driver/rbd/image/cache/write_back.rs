@@ -55,14 +55,20 @@ impl<'a> WriteBack<'a> {
         let (now, later) = rest.split_at_checked(WINDOW).unwrap_or((rest, &[]));
         // Later windows begin now as far as they need no waiting, or a large flush would take a round trip for each window.
         let is_prepared = |object: &u64| {
-            !guard.needs_pre_update(*object) && self.cache.objects().may_detach(&guard, *object)
+            !guard.needs_pre_update(*object) && !self.cache.objects().may_need_copyup(&guard, *object)
         };
         let ahead: Vec<_> = later.iter().copied().take(MAX_DETACHED_OPS).filter(is_prepared).collect();
-        for sending in self.cache.dirty().take_detached(&ahead, self.last, || guard.share()) {
-            // After an error the bytes are dirty again, and their window writes them.
-            drop(send_detached(self.cache, &guard, sending));
+        let mut now = now.to_vec();
+        if guard.journal.is_some() {
+            // A write that waits for the journal can't be detached.
+            now.extend(ahead);
+        } else {
+            for sending in self.cache.dirty().take_detached(&ahead, self.last, || guard.share()) {
+                // After an error the bytes are dirty again, and their window writes them.
+                drop(send_detached(self.cache, &guard, sending));
+            }
         }
-        match self.cache.dirty().next(rq, now, self.last) {
+        match self.cache.dirty().next(rq, &now, self.last) {
             Next::Nothing => return Ok(true),
             Next::Write(sending) => send(self.cache, rq, &guard, &sending).await?,
             Next::Wait(ended) => {

@@ -23,6 +23,9 @@ use crate::errno::Errno;
 use crate::host::{Buffer, Request};
 use crate::range::{as_len, as_u64, ByteRange};
 
+/// How many windows of a journaled write are in flight together: all that one step of a write-back has.
+const JOURNALED_WINDOWS: usize = 9;
+
 /// What a change does with an object that doesn't exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WhenMissing {
@@ -267,7 +270,7 @@ impl Objects {
 
     /// Whether an object needs a deep copy, or has parent data and is not known to exist. The second is only a hint: a change needs its guard
     /// in any case.
-    pub(super) fn may_need_copyup(&self, context: &WriteContext, object: u64) -> bool {
+    pub(crate) fn may_need_copyup(&self, context: &WriteContext, object: u64) -> bool {
         self.copyup.deep_copy().is_due(context, object)
             || self.chain.has_parent_data(object)
                 && context
@@ -352,10 +355,10 @@ impl Objects {
             })
         });
         let writes: Vec<(ByteRange, &[u8])> = writes.collect();
-        let apply = async || {
-            self.write_each(rq, context, Options { is_new_write: false, ..options }, objects, Change::Stored)
-                .await
-        };
+        let options = Options { is_new_write: false, ..options };
+        let write =
+            async |rq: &Request, some| self.write_each(rq, context, options, some, Change::Stored).await;
+        let apply = async || join_each(rq, JOURNALED_WINDOWS, objects.chunks(WINDOW), &write).await;
         let events = writes.iter().map(|(range, bytes)| Event::Write(*range, bytes));
         journal.record(rq, ByteRange::hull(writes.iter().map(|(range, _)| *range)), events, apply).await
     }
