@@ -394,6 +394,20 @@ impl DirtyObjects {
         self.lock().objects.iter().filter(|(_, object)| is_due(object)).map(|(number, _)| *number).collect()
     }
 
+    /// Those of `objects` that may be written now, up to [`MAX_DETACHED_BYTES`]. Leaves out an object that is in flight or has failed.
+    pub(super) fn ready(&self, objects: &[u64]) -> Vec<u64> {
+        let (state, mut ready, mut bytes) = (self.lock(), Vec::new(), 0_usize);
+        for number in objects {
+            let Some(object) = state.objects.get(number).filter(|object| object.is_ready()) else { continue };
+            bytes = bytes.saturating_add(bytes_of(&object.generations));
+            if bytes > MAX_DETACHED_BYTES {
+                break;
+            }
+            ready.push(*number);
+        }
+        ready
+    }
+
     /// Takes the dirty bytes of `objects` for detached operations; the result is sorted by object. Skips an object that is in flight, has
     /// failed, or has only writes newer than write number `last`. Stops at [`MAX_DETACHED_BYTES`] or [`MAX_DETACHED_OPS`]. `share` gives a
     /// share of the caller's guard for each object.
@@ -573,6 +587,18 @@ mod tests {
             Next::Nothing | Next::Wait(_) => None,
         });
         next.unwrap()
+    }
+
+    #[test]
+    fn objects_that_are_ready_have_not_failed_and_have_a_limit() {
+        let dirty = Arc::<DirtyObjects>::default();
+        for object in 0..4 {
+            let piece =
+                Piece { object, offset: 0, at: 0, length: (MAX_DETACHED_BYTES / 2).try_into().unwrap() };
+            dirty.take(usize::MAX, [piece].into_iter(), |_, _| ()).unwrap();
+        }
+        begin(&dirty, u64::MAX).unwrap().set_durable(false);
+        assert_eq!(dirty.ready(&[0, 1, 2, 3]), [1, 2]);
     }
 
     fn put(target: &mut Bytes, at: usize, bytes: &[u8]) {

@@ -61,7 +61,7 @@ impl<'a> WriteBack<'a> {
         let mut now = now.to_vec();
         if guard.journal.is_some() {
             // A write that waits for the journal can't be detached.
-            now.extend(ahead);
+            now.extend(self.cache.dirty().ready(&ahead));
         } else {
             for sending in self.cache.dirty().take_detached(&ahead, self.last, || guard.share()) {
                 // After an error the bytes are dirty again, and their window writes them.

@@ -358,7 +358,14 @@ impl Objects {
         let options = Options { is_new_write: false, ..options };
         let write =
             async |rq: &Request, some| self.write_each(rq, context, options, some, Change::Stored).await;
-        let apply = async || join_each(rq, JOURNALED_WINDOWS, objects.chunks(WINDOW), &write).await;
+        // The limit of copyups holds for each call, so only one of the windows side by side may have any.
+        let later = objects.get(WINDOW..).unwrap_or_default();
+        let is_parallel =
+            !later.is_empty() && !later.iter().any(|(object, _)| self.may_need_copyup(context, *object));
+        let apply = async || match is_parallel {
+            true => join_each(rq, JOURNALED_WINDOWS, objects.chunks(WINDOW), &write).await,
+            false => write(rq, objects).await,
+        };
         let events = writes.iter().map(|(range, bytes)| Event::Write(*range, bytes));
         journal.record(rq, ByteRange::hull(writes.iter().map(|(range, _)| *range)), events, apply).await
     }
