@@ -10,12 +10,13 @@
 //! The requests of a batch complete together, so their successors arrive together. The first successor lets the event loop run once, and then
 //! leads all writes that have arrived meanwhile.
 
-use std::collections::{HashMap, TryReserveError};
+use std::collections::TryReserveError;
 use std::mem;
 use std::sync::PoisonError;
 
 #[cfg(loom)]
 use loom::sync::{Mutex, MutexGuard};
+use rustc_hash::FxHashMap;
 #[cfg(not(loom))]
 use std::sync::{Mutex, MutexGuard};
 
@@ -30,7 +31,8 @@ pub(super) struct Batches<C, W>(Mutex<Writes<C, W>>);
 
 #[derive(Debug)]
 struct Writes<C, W> {
-    objects: HashMap<u64, Object<C, W>>,
+    /// Has at most one entry for each write in flight, so it needs no keyed hash.
+    objects: FxHashMap<u64, Object<C, W>>,
     /// The object whose last write was a batch, until its next write arrives.
     batched: Option<u64>,
 }
@@ -124,7 +126,7 @@ impl<C: Default, W> Object<C, W> {
 
 impl<C: Default, W> Default for Batches<C, W> {
     fn default() -> Self {
-        Self(Mutex::new(Writes { objects: HashMap::new(), batched: None }))
+        Self(Mutex::new(Writes { objects: FxHashMap::default(), batched: None }))
     }
 }
 
