@@ -226,7 +226,7 @@ class Run:
 
     def _end(self, guest):
         """With the guest gone: its data and that of the snapshots as librbd reads them, and what librbd thinks of the object maps."""
-        other, image, seen = self.other, self.names["id"], {}
+        other, image, seen = self.other, self.names["id"], {"said": ""}
         snapshots = other("describe", image)["snapshots"]
         for number, snapshot in enumerate(snapshots):
             own, seen[f"data of snapshot {number}"] = self._split(other("checksums", None, self.passphrase, snapshot["id"], image))
@@ -235,7 +235,9 @@ class Run:
         if ESHUTDOWN not in guest.errors:
             guest.check_snapshot(self._split(other("checksums", None, self.passphrase, None, image))[0], guest.requests, guest.requests)
         for name in ["a", *(f"a@{snapshot['name']}" for snapshot in snapshots if snapshot["name"])]:
-            seen[f"object-map check {name}"] = self._tool(f"object-map check {name}").status
+            done = self._tool(f"object-map check {name}")
+            seen[f"object-map check {name}"] = done.status
+            seen["said"] += "".join(f"{name}: {error}. " for error in re.findall(r"object map error: (.*)", done.err))
         found = other("describe", image)
         # The check flags each map that is wrong.
         seen["invalid maps"] = [one.get("name", "a") for one in (found, *found["snapshots"]) if one.pop("flags")]
@@ -281,7 +283,8 @@ def compare_drivers(t, script, kind, data_pool=None):
     for row, c, ours in zip([*rows, Row("at the end")], *seen):
         if bool(c.get("exit status")) != row.fails:
             wrong.append(f"{row.command[:60]}: the C driver does not do what the row says: {c['exit status']} {c['said']}")
-        wrong += [f"{row.command[:60]}: {text} {ours.get('said', '') if 'status' in text else ''}" for text in differences(ours, c)]
+        wrong += [f"{row.command[:60]}: {text} {ours.get('said', '') if 'status' in text or 'maps' in text else ''}"
+                  for text in differences(ours, c)]
     check(not wrong and not seen[1][-1].get("invalid maps"), "\n".join(wrong) or seen[1][-1])
 
 
