@@ -23,6 +23,8 @@ START, LENGTH = 3 * MIB, MIB
 PIECES = [(0, MIB, 1), (MIB, 4 * OBJECT, None), (2 * MIB + 8 * BLOCK, BLOCK, 2), (2 * MIB + OBJECT, BLOCK, 3),
           (2 * MIB + OBJECT + BLOCK, OBJECT - BLOCK, None), (START, LENGTH // 2, 4), (4 * MIB, 3 * MIB // 2, 5)]
 KINDS = ("plain image", "clone", "encrypted clone")
+# The map calls an object changed that is not. Either driver marks an object before a request, which may then change nothing.
+UNCHANGED = "marked as 1, but should be 3"
 
 
 @dataclass
@@ -234,13 +236,18 @@ class Run:
         # A client on the blocklist loses what it has cached.
         if ESHUTDOWN not in guest.errors:
             guest.check_snapshot(self._split(other("checksums", None, self.passphrase, None, image))[0], guest.requests, guest.requests)
+        harmless = set()
         for name in ["a", *(f"a@{snapshot['name']}" for snapshot in snapshots if snapshot["name"])]:
-            done = self._tool(f"object-map check {name}")
+            done = self._tool(f"object-map check {name} --log-to-stderr=true")
             seen[f"object-map check {name}"] = done.status
-            seen["said"] += "".join(f"{name}: {error}. " for error in re.findall(r"object map error: (.*)", done.err))
+            errors = re.findall(r"object map error: (.*)", done.err)
+            seen["said"] += "".join(f"{name}: {error}. " for error in errors)
+            if errors and all(error.endswith(UNCHANGED) for error in errors):
+                harmless.add(name.removeprefix("a@"))
         found = other("describe", image)
         # The check flags each map that is wrong.
-        seen["invalid maps"] = [one.get("name", "a") for one in (found, *found["snapshots"]) if one.pop("flags")]
+        flagged = [one.get("name", "a") for one in (found, *found["snapshots"]) if one.pop("flags")]
+        seen["invalid maps"] = [name for name in flagged if name not in harmless]
         return seen | found | {"snapshots": [one | {"id": None} for one in found["snapshots"]]}
 
 
