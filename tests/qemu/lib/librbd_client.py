@@ -267,7 +267,9 @@ def versions(name):
 
     try:
         with rbd.Image(pool, name, read_only=True) as image:
-            users = [one["name"] for one in image.list_snaps() if one["namespace"] == rbd.RBD_SNAP_NAMESPACE_TYPE_USER]
+            # For its first copy rbd-mirror makes a snapshot in the users' namespace, and removes it some time later.
+            users = [one["name"] for one in image.list_snaps()
+                     if one["namespace"] == rbd.RBD_SNAP_NAMESPACE_TYPE_USER and not one["name"].startswith(".rbd-mirror.")]
             found = {"metadata": dict(image.metadata_list()), "features": image.features() & 0x7d, "overlap": image.overlap()}
             return found | {f"@{one or ''}": of(image, one) for one in (None, *users)}
     except rbd.Error:
