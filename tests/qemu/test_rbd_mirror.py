@@ -52,7 +52,7 @@ class Mirrored:
         check(wanted, "librbd can't read the image")
         while (found := self.ask[self.far]("versions", self.name)) != wanted:
             if time.monotonic() > end:
-                raise Mismatch(f"{what}: the copy has {found}, not {wanted}\n{self.far.rbd('mirror', 'image', 'status', self.spec)}")
+                raise Mismatch(f"{what}: the copy has {found}, not {wanted}")
             time.sleep(0.05)
 
     def fail_over(self):
