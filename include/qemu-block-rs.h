@@ -750,8 +750,8 @@ int qbr_rbd_co_pwritev(BlockDriverState *bs,
                        unsigned int flags);
 
 /*
- `.bdrv_co_pwrite_zeroes`. Zeroes @bytes bytes from @offset on, and deallocates their space; @flags are ignored. Coroutine. 0
- or -errno.
+ `.bdrv_co_pwrite_zeroes`. Zeroes @bytes bytes from @offset on, and deallocates their space. Coroutine. 0 or -errno; -ENOTSUP
+ for an encrypted image, and for one that is mirrored by snapshots unless @flags has `QBR_REQ_MAY_UNMAP`.
 
  # Safety
  Pointers as the block layer passes them.
@@ -759,7 +759,7 @@ int qbr_rbd_co_pwritev(BlockDriverState *bs,
 int qbr_rbd_co_pwrite_zeroes(BlockDriverState *bs,
                              int64_t offset,
                              int64_t bytes,
-                             unsigned int _flags);
+                             unsigned int flags);
 
 /*
  `.bdrv_co_pdiscard`. Discards @bytes bytes from @offset on. Coroutine. 0 or -errno.

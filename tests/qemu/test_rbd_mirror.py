@@ -69,20 +69,22 @@ MAINTENANCE = ("snap create IMAGE@one", "resize -s 12M IMAGE", "snap create IMAG
 
 def follows(t, mode, *options):
     model = Model(8 * MIB, 1)
+    # Between two snapshots rbd-mirror misses that space was freed, whichever driver did that.
+    discard, commands = ("unmap", MAINTENANCE) if mode == "journal" else ("ignore", [one for one in MAINTENANCE if "sparsify" not in one])
     with Mirrored(t, mode, 8 * MIB, *options) as image:
-        with image.serve() as client:
+        with image.serve(discard=discard) as client:
             with Load(model, client):
                 # The first copy is made beside the guest, too.
                 image.rbd(f"mirror image enable IMAGE {mode}")
                 wait_for(lambda: image.ask[image.far]("versions", image.name), 120, "the copy")
-                for command in MAINTENANCE:
+                for command in commands:
                     image.rbd(command)
             client.flush()
             image.wait_equal("after the maintenance")
             model.run(client, 300)
         for side in ("the other side", "the first side again"):
             image.fail_over()
-            with image.serve() as client:
+            with image.serve(discard=discard) as client:
                 compare(bytes(model.data), client.read_all()[:8 * MIB], side)
                 model.run(client, 300)
             image.wait_equal(side)
@@ -92,6 +94,17 @@ cases("rbd_mirror", [
     ("a mirror follows the journal beside maintenance, and a guest goes on after a failover", follows, "journal", "--journal-object-size", "1M"),
     ("a mirror follows the journal of a striped image", follows, "journal", "--stripe-unit", "4K", "--stripe-count", "3", "--object-size", "64K"),
     ("a mirror follows snapshots beside maintenance, and a guest goes on after a failover", follows, "snapshot")])
+
+
+@test()
+def mirror_by_snapshots_gets_zeroes_at_the_end_of_an_object_and_over_a_whole_one(t):
+    with Mirrored(t, "snapshot", 3 * MIB, "--object-size", "1M") as image, image.serve(discard="ignore") as client:
+        client.write(0, b"x" * 3 * MIB, nbd.FUA)
+        image.rbd("mirror image enable IMAGE snapshot")
+        image.wait_equal("at first")
+        client.zero(MIB // 2, MIB // 2 + MIB, nbd.FUA)
+        compare(b"x" * (MIB // 2) + bytes(MIB // 2 + MIB) + b"x" * MIB, client.read_all(), "the image")
+        image.wait_equal("after the zeroes")
 
 
 @test()

@@ -197,14 +197,20 @@ impl Rbd {
     /// Writes zeroes without allocating space, as a pool can't reserve space. The image grows if the range ends beyond its end.
     ///
     /// # Errors
-    /// As [`Rbd::write`]; `ENOTSUP` for an encrypted image, so that the block layer writes the zeroes as data: librbd would decrypt
-    /// unallocated zeroes to garbage.
-    pub async fn write_zeroes(&self, rq: &Request, node: Bs, range: ByteRange) -> Result<(), Error> {
+    /// As [`Rbd::write`]; `ENOTSUP` makes the block layer write the zeroes as data. That is the answer for an encrypted image, as
+    /// librbd would decrypt unallocated zeroes to garbage, and without `may_unmap` for an image that is mirrored by snapshots.
+    pub async fn write_zeroes(
+        &self,
+        rq: &Request,
+        node: Bs,
+        range: ByteRange,
+        may_unmap: bool,
+    ) -> Result<(), Error> {
         self.check_writable()?;
         if self.is_decrypted() {
             return Err(Errno::ENOTSUP.into());
         }
-        self.image.write_zeroes(rq, node, range).await
+        self.image.write_zeroes(rq, node, range, may_unmap).await
     }
 
     /// Frees the whole blocks within a range. The content of the range is unspecified afterwards.

@@ -478,6 +478,32 @@ TEST(rbd_mirror_snapshot_comes_and_goes_with_the_state_of_the_image)
     close_owner(&bs);
 }
 
+TEST(rbd_zeroes_on_an_image_with_a_mirror_snapshot_deallocate_only_if_they_may_unmap)
+{
+    BlockDriverState bs = { 0 };
+
+    owner_of(&bs, FAST);
+    CHECK_INT(write_object(&bs, 0), 0);
+    CHECK_INT(order_run(order_snap_create(".mirror.primary.x", 3, 0)), 0);
+    CHECK_INT(rbd_zero(&bs, 0, OBJECT, 0), -ENOTSUP);
+    CHECK_INT(rbd_zero(&bs, 0, OBJECT, QBR_REQ_MAY_UNMAP), 0);
+    check_hole(&bs, 0, OBJECT);
+    CHECK_INT(order_run(order_snap_remove(".mirror.primary.x", 3)), 0);
+    CHECK_INT(rbd_zero(&bs, 0, OBJECT, 0), 0);
+    close_owner(&bs);
+}
+
+TEST(rbd_zeroes_heed_a_mirror_snapshot_that_was_made_before_the_node_had_the_lock)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, SIZE, ORDER, CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    ceph_snapshot_of(IMAGE, ".mirror.primary.x", 3);
+    CHECK_INT(rbd_zero(&bs, 0, OBJECT, 0), -ENOTSUP);
+    close_owner(&bs);
+}
+
 /* --- The object map, and features ------------------------------------------------------------------------------------------- */
 
 TEST(rbd_new_object_map_is_invalid_until_it_is_rebuilt)

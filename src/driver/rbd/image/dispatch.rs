@@ -155,7 +155,19 @@ impl Image {
     }
 
     /// See [`Rbd::write_zeroes`](crate::driver::rbd::Rbd::write_zeroes).
-    pub(crate) async fn write_zeroes(&self, rq: &Request, node: Bs, range: ByteRange) -> Result<(), Error> {
+    pub(crate) async fn write_zeroes(
+        &self,
+        rq: &Request,
+        node: Bs,
+        range: ByteRange,
+        may_unmap: bool,
+    ) -> Result<(), Error> {
+        // DIVERGES: zeroes on an image with mirror snapshots are data, unless the request may unmap. Between two snapshots
+        // rbd-mirror misses that an object was truncated or removed, and its copy keeps the old data.
+        let check_may_deallocate =
+            || if may_unmap || !self.state.has_mirror_snapshot() { Ok(()) } else { Err(Errno::ENOTSUP) };
+        // Before the throttle, which will count the writes that the block layer sends instead.
+        check_may_deallocate()?;
         let io = Io::new(Kind::WriteZeroes, range);
         let (tracked, config) = self.begin(io);
         if config.qos.is_limited {
@@ -164,6 +176,8 @@ impl Image {
         self.write_back_range(rq, range).await?;
         let attempt = async || {
             let guard = self.guard_for(rq, range).await?;
+            // The first mirror snapshot may have been made meanwhile.
+            check_may_deallocate()?;
             Discard { rq, objects: &self.objects, context: &guard }.zero_blocks(range, 0).await
         };
         self.restart(rq, attempt).await

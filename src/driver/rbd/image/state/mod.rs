@@ -15,6 +15,7 @@ use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::config::{Config, Settings};
 use crate::driver::rbd::data::DataObjects;
 use crate::driver::rbd::format::header::Snapshot;
+use crate::driver::rbd::format::records::SnapshotKind;
 use crate::driver::rbd::format::striping::Layout;
 use crate::driver::rbd::owner::Owner;
 use crate::driver::rbd::refusal::Access;
@@ -130,6 +131,11 @@ impl ImageState {
     /// All snapshots of all kinds, the oldest first. They are constant while the caller has a guard.
     pub(crate) fn snapshots(&self) -> Arc<Vec<Snapshot>> {
         Arc::clone(&self.snapshots.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Whether the image is mirrored by snapshots. Constant while the caller has a guard.
+    pub(crate) fn has_mirror_snapshot(&self) -> bool {
+        self.snapshots().iter().any(|snapshot| matches!(snapshot.info.kind, SnapshotKind::Mirror(_)))
     }
 
     /// Replaces the snapshots. The caller has the exclusive guard.
