@@ -119,12 +119,14 @@ class Cloned:
             return
         self.log.append((self.steps, "rbd", self.deeds.step("flatten")))
         for side in self._active():
-            # The owner of the lock does the work. The tool itself marks objects as changed that exist already, since Ceph 18.2.5.
+            # The owner of the lock does the work.
             self._take_lock(side)
         self._settle()
         for image in self.images:
             self.setup.tool("flatten", self.setup.spec(self.combo, image.name), "--no-progress")
         self.flattened = True
+        # Since Ceph 18.2.5 librbd marks objects as changed that exist already.
+        self.overstated_by_librbd.add(None)
         self.dirty |= set(range(self.layout.object_count(self.model.size)))
 
     def _differ_in_size(self, ours, c, model):

@@ -27,6 +27,8 @@ class Locked:
         self.broken = False
         # Maps of twins (None: of the image as it is) in which ours may say "exists" where librbd's says "exists unchanged".
         self.overstated = set()
+        # Maps of twins in which librbd's may say "exists" where ours says "exists unchanged".
+        self.overstated_by_librbd = set()
         # Maps that librbd has copied for a rollback, or that come from such a one: those may call unchanged what has changed.
         self.copied = set()
         self.kills = self.tools = 0
@@ -107,6 +109,8 @@ class Locked:
         different = [one for one in different if not self._is_cut(one[0], model) or one[0] in model.cut and one[1] != ABSENT]
         if name in self.overstated:
             different = [one for one in different if one[1:] != (EXISTS, CLEAN)]
+        if name in self.overstated_by_librbd:
+            different = [one for one in different if one[1:] != (CLEAN, EXISTS)]
         if different:
             raise Difference(f"map of {name or 'the image'}: states differ (object, ours, C driver): {different[:12]}")
 
@@ -117,7 +121,7 @@ class Locked:
             self.overstated.add(None)
             if self.kind == "twins" or by is not self.sides[0] or self.sides[0].worker.has_librbd:
                 self.copied.add(None)
-        for known in (self.overstated, self.copied):
+        for known in (self.overstated, self.overstated_by_librbd, self.copied):
             if kind == "create" and None in known:
                 # The snapshot gets the map, and nothing has changed since.
                 known.add(name)
