@@ -27,6 +27,8 @@ KNOWN = (
     ("rbd object-map check: marked as 3, but should be 1", "librbd of its own map, in an image that it has rolled back (see above)"),
     ("object maps after a client was killed", "objects may be called there that are not, by both; never the other way round. "
      "librbd leaves them so when it makes the map anew, and its check does not mind"),
+    ("journal: discards of librbd in a striped image", "librbd 18 journals one entry for each stripe unit, each with the granularity of the "
+     "whole discard, so a replay leaves them out; discarded data may be back after a kill"),
     ("rollback of an image whose lock another client has", "the C driver refuses it; ours asks for the lock"),
     ("zeroes at the end of an object that was copied up from a parent's parent", "librbd copies some that were never written, and leaves "
      "out others, as parents are laid out"),

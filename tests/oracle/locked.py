@@ -234,7 +234,7 @@ class Locked:
             # librbd puts the snapshot's map in its place before it brings the objects back: in between the map calls objects absent
             # that are there, and what a reader sees of them depends on whether it has looked at the map.
             self._rebuild()
-        self._learn(other, step)
+        self._learn(other, step, self._discards_lost_in_replay(side))
         self.vague = self.broken = True
         if step.kind == "create" or self.random.random() < 0.7:
             self._rebuild()
@@ -273,8 +273,21 @@ class Locked:
         self._expect(side, "open after the other one was killed", min(ret, 0), 0, text.encode())
         side.is_open = True
 
-    def _learn(self, side, step):
-        """Each byte must be what it was, or what it was to become; which of both it is becomes the model's."""
+    def _discards_lost_in_replay(self, killed):
+        """The ranges that librbd has discarded in a striped image since the kill before this one. A replay may repeat older writes there,
+        but not the discard."""
+        ranges = []
+        if self.setup.journal and self.combo.striped and killed.worker.has_librbd:
+            for _, who, step in list(self.log)[:-1]:
+                if "killed" in who:
+                    ranges = []
+                elif who == killed.worker.name:
+                    ranges += [range(part.offset, part.offset + part.length) for part in step.parts or [step] if part.kind == "discard"]
+        return ranges
+
+    def _learn(self, side, step, discarded):
+        """Each byte must be what it was, or what it was to become; which of both it is becomes the model's. A zero in one of the ranges
+        `discarded` may become anything."""
         old, new = self.model, self.model.copy()
         for part in step.parts:
             self._apply(new, part)
@@ -311,7 +324,8 @@ class Locked:
             if data == was:
                 continue
             if data != will:
-                wrong = next((i for i, (found, a, b) in enumerate(zip(data, was, will)) if found not in (a, b)), None)
+                wrong = next((i for i, (found, a, b) in enumerate(zip(data, was, will))
+                              if found not in (a, b) and (a or not any(at + i in one for one in discarded))), None)
                 if wrong is not None and not (step.kind in ("goto", "truncate") and data[wrong] == 0):
                     raise Difference(f"{side.worker.name}: after the kill byte {at + wrong} (object {self.layout.place(at + wrong)[0]}) is "
                                      f"{data[wrong]:#x}, neither {was[wrong]:#x} nor {will[wrong]:#x}")
