@@ -25,6 +25,8 @@ KNOWN = (
     ("rbd object-map check: marked as 1, but should be 3", "librbd itself says that an object has changed also for zeroes behind the end of that "
      "object, which change nothing; too much is harmless, and that it is never too little is compared with the model"),
     ("rbd object-map check: marked as 3, but should be 1", "librbd of its own map, in an image that it has rolled back (see above)"),
+    ("rbd object-map check: marked as 2", "a client was killed while it removed that object; with both drivers the state stays, and counts "
+     "as 'may exist'"),
     ("object maps after a client was killed", "objects may be called there that are not, by both; never the other way round. "
      "librbd leaves them so when it makes the map anew, and its check does not mind"),
     ("journal: discards of librbd in a striped image", "librbd 18 journals one entry for each stripe unit, each with the granularity of the "

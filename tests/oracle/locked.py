@@ -144,6 +144,8 @@ class Locked:
             info = json.loads(self.setup.tool("info", spec if name is None else f"{spec}@{name}", "--format", "json"))
             wrong = self._map_errors(image) if info["flags"] else []
             harmless = ("marked as 1, but should be 3",)
+            if after_kill:
+                harmless += tuple(f"marked as {PENDING}, but should be {state}" for state in (ABSENT, EXISTS, CLEAN))
             if self.copied and (self.kind == "turns" or image is not self.images[0]):
                 harmless += ("marked as 3, but should be 1",)
             if info["flags"] and (not wrong and not after_kill or any(not line.endswith(harmless) for line in wrong)):
