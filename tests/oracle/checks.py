@@ -22,6 +22,7 @@ KNOWN = (
      "snapshot; librbd copies the snapshot's map, and its differences to newer snapshots may lack an object"),
     ("object maps after a flatten, until the next snapshot", "since Ceph 18.2.5 librbd says of every object that it has changed, also of "
      "those that the clone had already; that ours calls no changed object unchanged is compared with the model"),
+    ("flatten of a clone whose overlap is 0", "librbd leaves the parent in the header, ours detaches it; twins are not flattened then"),
     ("rbd object-map check: marked as 1, but should be 3", "librbd itself says that an object has changed also for zeroes behind the end of that "
      "object, which change nothing; too much is harmless, and that it is never too little is compared with the model"),
     ("rbd object-map check: marked as 3, but should be 1", "librbd of its own map, in an image that it has rolled back (see above)"),

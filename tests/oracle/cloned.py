@@ -106,16 +106,17 @@ class Cloned:
             self.setup.tool("snap", "rm", f"{self.setup.spec(parent.combo, parent.name)}@{SNAPSHOT}", "--no-progress")
             parent.in_trash = True
 
-    def _flatten_spoils_snapshots(self):
-        """Whether librbd could not open the snapshots afterwards: with an overlap of 0 it removes a parent that they go on naming."""
-        if not self.snapshots or not self.parents[-1].in_trash:
+    def _librbd_fails_to_flatten(self):
+        """With an overlap of 0 librbd leaves the parent in the header: twins differ then, and the snapshots
+        can't be opened if the parent goes from the trash."""
+        if self.kind != "twins" and not (self.snapshots and self.parents[-1].in_trash):
             return False
         info = json.loads(self.setup.tool("info", self.setup.spec(self.combo, self.images[0].name), "--format", "json"))
         return not info.get("parent", {}).get("overlap")
 
     def _flatten(self):
         """`rbd flatten` copies all that the images still take from their parents, while they are in use."""
-        if self._flatten_spoils_snapshots():
+        if self._librbd_fails_to_flatten():
             return
         self.log.append((self.steps, "rbd", self.deeds.step("flatten")))
         for side in self._active():

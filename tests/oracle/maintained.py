@@ -62,7 +62,7 @@ class Maintained:
         kinds = ["rebuild", "sparsify"] + (["create"] if len(self.snapshots) < 6 else []) + (["delete"] if self.snapshots else [])
         # The size in a request counts the LUKS header or not, as a kill leaves the work to the tool or not.
         kinds += [] if self.encryption else ["truncate", "truncate"]
-        kinds += ["flatten"] * 4 if self.cloned and not self.flattened and not self._flatten_spoils_snapshots() else []
+        kinds += ["flatten"] * 4 if self.cloned and not self.flattened and not self._librbd_fails_to_flatten() else []
         kinds = ["execute"] if self._needs_source() else kinds
         step = self.deeds.step(self.random.choice(kinds), length=size)
         if step.kind == "truncate":
