@@ -29,6 +29,10 @@ def name_of(ret):
     return errno.errorcode.get(-ret, str(ret)) if ret < 0 else str(ret)
 
 
+class Silent(WorkerError):
+    """A worker does not answer."""
+
+
 class Worker:
     """`name` is for messages; `folder` holds the driver's module; what the worker prints goes to `log`."""
 
@@ -51,7 +55,7 @@ class Worker:
         out = self._process.stdout
         while len(view):
             if not select.select([out], [], [], self.timeout)[0]:
-                raise WorkerError(f"{self.name} does not answer (process {self._process.pid})")
+                raise Silent(f"{self.name} does not answer (process {self._process.pid})")
             got = out.readinto(view)
             if not got:
                 status = self._process.wait()

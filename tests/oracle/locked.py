@@ -3,6 +3,7 @@
 
 import json
 import os
+import subprocess
 import time
 
 import hands
@@ -182,6 +183,18 @@ class Locked:
             if len(data) < self.sector:
                 self.model.forget(0)
             self.dirty.add(0)
+
+    def probe_lock(self):
+        """Lines that say who has the lock and who watches the image, and whether librbd gets the lock. That tells an owner who keeps the lock
+        from a client that has stopped asking. Writes to the image."""
+        lines = []
+        for words in (("lock", "ls"), ("status",), ("bench", "--io-type", "write", "--io-size", "512", "--io-total", "512")):
+            try:
+                done = subprocess.run([*self.setup.rbd, *words, self._spec()], capture_output=True, text=True, timeout=60, check=False)
+                lines.append(f"rbd {words[0]}: exit status {done.returncode}: {' '.join((done.stdout + done.stderr).split())[:400]}")
+            except subprocess.TimeoutExpired:
+                lines.append(f"rbd {words[0]}: no answer either")
+        return lines
 
     def _take_lock_of_nothing(self, side):
         """The same of an image without a byte that could be written: by making it longer for a moment."""

@@ -30,7 +30,7 @@ sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
 from checks import KNOWN, Difference  # noqa: E402
 from deeds import combos  # noqa: E402
-from hands import Worker, WorkerError  # noqa: E402
+from hands import Silent, Worker, WorkerError  # noqa: E402
 from state import Cluster  # noqa: E402
 from trial import Trial  # noqa: E402
 
@@ -152,6 +152,8 @@ def run_trial(args, combo, kind):
         trial = None
     except (Difference, WorkerError, OSError, subprocess.SubprocessError) as error:
         lines = [f"not ok - {title}", f"# seed {args.seed}, operation {trial.steps if trial else 0}: {error}"]
+        if isinstance(error, Silent) and trial and trial.locked and kind == "turns":
+            lines += [f"# {line}" for line in trial.probe_lock()]
     except Exception:  # A defect of the oracle itself.
         lines = [f"not ok - {title}"] + [f"# {line}" for line in traceback.format_exc().splitlines()]
     for worker in workers:
