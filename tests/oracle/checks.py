@@ -32,6 +32,8 @@ KNOWN = (
      "librbd leaves them so when it makes the map anew, and its check does not mind"),
     ("journal: discards of librbd in a striped image", "librbd 18 journals one entry for each stripe unit, each with the granularity of the "
      "whole discard, so a replay leaves them out; discarded data may be back after a kill"),
+    ("a client that does not answer after a kill, while the rbd tool gets no lock either", "librbd 18.2 now and then keeps a lock that it has "
+     "agreed to release, also with the C driver on both sides; the trial fails, and has to be run again"),
     ("rollback of an image whose lock another client has", "the C driver refuses it; ours asks for the lock"),
     ("zeroes at the end of an object that was copied up from a parent's parent", "librbd copies some that were never written, and leaves "
      "out others, as parents are laid out"),
