@@ -6,6 +6,7 @@ import json
 import os
 import random
 import re
+import select
 import subprocess
 import threading
 import time
@@ -19,6 +20,8 @@ from .nbd import NbdError
 from .rbd import POOL, plain
 
 OBJECT, BLOCK = 64 << 10, 4096
+# Seconds. librbd 16 has hung for good in a write to a new image that nobody else had open.
+LIBRBD_TIMEOUT = 300
 PASSPHRASE = "correct horse"
 # Options of Served for an image that lib/librbd_client.py has encrypted.
 WITH_KEY = {"daemon_args": ("--object", f"secret,id=k,data={PASSPHRASE}"), "encrypt": {"format": "luks", "key-secret": "k"}}
@@ -38,6 +41,9 @@ def librbd(t, ceph=None, pool=POOL):
     with spawn(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
         def call(*words):
             print(json.dumps(words), file=client.stdin, flush=True)
+            if not select.select([client.stdout], [], [], LIBRBD_TIMEOUT)[0]:
+                client.kill()
+                raise TimeoutError(f"librbd does not answer to {words[0]}")
             return json.loads(client.stdout.readline())
 
         call.kill = client.kill
