@@ -89,6 +89,24 @@
     }
 #endif
 
+/* --- Write-zeroes: 7.2 applies discard=ignore to those of a parent node, but not to those of a device or an export ---------- */
+
+#if QBR_QEMU_AT_LEAST(10, 0)
+#define QBR_CO_PWRITE_ZEROES(driver) qbr_##driver##_co_pwrite_zeroes
+#define QBR_DEFINE_CO_PWRITE_ZEROES(driver)
+#else
+#define QBR_CO_PWRITE_ZEROES(driver) qbr_compat_##driver##_co_pwrite_zeroes
+#define QBR_DEFINE_CO_PWRITE_ZEROES(driver)                                                                  \
+    static int coroutine_fn qbr_compat_##driver##_co_pwrite_zeroes(BlockDriverState *bs, int64_t offset,     \
+                                                                   int64_t bytes, BdrvRequestFlags flags)    \
+    {                                                                                                        \
+        if (!(bs->open_flags & BDRV_O_UNMAP)) {                                                              \
+            flags &= ~BDRV_REQ_MAY_UNMAP;                                                                    \
+        }                                                                                                    \
+        return qbr_##driver##_co_pwrite_zeroes(bs, offset, bytes, flags);                                    \
+    }
+#endif
+
 /* --- The block graph's lock came with 8.0 ----------------------------------------------------------------------------------- */
 
 #if !QBR_QEMU_AT_LEAST(10, 0)

@@ -16,13 +16,7 @@ typedef struct QbrRbd {
 } QbrRbd;
 
 QBR_DEFINE_CO_BLOCK_STATUS(rbd)
-
-/* QEMU 7.2 applies discard=ignore to the write-zeroes of a parent node, but not to those of a device or an export. */
-static int coroutine_fn qbr_rbd_co_pwrite_zeroes_as_opened(BlockDriverState *bs, int64_t offset, int64_t bytes,
-                                                           BdrvRequestFlags flags)
-{
-    return qbr_rbd_co_pwrite_zeroes(bs, offset, bytes, bs->open_flags & BDRV_O_UNMAP ? flags : flags & ~BDRV_REQ_MAY_UNMAP);
-}
+QBR_DEFINE_CO_PWRITE_ZEROES(rbd)
 
 static QemuOptsList qbr_rbd_create_opts = {
     .name = "qbr-rbd-create-opts",
@@ -72,7 +66,7 @@ static BlockDriver qbr_rbd = {
     .bdrv_get_specific_info = qbr_rbd_get_specific_info,
     .bdrv_co_preadv = qbr_rbd_co_preadv,
     .bdrv_co_pwritev = qbr_rbd_co_pwritev,
-    .bdrv_co_pwrite_zeroes = qbr_rbd_co_pwrite_zeroes_as_opened,
+    .bdrv_co_pwrite_zeroes = QBR_CO_PWRITE_ZEROES(rbd),
     .bdrv_co_pdiscard = qbr_rbd_co_pdiscard,
     .bdrv_co_flush_to_disk = qbr_rbd_co_flush_to_disk,
     .bdrv_co_block_status = QBR_CO_BLOCK_STATUS(rbd),
