@@ -46,6 +46,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/instance.sh"
 # The monitor has the first two ports of the instance's block, the other daemons find theirs in the rest.
 select_instance ceph 10000 19999
 conf=$dir/ceph.conf
+MEMSTORE_BYTES=$((16 << 30))
 # Options of ceph-authtool and monmaptool.
 key_type=${QBR_CEPH_OLD_KEYS:+--key-type aes}
 ciphers=${QBR_CEPH_OLD_KEYS:+--auth-service-cipher aes --auth-allowed-ciphers aes --auth-preferred-cipher aes}
@@ -184,7 +185,10 @@ osd deep scrub interval = 31536000
 osd recovery sleep = 0
 osd recovery delay start = 0
 osd memory target = 939524096
-memstore device bytes = 17179869184
+memstore device bytes = $MEMSTORE_BYTES
+# Ceph 16's count of a memstore's bytes can drop below zero, and the OSD is then full for good (Ceph's bug 51092). With this option
+# the OSD adds up the sizes of its placement groups instead.
+fake statfs for testing = $([[ $store == memstore ]] && echo "$MEMSTORE_BYTES" || echo 0)
 bluestore block create = true
 bluestore block size = 8589934592
 bluestore cache autotune = false

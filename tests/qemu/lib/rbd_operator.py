@@ -20,7 +20,7 @@ from .nbd import NbdError
 from .rbd import POOL, plain
 
 OBJECT, BLOCK = 64 << 10, 4096
-# Seconds. librbd 16 has hung for good in a write to a new image that nobody else had open.
+# Seconds. librbd waits for good when a cluster takes no writes.
 LIBRBD_TIMEOUT = 300
 PASSPHRASE = "correct horse"
 # Options of Served for an image that lib/librbd_client.py has encrypted.
