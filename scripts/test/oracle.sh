@@ -64,6 +64,8 @@ new_cluster() {
     fi
     run_logged oracle ceph pool oracle && run_logged oracle ceph pool oracle-data ${erasure:+--erasure} ||
         die "the pools could not be made"
+    # By default an OSD pauses for 5 s between the objects of removed snapshots, and those then fill a cluster in memory.
+    run_logged oracle ceph cli config set osd osd_snap_trim_sleep_hdd 0 || die "the OSDs could not be configured"
     run_logged oracle ceph namespace oracle space || die "the namespace could not be made"
     # Debian's librbd has no plugin for the parent cache, so only our driver follows this.
     run_logged oracle ceph start-cache && run_logged oracle ceph cli config set client rbd_parent_cache_enabled true ||
