@@ -204,7 +204,9 @@ def layered(t, parent, own):
     commands, content = writes(t, content, [(MIB + 512, 700), (4 * MIB, 4096)])
     io(t, t.cell, "a", key, *commands)
     compare(content, read(t, t.cell, "a", key), "ours reads what it has written")
-    compare(content, read(t, c_cell(t), "a", key), "librbd reads it")
+    # The C driver has had `encrypt.parent` since QEMU 8.0.
+    if len(key) == 1 or t.cell.version >= (8, 0):
+        compare(content, read(t, c_cell(t), "a", key), "librbd reads it")
 
 
 cases("rbd_encryption", [
@@ -230,6 +232,8 @@ def random_mix(t, kind, is_clone, trims):
     """Requests of all sizes side by side, with cached and merged writes, between snapshots."""
     if is_clone and t.cell.servers == "bookworm":
         raise Skip("librbd 16 has no clones with keys of their own")
+    if is_clone and t.cell.version < (8, 0):
+        raise Skip("blockdev-add of QEMU 7.2 has no encrypt.parent")
     start, key = FORMATS[kind][1], [(kind, PASSPHRASE)]
     model = Model(SIZE, SEED, trims)
     model.data[:] = some_bytes(SIZE, SEED)
