@@ -199,9 +199,13 @@ class Locked:
     def _take_lock_of_nothing(self, side):
         """The same of an image without a byte that could be written: by making it longer for a moment."""
         if self.locked and not self.model.size:
-            for size in (512, 0):
+            for size in (max(512, self.sector), 0):
                 ret, _, text = self._set_size(side, size)
                 self._expect(side, f"truncate to {size} for the lock", ret, 0, text)
+                # librbd asks the owner of the lock to resize, and acquires the lock only for a write.
+                if size and side.worker.has_librbd:
+                    ret, _, text = side.worker.call(hands.WRITE, 0, size, bytes(size))
+                    self._expect(side, "a write for the lock", ret, 0, text)
 
     # --- a client is killed ---
 
