@@ -251,7 +251,8 @@ def describe(image_id):
         found["snapshots"] = snapshots(image)
     if "parent" in found["images"]:
         with rbd.Image(pool, "parent", read_only=True) as image:
-            found["snapshots of the parent"] = snapshots(image)
+            # A command for a whole pool works on its images concurrently, so their snapshots get ids in any order.
+            found["snapshots of the parent"] = [one | {"id": None} for one in snapshots(image)]
     names = sorted(one.key for one in pool.list_objects() if image_id in one.key and not one.key.startswith(("rbd_data.", "journal_data.")))
     found["objects"] = [name.split(".")[0] for name in names]
     found["mirror states"] = [pool.read(name, 1 << 20).hex() for name in names if name.startswith("rbd_mirror_snapshot.")]
