@@ -5,8 +5,10 @@
 usage: run.py --cell NAME [--driver NAME] [--topic NAME]... [--filter WORD]... [--core] [--part together|alone] [--servers SUITE] [--jobs N] [--keep] [--list]
 
 Prints `ok - NAME`, `not ok - NAME` (with the reason in lines that begin with `# `) or `skip - NAME # reason` for every
-test; exit status 1 when one failed. On a machine with too much to do a server or a program may answer too late: a test that fails is run
-once more, alone, and `ok - NAME` tells it if that helps. Wrong data is never excused. Cells: debian12, debian13, debian13-backports and debian13-forky (the distribution's own programs
+test; exit status 1 when one failed. A test also fails if a process with our drivers has crashed. Only a test that has met a known fault of
+the environment (`Environment` in lib/harness.py) is run a second time, alone; its `ok - NAME` then says so.
+
+Cells: debian12, debian13, debian13-backports and debian13-forky (the distribution's own programs
 with the drop-in modules), qemu-VERSION and qemu-VERSION-builtin (programs with our driver in them). Drivers: gluster, quorum, rbd, replication;
 default: all. --topic: the tests of test_NAME.py. --core: the tests of `make check`. --part: only the tests that are marked `alone`, or only the others; runs with
 different cells, drivers or parts have servers of their own, and can run side by side. --servers: the Debian tree of the servers
@@ -32,8 +34,7 @@ sys.dont_write_bytecode = True
 
 from lib.cell import BUILD, CELLS, Cell, Tree, kill_all  # noqa: E402
 from lib.gluster import Gluster  # noqa: E402
-from lib.harness import TESTS, Context, Failure, Skip, remove_folders  # noqa: E402
-from lib.model import Mismatch  # noqa: E402
+from lib.harness import TESTS, Context, Environment, Failure, Skip, remove_folders  # noqa: E402
 from lib.rbd import Clusters  # noqa: E402
 
 TOPICS = ("loading", "images", "options", "translators", "uri", "io", "nbd_model", "reopen", "interop", "close", "failures",
@@ -55,26 +56,38 @@ def label(cell):
     return cell.name if cell.suite in (None, cell.servers) else f"{cell.name}-{cell.servers}"
 
 
+def explain(error):
+    """What an exception means for the report, and the exceptions during whose handling it was raised."""
+    if not isinstance(error, (Failure, Environment)):
+        return "".join(traceback.format_exception(error))
+    at = [frame for frame in traceback.extract_tb(error.__traceback__) if "/test_" in frame.filename][-1:]
+    earlier = f"{explain(error.__context__)}\n" if error.__context__ and not error.__suppress_context__ else ""
+    return earlier + "".join(f"{os.path.basename(frame.filename)}:{frame.lineno}: {frame.line}\n" for frame in at) + str(error)
+
+
+def is_excused(error):
+    """Whether the environment alone has failed: a cleanup may meet a fault of the environment after a check has failed."""
+    return error is None or (isinstance(error, Environment) and is_excused(error.__context__))
+
+
 def run_one(function, cell, gluster, clusters, number, is_second=False):
-    """Run a test; whether it has passed, or None if it is worth a second try."""
+    """Run a test; whether it has passed, or None if it gets a second try."""
     number = f"{number:03d}{'-again' if is_second else ''}"
     work = os.path.join(BUILD, "tests", "qemu", label(cell), number)
     shutil.rmtree(work, ignore_errors=True)
     os.makedirs(work)
     context = Context(Cell(cell.name, servers=cell.servers, driver=function.driver), gluster, work, f"{cell.name}-{number}", clusters)
-    begin, reason, skip, is_final = time.monotonic(), None, None, is_second
+    begin, reason, skip, is_final = time.monotonic(), None, None, True
     try:
         if function.needs_gluster and gluster.missing:
             raise Skip(gluster.missing)
         function(context)
     except Skip as error:
         skip = str(error)
-    except (Failure, Mismatch) as error:
-        at = [frame for frame in traceback.extract_tb(error.__traceback__) if "/test_" in frame.filename][-1:]
-        reason = "".join(f"{os.path.basename(frame.filename)}:{frame.lineno}: {frame.line}\n" for frame in at) + str(error)
-        is_final = is_final or isinstance(error, Mismatch)
-    except Exception:  # Anything else is a failure of the test, and the others still run.
-        reason = traceback.format_exc()
+    except Exception as error:  # The other tests still run.
+        reason, is_final = explain(error), is_second or not is_excused(error)
+    if crashes := context.cell.crashes():
+        reason, skip, is_final = "\n".join(filter(None, (reason, *crashes))), None, True
     remove_folders(context.folders)
     seconds = time.monotonic() - begin
     name = f"{label(cell)} {function.title}"
@@ -160,7 +173,7 @@ def main():
         again = [test for test, outcome in zip(in_order, passed) if outcome is None]
         passed += [run_one(function, cell, gluster, clusters, number, is_second=True) for number, function in again]
         status = 1 if False in passed else 0
-    except (RuntimeError, OSError, subprocess.TimeoutExpired) as error:
+    except (Environment, RuntimeError, OSError, subprocess.TimeoutExpired) as error:
         print(f"not ok - {cell.name} servers\n# {error}")
     finally:
         kill_all()

@@ -6,7 +6,7 @@ import statistics
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from lib.harness import check, test, wait_for
+from lib.harness import check, check_latency, test, wait_for
 from lib.qmp import Daemon, QmpError
 
 LIMIT = 0.5
@@ -66,7 +66,7 @@ def two_hundred_runs_of_info_end_cleanly(t):
     check(not bad, f"{len(bad)} of {len(runs)}, the first one: {bad[:1] and bad[0]}")
     times = [run.seconds for run in runs]
     t.note(f"{len(runs)} runs, two at a time: median {statistics.median(times):.3f} s, slowest {max(times):.3f} s")
-    check(max(times) < 2, f"slowest run: {max(times):.2f} s")
+    check_latency(max(times) < 2, f"slowest run: {max(times):.2f} s")
 
 
 @test(alone=True)

@@ -181,8 +181,10 @@ def resync_in_an_iothread_goes_on_beside_writes_and_drains(t):
                 daemon.remove("other")
                 while client.in_flight:
                     check(client.receive()[1] == 0, "a write fails")
+            if t.cell.version < (10, 0):
+                # QEMU 7.2 aborts when the client of an export in an iothread disconnects.
+                daemon.kill()
         check(all(server.content() == expected for server in (a, b, c)), "the images")
-        # QEMU 7.2 aborts when the client of an export in an iothread disconnects.
         check(t.cell.version < (10, 0) or daemon.quit() == 0, daemon.output())
 
 

@@ -9,10 +9,10 @@ import os
 import signal
 import zlib
 
-from lib.harness import Skip, cases, check, check_equal, test, wait_for
+from lib.harness import Skip, cases, check, check_equal, check_latency, test, wait_for
 from lib.rbd import BITS, MIB, Served, c_cell, exported, info, plain, snapshots, some_bytes, spec
 from lib.rbd_lock import DEFAULT, check_map
-from lib.rbd_operator import BLOCK, PASSPHRASE, WITH_KEY, Guest, Tool, check_data, far_away, librbd, percentages
+from lib.rbd_operator import BLOCK, PASSPHRASE, WITH_KEY, Guest, Tool, far_away, librbd, percentages
 
 GIB = 1 << 30
 ROUNDS = int(os.environ.get("QBR_MAINTENANCE_ROUNDS", "2"))
@@ -41,9 +41,14 @@ def make_clone(t, other, size):
     return some_bytes(size)
 
 
+def check_undisturbed(guest):
+    check(not guest.errors, f"errors of the guest: {guest.errors}")
+    check_latency(guest.longest < PATIENCE, f"longest request {guest.longest:.2f} s")
+
+
 def check_flattened(t, other, content):
     check("parent" not in info(t), "the image still has its parent")
-    check_data(other("checksums", t.image("a"), None) == checksums(content), "librbd reads wrong data")
+    check(other("checksums", t.image("a"), None) == checksums(content), "librbd reads wrong data")
     check_map(t, plain(t), spec(t))
 
 
@@ -59,7 +64,7 @@ def client_that_has_made_a_snapshot_can_not_roll_the_disk_back(t):
             client.flush()
             other("snapshot_and_stay", t.image("a"), "new")
             check_equal(other("roll_back", t.image("a"), "old"), errno.EROFS)
-            check_data(client.read(0, BLOCK) == b"g" * BLOCK, "the disk was rolled back")
+            check(client.read(0, BLOCK) == b"g" * BLOCK, "the disk was rolled back")
 
 
 @test()
@@ -73,8 +78,8 @@ def guest_does_not_wait_for_a_client_that_was_killed_after_its_snapshot(t):
             # Each notification waits for the dead client now.
             Tool(t, "snap", "create", "--skip-quiesce", spec(t) + "@t").succeed()
             guest.go_on()
-    check(not guest.errors and guest.longest < PATIENCE, f"errors {guest.errors}, longest request {guest.longest:.2f} s")
     check_equal(snapshots(t), ["s", "t"])
+    check_undisturbed(guest)
 
 
 # --- a flatten, and what happens meanwhile ---
@@ -85,9 +90,9 @@ def flatten_shows_its_progress_and_does_not_stall_the_guest(t):
         content = make_clone(t, other, 32 * MIB)
         with Served(t, cell=far_away(t, 0.005)) as client, Guest(client, 0, content[:LENGTH]) as guest:
             shown = percentages(Tool(t, "flatten", spec(t)).succeed().err)
-        check(not guest.errors and guest.longest < PATIENCE, f"errors {guest.errors}, longest request {guest.longest:.2f} s")
         check(len(set(shown)) > 1 and shown == sorted(shown), shown)
         check_flattened(t, other, guest.content() + content[LENGTH:])
+        check_undisturbed(guest)
 
 
 def in_the_middle_of_a_flatten(t, meanwhile):
@@ -121,7 +126,7 @@ def snapshots_come_and_go(t, tool, daemon):
     # The snapshot needs the parent no more.
     plain(t).rbd("snap", "purge", "--no-progress", spec(t, "parent"))
     plain(t).rbd("rm", "--no-progress", spec(t, "parent"))
-    check_data(exported(t, "a@two")[LENGTH:32 * MIB] == some_bytes(32 * MIB)[LENGTH:], "the snapshot has wrong data")
+    check(exported(t, "a@two")[LENGTH:32 * MIB] == some_bytes(32 * MIB)[LENGTH:], "the snapshot has wrong data")
 
 
 def other_long_operations_run(t, tool, _):
@@ -162,7 +167,7 @@ def interrupted_without_a_key(t, is_closed):
                 Tool(t, "object-map", "check", spec(t)).succeed()
                 tool.process.wait()
         done = tool.wait()
-        check_data(other("checksums", t.image("a"), PASSPHRASE) == checksums(content), f"the image is destroyed: {done}")
+        check(other("checksums", t.image("a"), PASSPHRASE) == checksums(content), f"the image is destroyed: {done}")
         check_equal(done.status, errno.ECANCELED)
 
 
@@ -184,7 +189,7 @@ def timed(t, cell, name, content, commands):
     check(not guest.errors, guest.errors)
     check_map(t, plain(t), spec(t, name))
     with Served(t, name, cell=c_cell(t), writable=False) as client:
-        check_data(client.read(0, LENGTH) == guest.content(), "librbd reads wrong data")
+        check(client.read(0, LENGTH) == guest.content(), "librbd reads wrong data")
     plain(t).rbd("rm", "--no-progress", spec(t, name))
     return found
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from lib.harness import Skip, cases, check, test
 from lib.rbd import BITS, ERASURE_POOL, MIB, Served, c_cell, plain, some_bytes
 from lib.rbd_lock import DEFAULT, ESHUTDOWN
-from lib.rbd_operator import BLOCK, OBJECT, PASSPHRASE, WITH_KEY, Guest, Tool, check_data, librbd
+from lib.rbd_operator import BLOCK, OBJECT, PASSPHRASE, WITH_KEY, Guest, Tool, librbd
 
 SIZE = 8 * MIB
 # Where the guest works. The offsets of a LUKS header and of the operator's writes are elsewhere, whether they count the header or not.
@@ -222,7 +222,7 @@ class Run:
     @staticmethod
     def _split(checksums):
         """The checksums of the guest's blocks, and those of all others."""
-        check_data(checksums, "librbd can't read the image")
+        check(checksums, "librbd can't read the image")
         first, end = START // BLOCK, (START + LENGTH) // BLOCK
         return checksums[first:end], checksums[:first] + checksums[end:]
 

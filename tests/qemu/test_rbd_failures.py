@@ -6,7 +6,7 @@ import threading
 import time
 
 from lib.guest import Guest
-from lib.harness import Skip, check, test, wait_for
+from lib.harness import Skip, check, check_latency, test, wait_for
 from lib.model import Model, compare
 from lib.nbd import READ, WRITE, Client, NbdError
 from lib.qmp import Daemon, QmpError, has_machine
@@ -40,7 +40,7 @@ def queries_answer(daemon, usual):
     before = [min(seconds) for _, seconds in usual]
     times = answer_times(daemon)
     for (one, seconds), least in zip(times, before, strict=True):
-        check(min(seconds) < least + SOON, f"{one} takes {min(seconds):.2f} s, and {least:.2f} s with the cluster")
+        check_latency(min(seconds) < least + SOON, f"{one} takes {min(seconds):.2f} s, and {least:.2f} s with the cluster")
     best, (name, _) = max(((min(seconds), one) for one, seconds in times), key=lambda pair: pair[0])
     return name, best, len(times), max(max(seconds) for _, seconds in times)
 

@@ -13,7 +13,7 @@ from lib.nbd import Client
 from lib.qmp import Daemon, QmpError
 from lib.rbd import DATA_POOL, MIB, POOL, SPACE, Served, make, node, plain, some_bytes, spec, url
 from lib.rbd_lock import DEFAULT
-from lib.rbd_operator import BLOCK, OBJECT, PASSPHRASE, WITH_KEY, Guest, Tool, check_data, far_away, librbd, percentages
+from lib.rbd_operator import BLOCK, OBJECT, PASSPHRASE, WITH_KEY, Guest, Tool, far_away, librbd, percentages
 
 KIB = 1 << 10
 
@@ -141,7 +141,7 @@ class Disk:
             yield guest
             guest.go_on()
         client.flush()
-        check_data(not guest.errors, f"errors of the guest: {guest.errors}")
+        check(not guest.errors, f"errors of the guest: {guest.errors}")
         self.head[:length] = guest.content()
 
     def check_through(self, client):
@@ -164,7 +164,7 @@ class Disk:
         for (name, checksums), (_, data) in zip(found, expected):
             right = [zlib.crc32(data[at:at + BLOCK]) for at in range(0, len(data), BLOCK)]
             wrong = [number for number, (one, other) in enumerate(zip(checksums or (), right)) if one != other]
-            check_data(checksums == right, f"{self.name} at {name}: librbd reads {len(checksums or ())} of {len(right)} blocks, wrong: {wrong[:40]}")
+            check(checksums == right, f"{self.name} at {name}: librbd reads {len(checksums or ())} of {len(right)} blocks, wrong: {wrong[:40]}")
 
     def check_backups(self):
         """A chain of incremental backups restores each version."""
@@ -194,8 +194,8 @@ class Disk:
             said = self.rbd("object-map", "check", "--err-to-stderr=true", self.spec + (f"@{name}" if name else "")).err
             # As with librbd, a guest's zeroes behind the end of an object count as a change.
             wrong = [line for line in said.splitlines() if "object map error" in line and (name or not line.endswith("as 1, but should be 3"))]
-            check_data(not wrong, f"rbd object-map check of {self.name} at {name}: {wrong}")
-        check_data(not any(self._ask("invalid_maps")), "rbd object-map check has flagged a snapshot")
+            check(not wrong, f"rbd object-map check of {self.name} at {name}: {wrong}")
+        check(not any(self._ask("invalid_maps")), "rbd object-map check has flagged a snapshot")
 
     def finish(self):
         """Execute through our node beside a guest, commit, and check."""

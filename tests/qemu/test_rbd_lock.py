@@ -3,7 +3,7 @@
 
 import time
 
-from lib.harness import check, test, wait_for
+from lib.harness import check, check_latency, test, wait_for
 from lib.nbd import Client
 from lib.rbd import exported, node
 from lib.rbd_lock import BLOCK, ESHUTDOWN, WATCH, Scene
@@ -226,7 +226,7 @@ def ours_that_was_blocklisted_stops_and_can_be_reopened(t):
         check("blocklisted" in said and "eopen" in said, said)
         begin = time.monotonic()
         ours.daemon.command("query-named-block-nodes")
-        check(seconds(begin) < 1, "the monitor waits")
+        check_latency(seconds(begin) < 1, "the monitor waits")
         reopen(t, scene, ours)
         ours.errors, ours.writes = ours.failed(), [write for write in ours.writes if not write.error]
         ours.write().wait_writes(5, WATCH + MORE)
@@ -344,6 +344,6 @@ def monitor_hangs_while_the_lock_is_passed_on(t):
                 begin = time.monotonic()
                 party.daemon.command("query-named-block-nodes")
                 # The first query waits for the size on disk for a second at most.
-                check(seconds(begin) < 2, "the QEMU monitor waits")
+                check_latency(seconds(begin) < 2, "the QEMU monitor waits")
         finally:
             scene.ceph.cont_mon()

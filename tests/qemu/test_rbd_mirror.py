@@ -9,7 +9,7 @@ import time
 
 from lib import nbd
 from lib.harness import Failure, cases, check, test, wait_for
-from lib.model import Load, Mismatch, Model, compare
+from lib.model import Load, Model, compare
 from lib.rbd import MIB, MIRRORED_POOL, Served, c_cell, make, spec, url
 from lib.rbd_lock import DEFAULT
 from lib.rbd_operator import Tool, librbd
@@ -52,7 +52,7 @@ class Mirrored:
         check(wanted, "librbd can't read the image")
         while (found := self.ask[self.far]("versions", self.name)) != wanted:
             if time.monotonic() > end:
-                raise Mismatch(f"{what}: the copy has {found}, not {wanted}")
+                raise Failure(f"{what}: the copy has {found}, not {wanted}")
             time.sleep(0.05)
 
     def fail_over(self):
@@ -168,8 +168,8 @@ def after_a_kill_the_other_driver_replays_and_the_mirror_is_equal(t):
                 try:
                     newer += versions.check(client.read_all()) > 0
                     image.wait_equal("after the replay")
-                except (Failure, Mismatch) as error:
-                    raise Mismatch(f"QBR_SEED={SEED}, after kill {number} ({'ours' if number % 2 else 'librbd'}): {error}") from error
+                except Failure as error:
+                    raise Failure(f"QBR_SEED={SEED}, after kill {number} ({'ours' if number % 2 else 'librbd'}): {error}") from error
                 client.flush()
                 depth = versions.random.choice((1, 4, 16, 32))
                 for _ in range(versions.random.randrange(1, 200)):

@@ -14,7 +14,7 @@ from lib import nbd
 from lib.harness import check, check_equal, test
 from lib.rbd import BITS, MIB, POOL, Served, info, make, plain, some_bytes, spec
 from lib.rbd_lock import DEFAULT
-from lib.rbd_operator import BLOCK, OBJECT, check_data, far_away, librbd
+from lib.rbd_operator import BLOCK, OBJECT, far_away, librbd
 
 CRASHES = int(os.environ.get("QBR_CRASHES", "6"))
 
@@ -39,8 +39,8 @@ def incremental_backup_is_right_while_the_guest_writes_objects_for_the_first_tim
             while not writes.done():
                 backups.append(other("wrong_diffs", t.image("a"), True))
             writes.result()
-        check_data(not any(backups), f"{sum(map(bool, backups))} of {len(backups)} backups are wrong: {max(backups)}")
-        check_data(not other("wrong_diffs", t.image("a"), False), "a backup afterwards is wrong")
+        check(not any(backups), f"{sum(map(bool, backups))} of {len(backups)} backups are wrong: {max(backups)}")
+        check(not other("wrong_diffs", t.image("a"), False), "a backup afterwards is wrong")
     t.note(f"{len(backups)} backups")
 
 
@@ -62,8 +62,8 @@ def incremental_backup_is_right_after_a_crash_in_a_copyup(t):
                 time.sleep(chance.uniform(0, 8 * round_trip))
                 served.daemon.kill()
             wrong = other("wrong_diffs", t.image(name), False)
-            check_data(not wrong, f"after crash {number} these diffs are wrong: {wrong}")
-            check_data(all(other("digest", t.image(name), f"s{snapshot}") == original for snapshot in range(3)), "a snapshot has changed")
+            check(not wrong, f"after crash {number} these diffs are wrong: {wrong}")
+            check(all(other("digest", t.image(name), f"s{snapshot}") == original for snapshot in range(3)), "a snapshot has changed")
 
 
 def round_trips_of_a_first_write(t, has_fast_diff):
@@ -101,7 +101,7 @@ def snapshot_of_an_image_without_a_lock_does_not_change_after_it_was_made(t):
                 guest.write(at * OBJECT, bytes([number + 1]) * (16 << 10))
             made = other("snapshot_and_digest", t.image("a"), f"s{number}")
             guest.flush()
-            check_data(other("digest", t.image("a"), f"s{number}") == made, f"snapshot {number} has changed")
+            check(other("digest", t.image("a"), f"s{number}") == made, f"snapshot {number} has changed")
 
 
 @test(core=True)

@@ -27,6 +27,8 @@ CELLS = {
     "qemu-11.1-builtin": (None, (11, 1), "qemu-11.1-builtin"),
 }
 
+# The signals of a crash. Tests end processes with others.
+CRASH_SIGNALS = (signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV, signal.SIGSYS, signal.SIGTRAP)
 
 _children = set()
 _stopped = threading.Event()
@@ -103,6 +105,7 @@ class Cell:
         self.name, self.version, self.is_stock, self.is_c, self.prefix = name, version, is_stock, is_c, ()
         self.folder, self.driver = os.path.join(BUILD, folder), driver
         self.suite, self.servers = suite, servers or suite or host_suite()
+        self._started = []
         if is_stock and suite is None:
             # An integrated build has no C driver; the distribution's programs are the reference.
             self.suite = self.servers
@@ -176,13 +179,19 @@ class Cell:
         return ["/usr/bin/env", "-C", cwd, "LC_ALL=C", *words, *self.prefix, path if os.path.exists(path) else program, *args]
 
     def start(self, program, *args, cwd=None, variables=None, **popen):
-        return spawn(self.argv(program, args, cwd, variables), **popen)
+        child = spawn(self.argv(program, args, cwd, variables), **popen)
+        self._started.append((child, [program, *args]))
+        return child
+
+    def crashes(self):
+        """A line for each process of this cell that has crashed."""
+        return [f"{signal.Signals(-child.returncode).name}: {' '.join(map(str, argv))}"
+                for child, argv in self._started if -(child.poll() or 0) in CRASH_SIGNALS]
 
     def run(self, program, *args, cwd=None, variables=None, timeout=90, stdin=None):
-        argv = self.argv(program, args, cwd, variables)
+        child = self.start(program, *args, cwd=cwd, variables=variables, stdin=subprocess.PIPE if stdin else subprocess.DEVNULL,
+                           stdout=subprocess.PIPE, stderr=subprocess.PIPE)
         begin = time.monotonic()
-        child = spawn(argv, stdin=subprocess.PIPE if stdin else subprocess.DEVNULL,
-                      stdout=subprocess.PIPE, stderr=subprocess.PIPE)
         try:
             out, err = child.communicate(stdin.encode() if stdin else None, timeout=timeout)
         except subprocess.TimeoutExpired:

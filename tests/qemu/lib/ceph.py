@@ -9,7 +9,7 @@ import re
 import subprocess
 
 from .cell import BUILD, TOP, Tree
-from .harness import check_server
+from .harness import Environment, check_server
 
 SCRIPT = os.path.join(TOP, "scripts", "servers", "ceph.sh")
 # For the Python of the tree, which has the library.
@@ -38,11 +38,11 @@ cluster.shutdown()
 """
 
 
-def run(argv, *words, stdin=None, timeout=180, **more):
+def run(argv, *words, stdin=None, timeout=180, fault=RuntimeError, **more):
     """What a program prints, as bytes; `words` are what its error is told with."""
     source = {"stdin": subprocess.DEVNULL} if stdin is None else {"input": stdin}
     done = subprocess.run(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, timeout=timeout, check=False, start_new_session=True, **source, **more)
-    check_server(done, *words)
+    check_server(done, *words, fault=fault)
     return done.stdout
 
 
@@ -60,8 +60,8 @@ class Ceph:
         self._env = {**os.environ, "QBR_CEPH": name, "QBR_CEPH_SUITE": suite}
 
     def _call(self, *args, timeout=180):
-        """What the script prints, as bytes."""
-        return run([SCRIPT, *map(str, args)], "ceph.sh", *args, env=self._env, timeout=timeout)
+        """What the script prints, as bytes. It starts and stops daemons and creates pools, so no driver makes it fail."""
+        return run([SCRIPT, *map(str, args)], "ceph.sh", *args, env=self._env, timeout=timeout, fault=Environment)
 
     def _tool(self, program, *args, stdin=None, variables=None):
         """What a program of the tree prints, as bytes. ceph.sh would cost as much again as most of them."""

@@ -6,7 +6,7 @@ import subprocess
 import threading
 
 from .cell import TOP
-from .harness import check_server
+from .harness import Environment, check_server
 
 SCRIPT = os.path.join(TOP, "scripts", "servers", "gluster.sh")
 
@@ -24,7 +24,7 @@ class Gluster:
     def _call(self, *args, timeout=180):
         done = subprocess.run([SCRIPT, *args], env=self._env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
                               stderr=subprocess.PIPE, timeout=timeout, check=False, start_new_session=True)
-        check_server(done, "gluster.sh", *args)
+        check_server(done, "gluster.sh", *args, fault=Environment)
         return done.stdout.decode()
 
     def start(self):

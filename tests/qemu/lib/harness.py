@@ -15,6 +15,10 @@ class Failure(Exception):
     """A check did not hold."""
 
 
+class Environment(Exception):
+    """A known fault of the environment, which says nothing about our drivers. No other failure gets a second try."""
+
+
 class Skip(Exception):
     """The test can't run here, and says why."""
 
@@ -63,6 +67,14 @@ def check_equal(found, wanted):
     check(found == wanted, f"{found}, expected: {wanted}")
 
 
+def check_latency(condition, text):
+    """A check of the time that something took. An overloaded host is a fault of the environment."""
+    load, processors = os.getloadavg()[0], len(os.sched_getaffinity(0))
+    if not condition and load > processors:
+        raise Environment(f"the host is overloaded (load {load:.1f} on {processors} processors): {text}")
+    check(condition, text)
+
+
 def wait_for(condition, seconds, what):
     """Poll until condition() gives something true, and return that."""
     end = time.monotonic() + seconds
@@ -107,13 +119,13 @@ def read_only(t, volume, url):
         t.gluster.volume_set(volume, "features.read-only", "off")
 
 
-def check_server(done, *words):
-    """Look at how a script for servers ended: 77 is what it says where no server can run."""
+def check_server(done, *words, fault=RuntimeError):
+    """Raise `fault` if a server's script or tool has failed. Exit status 77 says that no server can run here."""
     error = (done.stderr or b"").decode(errors="replace")
     if done.returncode == 77:
         raise Skip(error.strip().rsplit("\n", 1)[-1].removeprefix("error: "))
     if done.returncode:
-        raise RuntimeError(f"{' '.join(map(str, words))}: {error[-1500:]}")
+        raise fault(f"{' '.join(map(str, words))}: {error[-1500:]}")
 
 
 class Context:

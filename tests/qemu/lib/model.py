@@ -6,20 +6,17 @@ import threading
 import time
 
 from . import nbd
-
-
-class Mismatch(Exception):
-    """The image and the model differ."""
+from .harness import Failure
 
 
 def compare(expected, found, what):
     if expected == found:
         return
     if len(expected) != len(found):
-        raise Mismatch(f"{what}: {len(found)} bytes instead of {len(expected)}")
+        raise Failure(f"{what}: {len(found)} bytes instead of {len(expected)}")
     first = next(i for i, (a, b) in enumerate(zip(expected, found)) if a != b)
     count = sum(a != b for a, b in zip(expected, found))
-    raise Mismatch(f"{what}: {count} bytes differ, the first one at {first}: {found[first]:#x}, not {expected[first]:#x}")
+    raise Failure(f"{what}: {count} bytes differ, the first one at {first}: {found[first]:#x}, not {expected[first]:#x}")
 
 
 class Model:
@@ -54,7 +51,7 @@ class Model:
             kind, offset, length, new, begin = pending.pop(handle)
             slowest = max(slowest, time.monotonic() - begin)
             if code:
-                raise Mismatch(f"{kind} of {length} bytes at {offset} failed with error {code}")
+                raise Failure(f"{kind} of {length} bytes at {offset} failed with error {code}")
             if kind == "read":
                 compare(bytes(self.data[offset:offset + length]), data, f"read of {length} bytes at {offset}")
             elif kind == "trim":
@@ -100,7 +97,7 @@ class Model:
             now = client.read(offset, length)
             old = self.data[offset:offset + length]
             if any(new not in (was, 0) for new, was in zip(now, old)):
-                raise Mismatch(f"after a trim of {length} bytes at {offset} there is neither old data nor zeroes")
+                raise Failure(f"after a trim of {length} bytes at {offset} there is neither old data nor zeroes")
             self.data[offset:offset + length] = now
         trimmed.clear()
 
@@ -131,10 +128,10 @@ def overlap(client, seed, rounds, size=24 << 10):
         while client.in_flight:
             handle, code, data = client.receive()
             if code:
-                raise Mismatch(f"a request failed with error {code}")
+                raise Failure(f"a request failed with error {code}")
             at = reads.get(handle, 0)
             if any(byte not in pair for byte, pair in zip(data, zip(old[at:], expected[at:]))):
-                raise Mismatch(f"a read of {len(data)} bytes at {at} gives what nobody has written")
+                raise Failure(f"a read of {len(data)} bytes at {at} gives what nobody has written")
         old = bytes(expected)
         compare(old, client.read(0, size), "after overlapping writes")
 

@@ -8,7 +8,7 @@ import socket
 import subprocess
 import time
 
-from .harness import Skip
+from .harness import Environment, Skip
 
 # The instructions HLT, and a jump back to it.
 HALT = b"\xf4\xeb\xfd"
@@ -54,7 +54,7 @@ class Daemon:
                 return
             except TimeoutError:
                 self.kill()
-                if attempt == 3:
+                if attempt == 3 or cell.version >= (8, 0):
                     raise
 
     def _settle(self):
@@ -118,6 +118,9 @@ class Daemon:
         while True:
             message = self._receive()
             if "error" in message:
+                if self.cell.version < (8, 0) and message["error"]["desc"].startswith("JSON parse error"):
+                    # About once in 10,000 commands, with any driver.
+                    raise Environment(f"the monitor of QEMU 7.2 has misread a valid command: {message['error']['desc']}")
                 raise QmpError(message["error"]["desc"])
             if "return" in message:
                 return message["return"]

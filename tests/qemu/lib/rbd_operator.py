@@ -14,8 +14,7 @@ import zlib
 
 from .ceph import quick_keys
 from .cell import TOP, Result, Tree, spawn
-from .harness import check, wait_for
-from .model import Mismatch
+from .harness import Failure, check, wait_for
 from .nbd import NbdError
 from .rbd import POOL, plain
 
@@ -25,12 +24,6 @@ LIBRBD_TIMEOUT = 300
 PASSPHRASE = "correct horse"
 # Options of Served for an image that lib/librbd_client.py has encrypted.
 WITH_KEY = {"daemon_args": ("--object", f"secret,id=k,data={PASSPHRASE}"), "encrypt": {"format": "luks", "key-secret": "k"}}
-
-
-def check_data(condition, text):
-    """A check that a second run does not excuse."""
-    if not condition:
-        raise Mismatch(text)
 
 
 @contextlib.contextmanager
@@ -126,13 +119,15 @@ class Guest:
         self._stop.set()
         if kind is None:
             self._thread.join()
+        # Wrong data counts, whatever else has gone wrong.
+        if kind is None or isinstance(self._trouble, Failure):
             self._raise_trouble()
 
     def _run(self):
         try:
             while not self._stop.wait(self.PACE):
                 self._request("read" if self.only_reads else ("write", "read", "zero", "write", "flush")[self.requests % 5])
-        except (Mismatch, OSError) as error:
+        except (Failure, OSError) as error:
             self._trouble = error
 
     def _raise_trouble(self):
@@ -147,7 +142,7 @@ class Guest:
                 self._client.flush()
             elif kind == "read":
                 data = self._client.read(offset, BLOCK)
-                check_data(data == self._blocks[number], f"the guest reads wrong data at {offset}")
+                check(data == self._blocks[number], f"the guest reads wrong data at {offset}")
             else:
                 data = self._blocks[number] if self.changes_nothing else bytes(BLOCK) if kind == "zero" else self._random.randbytes(BLOCK)
                 if any(data):
@@ -175,4 +170,4 @@ class Guest:
         def at(moment):
             return [next(checksum for since, checksum in reversed(versions) if since <= moment) for versions in self._versions]
 
-        check_data(any(at(moment) == checksums for moment in range(first, last + 2)), "the guest's disk was never as the snapshot is")
+        check(any(at(moment) == checksums for moment in range(first, last + 2)), "the guest's disk was never as the snapshot is")
