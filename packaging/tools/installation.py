@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """What `status` and `rebuild` know about this machine: its QEMU, our modules, the settings, and the last rebuild."""
 
+import collections
+import glob
 import json
 import os
 import re
@@ -15,6 +17,11 @@ SETTINGS = "/etc/default/qemu-block-rs"
 RUN = "/run/qemu-block-rs"
 LAST_REBUILD = f"{RUN}/rebuild.json"
 DRIVERS = ("gluster", "quorum", "rbd", "replication")
+# Part of a message in qbr-host.c, and so of each of our modules, wherever it was copied to.
+OUR_MARK = b"qemu-block-rs ABI"
+
+# A program or module of QEMU: the stamp of its build or None, and whether it is one of our modules.
+Binary = collections.namedtuple("Binary", "stamp is_ours")
 
 
 def read(path):
@@ -26,10 +33,25 @@ def read(path):
         return None
 
 
+def describe(data):
+    """The Binary that has these bytes."""
+    stamp = re.search(rb"qemu_stamp_([0-9a-f]{40})", data)
+    return Binary(stamp and stamp[1].decode(), OUR_MARK in data)
+
+
+def binary_at(path):
+    """The Binary in an installed file; without a stamp if the file is missing."""
+    return describe(read(path) or b"")
+
+
 def stamp_of(path):
-    """The stamp of the QEMU build that a program or module belongs to, or None."""
-    found = re.search(rb"qemu_stamp_([0-9a-f]{40})", read(path) or b"")
-    return found and found[1].decode()
+    """The stamp of the QEMU build that an installed program or module belongs to, or None."""
+    return binary_at(path).stamp
+
+
+def installed_modules():
+    """The paths of QEMU's block modules, and of ours."""
+    return [path for folder in (QEMU_MODULES, f"{OURS}/*", f"{REBUILT}/*") for path in glob.glob(f"{folder}/block-*.so*")]
 
 
 def installed_stamp():

@@ -1,9 +1,15 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""packaging/tools/status: what it says of which installation. On folders of its own, with files in the place of modules and of /proc."""
+"""packaging/tools/status: what it says of which installation. On folders of its own, with files in the place of modules and of /proc.
 
+Hostile processes are real ones, to which that /proc has a link.
+"""
+
+import contextlib
 import json
 import os
+import resource
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -12,6 +18,19 @@ TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))
 OLD, NEW = "a" * 40, "b" * 40
 QEMU, OURS = "usr/lib/x86_64-linux-gnu/qemu", "usr/lib/x86_64-linux-gnu/qemu-block-rs"
 TOOLS = "usr/lib/qemu-block-rs"
+# A process that runs the statements in its first argument, as the user nobody if it can, and waits for the end of its input.
+HOSTILE = """
+import ctypes, os, sys
+libc = ctypes.CDLL(None)
+if os.geteuid() == 0:
+    os.setuid(65534)
+    libc.prctl(4, 1)  # PR_SET_DUMPABLE
+def map_page(descriptor):
+    assert libc.mmap(None, ctypes.c_size_t(4096), 1, 2, descriptor, ctypes.c_long(0)) != -1
+exec(sys.argv[1])
+print("ready", flush=True)
+sys.stdin.read()
+"""
 
 
 class Bench:
@@ -19,7 +38,7 @@ class Bench:
 
     def __init__(self, folder):
         self.folder = os.path.realpath(folder)
-        for name in ("status", "installation.py"):
+        for name in ("status", "installation.py", "processes.py"):
             with open(os.path.join(TOP, "packaging", "tools", name), encoding="utf-8") as file:
                 text = file.read()
             for top in ("usr", "etc", "run", "proc"):
@@ -41,6 +60,12 @@ class Bench:
         with open(self.path(name), "w", encoding="utf-8") as file:
             file.write(text)
 
+    def edit(self, tool, old, new):
+        with open(self.path(f"{TOOLS}/{tool}"), encoding="utf-8") as file:
+            text = file.read()
+        assert old in text, old
+        self.write(f"{TOOLS}/{tool}", text.replace(old, new))
+
     def install_qemu(self, stamp):
         for driver in ("gluster", "rbd"):
             self.write(f"{QEMU}/block-{driver}.so.distrib", f"qemu_stamp_{stamp}")
@@ -56,13 +81,34 @@ class Bench:
         self.write(f"{TOOLS}/rebuild", "")
         self.write("run/qemu-block-rs/rebuild.json", json.dumps({"stamp": NEW, "pid": 99, **state}))
 
-    def start(self, pid, words, module):
+    def start(self, pid, words, module, shown=None):
+        """A process that has mapped the file `module`, which its maps name as `shown`."""
         self.write(f"proc/{pid}/cmdline", "\0".join(words) + "\0")
-        self.write(f"proc/{pid}/maps", f"7f00-7f10 r--p 00000000 fe:00 12      {self.path(module)}\n")
+        self.write(f"proc/{pid}/maps", f"00007f00-00007f10 r--p 00000000 fe:00 12      {self.path(shown or module)}\n")
+        os.symlink(os.path.join("/usr/bin", words[0]), self.path(f"proc/{pid}/exe"))
+        os.mkdir(self.path(f"proc/{pid}/map_files"))
+        os.link(self.path(module), self.path(f"proc/{pid}/map_files/7f00-7f10"))
+
+    @contextlib.contextmanager
+    def hostile(self, statements, *words, program="qemu-img"):
+        """Within it a process with this name has run these statements, in a directory of its own."""
+        os.mkdir(self.path("home"))
+        os.chmod(self.path("home"), 0o777)
+        binary = shutil.copy("/usr/bin/python3", self.path(program))
+        with subprocess.Popen(["/usr/bin/python3", "-c", HOSTILE, statements, *words], executable=binary, cwd=self.path("home"),
+                              stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+            assert process.stdout.readline() == b"ready\n", "the hostile process has failed"
+            os.symlink(f"/proc/{process.pid}", self.path(f"proc/{process.pid}"))
+            yield
 
     def run(self, *words):
-        return subprocess.run([sys.executable, "-B", self.path(f"{TOOLS}/status"), *words], capture_output=True, text=True, check=False,
-                              env={"PATH": self.path("bin")})
+        """With 256 MiB of address space."""
+        try:
+            return subprocess.run([sys.executable, "-B", self.path(f"{TOOLS}/status"), *words], capture_output=True, text=True, check=False,
+                                  env={"PATH": self.path("bin")}, timeout=60,
+                                  preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_AS, (256 << 20, 256 << 20)))
+        except subprocess.TimeoutExpired as error:
+            raise AssertionError("status hangs") from error
 
     def status(self, exit_status):
         """The JSON. The text has the same state, and both have this exit status."""
@@ -120,7 +166,8 @@ def module_of_another_build_is_critical(bench):
 
 
 def running_machine_is_listed_with_its_name_and_driver(bench):
-    bench.start(7, ["/usr/bin/qemu-system-x86_64", "-name", "guest=web,debug-threads=on"], f"{OURS}/rebuilt/{NEW}/block-rbd.so (deleted)")
+    bench.start(7, ["/usr/bin/qemu-system-x86_64", "-name", "guest=web,debug-threads=on"], f"{OURS}/{OLD}/block-rbd.so",
+                shown=f"{OURS}/rebuilt/{NEW}/block-rbd.so (deleted)")
     bench.start(8, ["less"], f"{QEMU}/block-rbd.so.distrib")
     (entry,) = bench.status(0)["running"]
     assert (entry["pid"], entry["name"], entry["drivers"]["rbd"]["provider"]) == (7, "web", "qemu-block-rs"), entry
@@ -135,13 +182,95 @@ def unknown_option_is_the_state_unknown(bench):
     assert bench.run("--yaml").returncode == 3
 
 
+def rbd_of_the_process_is_unknown(bench):
+    (entry,) = bench.status(3)["running"]
+    assert entry["drivers"]["rbd"]["provider"] == "unknown", entry
+
+
+def huge_mapped_file_is_not_read(bench):
+    with bench.hostile("file = os.memfd_create('x/block-rbd.so'); os.fchmod(file, 0o644); os.ftruncate(file, 1 << 30); map_page(file)"):
+        rbd_of_the_process_is_unknown(bench)
+
+
+def fifo_in_the_place_of_a_mapped_file_is_not_opened(bench):
+    with bench.hostile("map_page(os.open('block-rbd.so', os.O_CREAT)); os.remove('block-rbd.so'); os.mkfifo('block-rbd.so')"):
+        (entry,) = json.loads(bench.run("--json").stdout)["running"]
+        assert entry["drivers"]["rbd"]["provider"] != "qemu-block-rs", entry
+
+
+def link_in_the_place_of_a_mapped_file_is_not_followed(bench):
+    ours = bench.path(f"{OURS}/{OLD}/block-rbd.so")
+    with bench.hostile(f"map_page(os.open('block-rbd.so', os.O_CREAT)); os.remove('block-rbd.so'); os.symlink({ours!r}, 'block-rbd.so')"):
+        (entry,) = json.loads(bench.run("--json").stdout)["running"]
+        assert entry["drivers"]["rbd"]["provider"] != "qemu-block-rs", entry
+
+
+def mapped_device_is_not_opened(bench):
+    bench.start(7, ["kvm"], f"{OURS}/{OLD}/block-rbd.so")
+    os.remove(bench.path("proc/7/map_files/7f00-7f10"))
+    os.symlink("/dev/zero", bench.path("proc/7/map_files/7f00-7f10"))
+    rbd_of_the_process_is_unknown(bench)
+
+
+def module_that_other_users_can_write_is_not_believed(bench):
+    with bench.hostile("file = os.open('block-rbd.so', os.O_CREAT | os.O_RDWR); os.write(file, b'qemu-block-rs ABI'); map_page(file); "
+                       "os.fchmod(file, 0o644 if os.geteuid() == 65534 else 0o666)"):
+        rbd_of_the_process_is_unknown(bench)
+
+
+def names_are_escaped_and_short(bench):
+    with bench.hostile("", "-name", "\x1b[2J\nOK: \u202e" + "x" * 100000, program="qemu-system-\x1b[1m"):
+        said = bench.run().stdout
+    assert "qemu-system-\\x1b[1m (\\x1b[2J\\nOK: \\u202exxx" in said and said.replace("\n", "").isprintable() and len(said) < 2000, said[:2000]
+
+
+def endless_files_of_a_process_are_read_with_a_limit(bench):
+    bench.start(7, ["kvm"], f"{OURS}/{OLD}/block-rbd.so")
+    for name in ("cmdline", "maps"):
+        os.remove(bench.path(f"proc/7/{name}"))
+        os.symlink("/dev/zero", bench.path(f"proc/7/{name}"))
+    (entry,) = bench.status(3)["running"]
+    assert (entry["program"], entry["drivers"]) == ("kvm", None), entry
+
+
+def start_blocking(bench, pid):
+    """A process whose command line can't be read, as when it is in a page that never arrives."""
+    bench.start(pid, ["kvm"], f"{OURS}/{OLD}/block-rbd.so")
+    os.remove(bench.path(f"proc/{pid}/cmdline"))
+    os.mkfifo(bench.path(f"proc/{pid}/cmdline"))
+
+
+def process_that_blocks_a_read_hides_no_other(bench):
+    start_blocking(bench, 7)
+    bench.start(8, ["kvm"], f"{QEMU}/block-rbd.so.distrib")
+    found = json.loads(bench.run("--json").stdout)
+    assert [(entry["pid"], entry["state"]) for entry in found["running"]] == [(7, "unknown"), (8, "warning")], found
+
+
+def many_processes_that_block_share_one_deadline(bench):
+    bench.edit("processes.py", "DEADLINE = 5, 25", "DEADLINE = 0.1, 0.3")
+    for pid in range(1, 20):
+        start_blocking(bench, pid)
+    assert "not all processes" in bench.status(3)["problems"][0]["reason"]
+
+
+def exception_is_the_state_unknown(bench):
+    os.rmdir(bench.path("proc"))
+    assert "FileNotFoundError" in bench.status(3)["problems"][0]["reason"]
+
+
 TESTS = [selected_modules_are_ok, driver_that_is_not_wanted_is_ok, gluster_is_on_request_where_qemu_has_none,
          build_without_modules_is_a_warning, failed_rebuild_gives_its_reason, killed_rebuild_is_told_from_a_running_one,
          module_of_another_build_is_critical, running_machine_is_listed_with_its_name_and_driver,
-         running_machine_with_the_driver_of_qemu_is_a_warning, unknown_option_is_the_state_unknown]
+         running_machine_with_the_driver_of_qemu_is_a_warning, unknown_option_is_the_state_unknown,
+         huge_mapped_file_is_not_read, fifo_in_the_place_of_a_mapped_file_is_not_opened, link_in_the_place_of_a_mapped_file_is_not_followed,
+         mapped_device_is_not_opened, module_that_other_users_can_write_is_not_believed, names_are_escaped_and_short,
+         endless_files_of_a_process_are_read_with_a_limit, process_that_blocks_a_read_hides_no_other,
+         many_processes_that_block_share_one_deadline, exception_is_the_state_unknown]
 
 
 def main():
+    os.umask(0o022)
     failed = 0
     for test in TESTS:
         name = f"status: {test.__name__.replace('_', ' ')}"

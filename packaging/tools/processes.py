@@ -1,0 +1,135 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""The running QEMU processes, and the modules that they have loaded.
+
+Root runs this, and any user can start a process that is named like QEMU. So no path that a process supplies is opened, every read
+has a limit, and a child process does the reading: a process can block a read of its files in /proc for as long as it likes.
+"""
+
+import collections
+import multiprocessing
+import os
+import re
+import signal
+import stat
+import time
+
+import installation as machine
+
+PROC = "/proc"
+PROGRAMS = re.compile(r"qemu-(system-.*|img|io|nbd|storage-da(emon)?|kvm)|kvm")
+MAPPED_MODULE = re.compile(rf"0*(\w+)-0*(\w+)(?: \S+){{4}} +(/.*/block-({'|'.join(machine.DRIVERS)})\.so[^ /]*)( \(deleted\))?")
+# Bytes.
+MAX_COMMAND_LINE, MAX_MAPS, MAX_BINARY = 1 << 20, 16 << 20, 64 << 20
+# Characters of a name or path that are reported.
+MAX_TEXT = 256
+# Seconds for one process, and for all.
+PROCESS_DEADLINE, DEADLINE = 5, 25
+
+# `modules`: driver -> LoadedModule, or None if the process can't be inspected. `program` is None too if not even that is known.
+Process = collections.namedtuple("Process", "pid program name modules")
+# `binary` is None if the file is not trusted, or can't be read.
+LoadedModule = collections.namedtuple("LoadedModule", "path binary")
+
+
+def read_text(pid, name, limit):
+    """The first `limit` characters of a file of a process. Raises OSError."""
+    with open(f"{PROC}/{pid}/{name}", encoding="utf-8", errors="replace", newline="") as file:
+        return file.read(limit)
+
+
+def trusted_binary(link):
+    """The Binary behind a link of /proc, or None unless it is a regular file that only root or the caller can write. Raises OSError."""
+    # O_PATH opens no device and no FIFO, and the process can't exchange the file after the check.
+    handle = os.open(link, os.O_PATH)
+    try:
+        found = os.fstat(handle)
+        if not stat.S_ISREG(found.st_mode) or found.st_uid not in (0, os.geteuid()) or found.st_mode & 0o022 or found.st_size > MAX_BINARY:
+            return None
+        with open(f"/proc/self/fd/{handle}", "rb") as file:
+            return machine.describe(file.read(found.st_size))
+    finally:
+        os.close(handle)
+
+
+def mapped_binary(pid, addresses, path, is_deleted):
+    try:
+        return trusted_binary(f"{PROC}/{pid}/map_files/{addresses}")
+    except PermissionError:
+        # Only root may follow that link. Other users can still recognise the installed modules.
+        return machine.binary_at(path) if not is_deleted and path in machine.installed_modules() else None
+
+
+def loaded_modules(pid):
+    """Driver -> LoadedModule; None if the process has too many mappings. Raises OSError."""
+    maps = read_text(pid, "maps", MAX_MAPS)
+    if len(maps) == MAX_MAPS:
+        return None
+    modules = {}
+    for line in maps.split("\n"):
+        if (found := MAPPED_MODULE.fullmatch(line)) and found[4] not in modules:
+            begin, end, path, driver, deleted = found.groups()
+            modules[driver] = LoadedModule(path[:MAX_TEXT], mapped_binary(pid, f"{begin}-{end}", path, bool(deleted)))
+    return modules
+
+
+def program_of(pid):
+    """Raises OSError."""
+    try:
+        return os.path.basename(os.readlink(f"{PROC}/{pid}/exe").removesuffix(" (deleted)"))
+    except PermissionError:
+        # The kernel keeps the first 15 characters.
+        return read_text(pid, "comm", MAX_TEXT).removesuffix("\n")
+
+
+def inspect(pid):
+    """The Process of a running QEMU; None for another program, or one that has ended."""
+    try:
+        program = program_of(pid)
+        if not PROGRAMS.fullmatch(program):
+            return None
+        words = read_text(pid, "cmdline", MAX_COMMAND_LINE).split("\0")
+    except OSError:
+        return None
+    names = [value.split(",")[0].removeprefix("guest=") for word, value in zip(words, words[1:]) if word in ("-name", "--name")]
+    process = Process(pid, program[:MAX_TEXT], names[-1][:MAX_TEXT] if names else None, None)
+    try:
+        return process._replace(modules=loaded_modules(pid))
+    except OSError:
+        return process if os.path.exists(f"{PROC}/{pid}") else None
+
+
+def start_inspector(pids):
+    """Fork a child that sends the result of inspect() for each of the processes. Its process id, and the connection."""
+    results, sender = multiprocessing.Pipe(duplex=False)
+    child = os.fork()
+    if child == 0:
+        try:
+            # A child that can't even be killed must not keep the caller's pipes open.
+            os.closerange(0, sender.fileno())
+            os.closerange(sender.fileno() + 1, os.sysconf("SC_OPEN_MAX"))
+            for pid in pids:
+                sender.send(inspect(pid))
+        finally:
+            os._exit(0)
+    sender.close()
+    return child, results
+
+
+def running():
+    """The list of QEMU processes, and whether the time was enough to look at every process of the host."""
+    pending = collections.deque(sorted(int(name) for name in os.listdir(PROC) if name.isdigit()))
+    found, end = [], time.monotonic() + DEADLINE
+    while pending and time.monotonic() < end:
+        child, results = start_inspector(pending)
+        try:
+            while pending and time.monotonic() < end:
+                if not results.poll(PROCESS_DEADLINE):
+                    raise TimeoutError
+                found.append(results.recv())
+                pending.popleft()
+        except (EOFError, TimeoutError):
+            found.append(Process(pending.popleft(), None, None, None))
+        finally:
+            os.kill(child, signal.SIGKILL)
+            results.close()
+    return [process for process in found if process], not pending
