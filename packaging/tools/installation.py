@@ -14,6 +14,7 @@ QEMU_MODULES = "/usr/lib/x86_64-linux-gnu/qemu"
 OURS = "/usr/lib/x86_64-linux-gnu/qemu-block-rs"
 REBUILT = f"{OURS}/rebuilt"
 SETTINGS = "/etc/default/qemu-block-rs"
+SETTING_NAMES = ("DRIVERS", "SCRATCH_IMAGES", "MIRROR", "SECURITY_MIRROR")
 RUN = "/run/qemu-block-rs"
 LAST_REBUILD = f"{RUN}/rebuild.json"
 DRIVERS = ("gluster", "quorum", "rbd", "replication")
@@ -22,6 +23,10 @@ OUR_MARK = b"qemu-block-rs ABI"
 
 # A program or module of QEMU: the stamp of its build or None, and whether it is one of our modules.
 Binary = collections.namedtuple("Binary", "stamp is_ours")
+
+
+class WrongSetting(Exception):
+    """The settings are refused. The text names the file, the line and the reason."""
 
 
 def read(path):
@@ -71,12 +76,12 @@ def module_for(stamp, driver):
     return next((path for path in paths if os.path.exists(path)), None)
 
 
-def setting(name, without_file=""):
-    """The words of the lines NAME="..." in the settings, as `select` reads them."""
-    text = read(SETTINGS)
-    if text is None:
-        return without_file.split()
-    return " ".join(re.findall(rf'^{name}="(.*)"$', text.decode(errors="replace"), re.MULTILINE)).split()
+def setting(name):
+    """The value of a setting. Raises WrongSetting."""
+    done = subprocess.run([f"{TOOLS}/setting", name], capture_output=True, text=True, errors="replace", check=False)
+    if done.returncode:
+        raise WrongSetting(done.stderr.strip())
+    return done.stdout.strip()
 
 
 def last_rebuild():

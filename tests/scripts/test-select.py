@@ -8,7 +8,6 @@ import sys
 import tempfile
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-SCRIPT = os.path.join(TOP, "packaging", "tools", "select")
 OLD, NEW = "a" * 40, "b" * 40
 DISTRIBUTION = "block-rbd.so.distrib"
 
@@ -25,14 +24,17 @@ class Bench:
         os.symlink(DISTRIBUTION, os.path.join(self.modules, "block-rbd.so"))
         os.makedirs(os.path.join(self.ours, OLD))
         self.write(os.path.join(self.ours, OLD, "block-rbd.so"), "ours")
-        with open(SCRIPT, encoding="utf-8") as file:
-            text = file.read()
-        for path, here in (("/usr/lib/x86_64-linux-gnu/qemu-block-rs", self.ours), ("/usr/lib/x86_64-linux-gnu/qemu", self.modules),
-                           ("/etc/default/qemu-block-rs", self.settings), ("/run/qemu-block-rs", os.path.join(folder, "run"))):
-            assert path in text, path
-            text = text.replace(path, here)
+        for name in ("select", "setting"):
+            with open(os.path.join(TOP, "packaging", "tools", name), encoding="utf-8") as file:
+                text = file.read()
+            for path, here in (("/usr/lib/x86_64-linux-gnu/qemu-block-rs", self.ours), ("/usr/lib/x86_64-linux-gnu/qemu", self.modules),
+                               ("/etc/default/qemu-block-rs", self.settings), ("/run/qemu-block-rs", os.path.join(folder, "run")),
+                               ("/usr/lib/qemu-block-rs", folder)):
+                text = text.replace(path, here)
+            assert "=/usr" not in text and "=/etc" not in text and "=/run" not in text, f"{name} has another path"
+            self.write(os.path.join(folder, name), text)
+            os.chmod(os.path.join(folder, name), 0o755)
         self.script = os.path.join(folder, "select")
-        self.write(self.script, text)
 
     @staticmethod
     def write(path, text):
@@ -42,11 +44,11 @@ class Bench:
     def install_qemu(self, stamp):
         self.write(os.path.join(self.modules, DISTRIBUTION), f"\0qemu_stamp_{stamp}\0more\0")
 
-    def select(self, *args, packages=""):
+    def select(self, *args, packages="", status=0):
         """Run it; returns what it says."""
         run = subprocess.run(["sh", self.script, *args], input=packages, text=True, stdout=subprocess.PIPE,
                              stderr=subprocess.STDOUT, check=False)
-        assert run.returncode == 0, run.stdout
+        assert run.returncode == status, run.stdout
         return run.stdout
 
     def chosen(self):
@@ -101,6 +103,37 @@ def own_module_of_qemu_is_chosen_for_a_driver_that_is_not_wanted(bench):
     assert bench.chosen() == DISTRIBUTION
 
 
+def settings_have_the_spellings_of_the_shell(bench):
+    for text in ("DRIVERS=rbd", "DRIVERS='rbd'", 'DRIVERS="rbd" # only Ceph', "DRIVERS=rbd\t# it's \"Ceph\"", ' export DRIVERS="gluster\trbd" ',
+                 'DRIVERS="rbd"\r\n\r\n', "DRIVERS=\nDRIVERS=rbd", '#DRIVERS="gluster"\nSCRATCH_IMAGES="rbd:a/b:mon_host=c\\:1"\n', ""):
+        bench.select("--distribution")
+        bench.write(bench.settings, text)
+        assert bench.select() == "" and bench.chosen() != DISTRIBUTION, text
+    for text in ("DRIVERS=", "DRIVERS='' # rbd", "DRIVERS=rbd\nDRIVERS=gluster"):
+        bench.write(bench.settings, text)
+        assert bench.select() == "" and bench.chosen() == DISTRIBUTION, text
+
+
+def wrong_settings_are_refused_and_change_nothing(bench):
+    for first in ("", "--distribution"):
+        bench.write(bench.settings, "")
+        bench.select(first)
+        before = bench.chosen()
+        for text, words in (('DRIVERS="rbd ceph"', 'not "ceph"'), ("DRIVERS=gluster,rbd", 'not "gluster,rbd"'), ("DRIVERS=gluster rbd", "quotes"),
+                            ('DRIVERS="rbd', "quotes"), ("DRIVER=rbd", "no setting DRIVER"), ("DRIVERS = rbd", "expected NAME=")):
+            bench.write(bench.settings, f"# Comment\n{text}\n")
+            said = bench.select(status=1)
+            assert f"{bench.settings}, line 2: " in said and words in said and bench.chosen() == before, f"{text}: {said}"
+
+
+def module_of_another_build_is_deselected_despite_wrong_settings(bench):
+    bench.select()
+    bench.write(bench.settings, "DRIVERS=ceph\n")
+    bench.install_qemu(NEW)
+    bench.select(status=1)
+    assert bench.chosen() == DISTRIBUTION
+
+
 def file_that_is_no_link_stays(bench):
     path = os.path.join(bench.modules, "block-rbd.so")
     os.remove(path)
@@ -112,7 +145,8 @@ def file_that_is_no_link_stays(bench):
 TESTS = [our_module_of_the_same_build_is_chosen, own_module_of_qemu_is_chosen_for_another_build,
          rebuilt_module_is_chosen_for_another_build, module_that_qemu_has_dropped_is_deselected_silently,
          lock_that_cannot_be_made_stops_nothing, own_module_of_qemu_is_chosen_before_qemu_is_replaced,
-         own_module_of_qemu_is_chosen_for_a_driver_that_is_not_wanted,
+         own_module_of_qemu_is_chosen_for_a_driver_that_is_not_wanted, settings_have_the_spellings_of_the_shell,
+         wrong_settings_are_refused_and_change_nothing, module_of_another_build_is_deselected_despite_wrong_settings,
          file_that_is_no_link_stays]
 
 

@@ -38,12 +38,13 @@ class Bench:
 
     def __init__(self, folder):
         self.folder = os.path.realpath(folder)
-        for name in ("status", "installation.py", "processes.py"):
+        for name in ("status", "installation.py", "processes.py", "setting"):
             with open(os.path.join(TOP, "packaging", "tools", name), encoding="utf-8") as file:
                 text = file.read()
             for top in ("usr", "etc", "run", "proc"):
                 text = text.replace(f'= "/{top}', f'= "{self.folder}/{top}')
-            self.write(f"{TOOLS}/{name}", text)
+            self.write(f"{TOOLS}/{name}", text.replace("file=/etc", f"file={self.folder}/etc"))
+            os.chmod(self.path(f"{TOOLS}/{name}"), 0o755)
         self.write("bin/dpkg-query", "#!/bin/sh\nprintf 1.0\n")
         os.chmod(self.path("bin/dpkg-query"), 0o755)
         os.mkdir(self.path("proc"))
@@ -105,7 +106,7 @@ class Bench:
         """With 256 MiB of address space."""
         try:
             return subprocess.run([sys.executable, "-B", self.path(f"{TOOLS}/status"), *words], capture_output=True, text=True, check=False,
-                                  env={"PATH": self.path("bin")}, timeout=60,
+                                  env={"PATH": f"{self.path('bin')}:/usr/bin"}, timeout=60,
                                   preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_AS, (256 << 20, 256 << 20)))
         except subprocess.TimeoutExpired as error:
             raise AssertionError("status hangs") from error
@@ -133,6 +134,13 @@ def driver_that_is_not_wanted_is_ok(bench):
     bench.select()
     bench.start(7, ["qemu-nbd"], f"{QEMU}/block-rbd.so.distrib")
     assert "DRIVERS" in bench.status(0)["drivers"]["rbd"]["reason"]
+
+
+def wrong_setting_is_a_warning(bench):
+    for line, words in (("DRIVERS=ceph", 'not "ceph"'), ("SCRATCH_IMAGES=rbd:a/b:key=SECRET", "has a key"), ("MIRROR=http://a:SECRET@b", "password")):
+        bench.write("etc/default/qemu-block-rs", f"\n{line}\n")
+        (problem,) = bench.status(1)["problems"]
+        assert "qemu-block-rs, line 2: " in problem["reason"] and words in problem["reason"] and "SECRET" not in problem["reason"], problem
 
 
 def gluster_is_on_request_where_qemu_has_none(bench):
@@ -259,7 +267,7 @@ def exception_is_the_state_unknown(bench):
     assert "FileNotFoundError" in bench.status(3)["problems"][0]["reason"]
 
 
-TESTS = [selected_modules_are_ok, driver_that_is_not_wanted_is_ok, gluster_is_on_request_where_qemu_has_none,
+TESTS = [selected_modules_are_ok, driver_that_is_not_wanted_is_ok, wrong_setting_is_a_warning, gluster_is_on_request_where_qemu_has_none,
          build_without_modules_is_a_warning, failed_rebuild_gives_its_reason, killed_rebuild_is_told_from_a_running_one,
          module_of_another_build_is_critical, running_machine_is_listed_with_its_name_and_driver,
          running_machine_with_the_driver_of_qemu_is_a_warning, unknown_option_is_the_state_unknown,
