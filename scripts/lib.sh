@@ -9,6 +9,8 @@
 #   need_build "$@"                        the same, but only where files in the build folder are root's: for all that just builds
 #   need_mounts                            end with a clear message where file systems can't be mounted
 #   need_packages PACKAGE...               install the packages that are missing, and only those; nothing with QBR_NO_INSTALL=1
+#   debian_mirror main|security [REGEX]    print the URL of Debian's archive: QBR_MIRROR or QBR_SECURITY_MIRROR, else apt's; or nothing
+#   apt_transport_settings                 print the part of apt's configuration that says how to reach a mirror
 #   need_rust                              cargo and rustc 1.85 or newer, the distribution's own where there are none
 #   dev_cargo ARG...                       cargo for the dev profile, with the one target folder and settings that all tests share
 #   host_suite                             print the private tree that is nearest to this machine: bookworm or trixie
@@ -165,6 +167,22 @@ need_packages() {
     for package in "${missing[@]}"; do
         package_installed "$package" || die "apt-get says it is done, but $package is not installed (see $QBR_LOG/apt.log)"
     done
+}
+
+# Other vendors name their suites like Debian's, so the origin decides. $2: what a URL from apt has to match.
+debian_mirror() {
+    local label=Debian named=${QBR_MIRROR:-}
+    [[ $1 == main ]] || label=Debian-Security named=${QBR_SECURITY_MIRROR:-}
+    if [[ -n $named ]]; then echo "$named"; return; fi
+    # shellcheck disable=SC2016
+    { apt-get indextargets --format '$(ORIGIN)|$(LABEL)|$(CODENAME)|$(REPO_URI)' 2> /dev/null || true; } |
+        awk -F '|' -v label="$label" -v url="${2:-.}" '
+            $1 == "Debian" && $2 == label && $3 ~ /^(bookworm|trixie|forky|sid)(-security)?$/ && $4 ~ url && $4 !~ /^cdrom:/ && !found++ { print $4 }'
+}
+
+# Proxy, certificates, credentials and date checks. No hook, and nothing that weakens the check of signatures.
+apt_transport_settings() {
+    apt-config dump | grep -Ei '^(Acquire::(https?|ftp|tor|Check-Valid-Until|Check-Date|ForceIPv[46])(::[^ ]*)?|Dir::Etc::netrc(parts)?) "' || true
 }
 
 # What scripts/build/archive.sh needs, besides Rust.

@@ -7,10 +7,11 @@
 #   scripts/build/qemu-source.sh FOLDER           any QEMU source tree: checked, and printed as it is
 #
 # Variables: QBR_BUILD (state folder), QBR_SRC (where sources go, default $QBR_BUILD/src),
-# QBR_REFRESH=1 (look for a newer revision of a source that is already here).
+# QBR_REFRESH=1 (look for a newer revision of a source that is already here), QBR_MIRROR and QBR_SECURITY_MIRROR (default: apt's),
+# QBR_DOWNLOADS (a directory in which downloaded files stay, so that another attempt needn't fetch them).
 #
-# apt's own sources are neither used nor changed: a private sources file with deb-src lines only, with
-# its own lists and cache, stands in their place. Mirror, proxy, credentials and certificates are the machine's.
+# apt's own sources are neither used nor changed: a private configuration with deb-src lines only, with its own lists and cache,
+# stands in their place. Of the host's configuration it has only proxy, credentials, certificates and date checks.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -24,28 +25,17 @@ MARK=.debian-source-version
 declare -A SUITE_OF=([7.2]=bookworm [10.0]=trixie [10.2]=sid [11.1]=trixie-backports)
 # The suites whose lists are read. Each list has about 10 MB.
 suites=()
+# Set if not all of those lists could be read.
+lists_are_incomplete=''
 
 usage() { sed -n '4,6s/^# *//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
 
-# The address from which apt on this machine reads its own release; $1: main or security.
-mirror_of() {
-    local uri release
-    while read -r uri release; do
-        case $1:$release in
-        security:*-security) ;;
-        main:bookworm | main:trixie | main:sid | main:*stable | main:testing) ;;
-        *) continue ;;
-        esac
-        echo "$uri"
-        return
-    done < <(apt-get indextargets --format '$(REPO_URI) $(RELEASE)' 2> /dev/null)
-}
-
 write_sources() {
     local main security suite
-    main=$(mirror_of main)
-    [[ -n $main ]] || die "no Debian mirror is configured in apt here, so QEMU's source cannot be fetched (see 'apt-get indextargets')"
-    security=$(mirror_of security)
+    main=$(debian_mirror main)
+    [[ -n $main ]] || die "apt has no source of the origin Debian, so QEMU's source cannot be fetched; run 'apt-get update', or name a mirror" \
+        "(QBR_MIRROR; for qemu-block-rs-auto, MIRROR in /etc/default/qemu-block-rs)"
+    security=$(debian_mirror security)
     for suite in "${suites[@]}"; do
         echo "deb-src [signed-by=$KEYRING] $main $suite main"
         [[ $suite == bookworm || $suite == trixie ]] || continue
@@ -54,15 +44,34 @@ write_sources() {
     done
 }
 
-# apt-get with the private configuration; apt keeps its state files in APT_DIR only.
-private_apt() {
-    "$@" -o Dir::Etc::sourcelist="$APT_DIR/sources.list" -o Dir::Etc::sourceparts=/dev/null \
-        -o Dir::Etc::preferences=/dev/null -o Dir::Etc::preferencesparts=/dev/null \
-        -o Dir::State::lists="$APT_DIR/lists" -o Dir::Cache="$APT_DIR/cache" \
-        -o Dir::Cache::archives="$APT_DIR/cache/archives" \
-        -o APT::Sandbox::User=root -o APT::Get::List-Cleanup=0 -o Acquire::Retries=3 \
-        -o Acquire::Languages=none -o APT::Architectures::= \
-        -o APT::Update::Post-Invoke::= -o APT::Update::Post-Invoke-Success::=
+# apt keeps its state files in APT_DIR only. An option can't take back a hook of the host, so the host's files are not read at all.
+write_configuration() {
+    apt_transport_settings
+    cat << END
+Dir::Etc::main "/dev/null";
+Dir::Etc::parts "/dev/null";
+Dir::Etc::sourcelist "$APT_DIR/sources.list";
+Dir::Etc::sourceparts "/dev/null";
+Dir::Etc::preferences "/dev/null";
+Dir::Etc::preferencesparts "/dev/null";
+Dir::State::lists "$APT_DIR/lists";
+Dir::Cache "$APT_DIR/cache";
+APT::Sandbox::User "root";
+APT::Get::List-Cleanup "0";
+Acquire::Retries "3";
+Acquire::Languages "none";
+END
+}
+
+private_apt() { APT_CONFIG=$APT_DIR/apt.conf "$@"; }
+
+# The mirror for a message, without a password.
+shown_mirror() { debian_mirror main | sed 's|//.*@|//|'; }
+
+# fail_with_log NAME TEXT
+fail_with_log() {
+    tail -n 20 "$QBR_LOG/$1.log" | sed 's/^/    | /' >&2
+    cannot "$2; see $QBR_LOG/$1.log"
 }
 
 # The lists may be half a day old, unless they have to be read anew: refresh_lists now.
@@ -76,15 +85,15 @@ refresh_lists() {
     mkdir -p "$APT_DIR/lists/partial" "$APT_DIR/cache/archives/partial"
     printf '%s\n' "$want" > "$APT_DIR/sources.list"
     step "reading Debian's source package lists (private copy)"
-    # A mirror may well lack a suite, or have an expired one, that isn't needed now.
-    if ! private_apt apt-get -q update --error-on=any > "$QBR_LOG/apt-sources.log" 2>&1 < /dev/null; then
-        [[ -n $(known_versions) ]] || {
-            tail -n 20 "$QBR_LOG/apt-sources.log" | sed 's/^/    | /' >&2
-            cannot "Debian's source package lists could not be read (${suites[*]})"
-        }
-        say "not all of them could be read ($QBR_LOG/apt-sources.log); going on with the others"
+    rm -f "$APT_DIR/updated"
+    if private_apt apt-get -q update --error-on=any > "$QBR_LOG/apt-sources.log" 2>&1 < /dev/null; then
+        touch "$APT_DIR/updated"
+        return
     fi
-    touch "$APT_DIR/updated"
+    # A mirror may well lack a suite, or have an expired one, that isn't needed now.
+    lists_are_incomplete=1
+    [[ -n $(known_versions) ]] || fail_with_log apt-sources "Debian's source package lists could not be read from $(shown_mirror) (${suites[*]})"
+    say "not all of them could be read ($QBR_LOG/apt-sources.log); going on with the others"
 }
 
 # Every source version of qemu that can be had, one per line.
@@ -105,13 +114,16 @@ newest() {
 
 # Unpack source version $1 (with epoch) as folder $2; fails when the archive lists it but does not have it.
 fetch() {
-    local version=$1 folder=$2 tmp log=$QBR_LOG/qemu-source.log
+    local version=$1 folder=$2 tmp files log=$QBR_LOG/qemu-source.log
     tmp=$(mktemp -d "$SRC/.tmp.XXXXXX")
     at_exit "rm -rf '$tmp'"
     step "fetching QEMU source $version"
-    (cd "$tmp" && private_apt apt-get -q source --download-only --only-source "qemu=$version") > "$log" 2>&1 < /dev/null || return 1
+    files=$(realpath -m "${QBR_DOWNLOADS:-$tmp}/${version#*:}")
+    mkdir -p "$files" || die "$files could not be made"
+    # apt keeps a file that is there only if it has the checksum in the lists.
+    (cd "$files" && private_apt apt-get -q source --download-only --only-source "qemu=$version") > "$log" 2>&1 < /dev/null || return 1
     step "unpacking it with Debian's patches"
-    (cd "$tmp" && run_logged qemu-unpack dpkg-source --no-check -x ./*.dsc tree) ||
+    (cd "$tmp" && run_logged qemu-unpack dpkg-source --no-check -x "$files"/*.dsc tree) ||
         die "the source of QEMU $version could not be unpacked"
     # The sources of firmware are two thirds of the tree, and no build here reads them.
     rm -rf "$tmp/tree/roms"
@@ -131,6 +143,8 @@ prepare() {
     mkdir -p "$SRC" "$APT_DIR" "$QBR_LOG"
     exec 9> "$SRC/.lock"
     flock 9
+    # A proxy may have a password.
+    (umask 077 && write_configuration > "$APT_DIR/apt.conf")
 }
 
 by_number() {
@@ -143,10 +157,8 @@ by_number() {
     version=$(newest "$number")
     [[ -n $version ]] ||
         cannot "no suite of Debian that could be read has a source package of QEMU $number; there are: $(known_versions | tr '\n' ' ')"
-    [[ $version == "$have" ]] || fetch "$version" "$folder" || {
-        tail -n 5 "$QBR_LOG/qemu-source.log" | sed 's/^/    | /' >&2
-        cannot "the source of QEMU $version could not be downloaded"
-    }
+    [[ $version == "$have" ]] || fetch "$version" "$folder" ||
+        fail_with_log qemu-source "the source of QEMU $version could not be downloaded from $(shown_mirror)"
     case $number:$version in
     10.2:*10.2.2+*) ;;
     10.2:*) say "note: QEMU $version was found; this project is tested with 10.2.2" ;;
@@ -155,7 +167,7 @@ by_number() {
 }
 
 installed() {
-    local binary source wanted folder f versions newer advice
+    local binary source wanted folder f versions newer advice own_lists_are_incomplete listed=''
     binary=$(dpkg-query -W -f '${Version}' qemu-utils 2> /dev/null || true)
     [[ -n $binary ]] ||
         die "no distribution QEMU is installed here (package qemu-utils): apt-get install qemu-utils"
@@ -171,6 +183,7 @@ installed() {
     suites=("$(host_suite)")
     [[ $source != *~bpo* ]] || suites=("${suites[0]}-backports")
     refresh_lists
+    own_lists_are_incomplete=$lists_are_incomplete
     # What was installed today may be newer than the lists, or come from another suite.
     if ! grep -qxF "$source" <<< "$(known_versions)"; then
         mapfile -t suites < <(printf '%s\n' "${suites[@]}" "${SUITE_OF[@]}" | sort -u)
@@ -181,13 +194,14 @@ installed() {
         grep -qxF "$wanted" <<< "$versions" || continue
         [[ $wanted == "$source" ]] || say "the source of the backport $source is gone; trying $wanted, from which it was made"
         folder=$SRC/qemu-${wanted#*:}
-        fetch "$wanted" "$folder" || {
-            tail -n 5 "$QBR_LOG/qemu-source.log" | sed 's/^/    | /' >&2
-            continue
-        }
+        listed=$wanted
+        fetch "$wanted" "$folder" || continue
         echo "$folder"
         return
     done
+    [[ -z $listed ]] || fail_with_log qemu-source "the source of QEMU $listed could not be downloaded from $(shown_mirror)"
+    [[ -z $own_lists_are_incomplete ]] ||
+        fail_with_log apt-sources "the source of QEMU $source was not found, as not all package lists could be read from $(shown_mirror) and the security mirror"
     newer=$(newest "$(sed 's/^[0-9]*://; s/^\([0-9]*\.[0-9]*\).*/\1/' <<< "$source")")
     if [[ -n $newer ]] && dpkg --compare-versions "$newer" gt "$source"; then
         advice="Debian has replaced it by $newer. Update QEMU (apt-get update, apt-get upgrade), and run this again."
@@ -195,7 +209,7 @@ installed() {
         advice="It isn't of your release: 'apt-cache policy qemu-utils' lists the version that is, which
     'apt-get install --allow-downgrades qemu-utils=VERSION' installs (likewise qemu-block-extra and qemu-system-*)."
     fi
-    die "the source of the installed QEMU, $source, is not in Debian's archive any more.
+    die "the source of the installed QEMU, $source, is not in Debian's archive at $(shown_mirror) any more.
     $advice
     Or take that source from https://snapshot.debian.org/package/qemu/, unpack it with 'dpkg-source -x', and run:
     QEMU_SOURCE=FOLDER make modules"

@@ -11,8 +11,8 @@
 # SUITE: bookworm, trixie, or a copy of trixie with newer packages: trixie-backports (QEMU of the backports), trixie-forky (Ceph and
 # Gluster of Debian's testing). Where those packages can't be fetched, create ends with status 77. trixie-bare has
 # systemd and little else, for tests of the packages.
-# QBR_REFRESH=1 create also upgrades what is installed. Packages come from the mirror that this machine's apt uses, with
-# the proxy and certificates it uses; apt here is neither changed nor used. They are in build/cache/apt until they are installed.
+# QBR_REFRESH=1 create also upgrades what is installed. Packages come from QBR_MIRROR, or the Debian mirror that this machine's apt uses,
+# with the proxy and certificates it uses; apt here is neither changed nor used. They are in build/cache/apt until they are installed.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -52,22 +52,11 @@ newer_packages() {
     esac
 }
 
-# The address of the archive: what apt on this machine reads for its own release, else Debian's own.
-# $1: "main" or "security"; $2: what to print when apt has none.
+# $1: "main" or "security"; $2: what to print when apt has no mirror that can be reached from within a tree.
 mirror() {
-    local kind=$1 fallback=$2 uri release
-    # shellcheck disable=SC2016
-    while read -r uri release; do
-        case $uri in http://* | https://*) ;; *) continue ;; esac
-        case $kind:$release in
-        security:bookworm-security | security:trixie-security | security:*stable-security) ;;
-        main:bookworm | main:trixie | main:stable | main:oldstable | main:testing | main:sid) ;;
-        *) continue ;;
-        esac
-        echo "$uri"
-        return
-    done < <(apt-get indextargets --format '$(REPO_URI) $(RELEASE)' 'Identifier: Packages' 2> /dev/null)
-    echo "$fallback"
+    local url
+    url=$(debian_mirror "$1" '^https?://')
+    echo "${url:-$2}"
 }
 
 sources() {
@@ -84,9 +73,7 @@ sources() {
 # This machine's settings for fetching (proxy, certificates, date checks) and what a private tree needs.
 apt_conf() {
     # Certificate files are named by their path here; the bundle is at one path in the tree.
-    apt-config dump |
-        grep -E '^Acquire::(http|https|Check-Valid-Until|Check-Date|ForceIPv[46])(::[^ ]*)? "' |
-        grep -vEi '::(CaInfo|CaPath|SslCert|SslKey)' || true
+    apt_transport_settings | grep -vEi '::(CaInfo|CaPath|SslCert|SslKey)' || true
     cat << END
 Acquire::https::CAInfo "/etc/host-ca-certificates.crt";
 Acquire::Languages "none";
