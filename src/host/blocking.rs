@@ -3,7 +3,8 @@
 
 //! A thread pool for blocking library calls, which must not stop the event loop and with it the monitor.
 //!
-//! All nodes share the pool. Threads start on demand, and exit when they are idle.
+//! All nodes share the pool. Each call gets a thread at once, so a server that hangs delays no call to another server. Callers limit their
+//! calls. Threads start on demand, and exit when they are idle.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -14,31 +15,28 @@ use super::request::Request;
 use super::{thread, unwind};
 use crate::errno::Errno;
 
-/// Further calls wait in the queue. The limit is independent of the number of CPUs, as the calls block on the network.
-const MAX_THREADS: usize = 16;
 /// How long an idle thread waits for a job before it exits.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// A queued blocking call.
 type Job = Box<dyn FnOnce() + Send>;
 
-/// The job queue and the thread counts.
-#[derive(Default)]
+/// The idle threads, and the jobs that some of them are about to take.
 struct Pool {
     jobs: VecDeque<Job>,
     idle: usize,
-    threads: usize,
-    /// The number of queued or running jobs of [`spawn_waiting`]. Each raises the thread limit by one.
-    long_waits: usize,
 }
 
-static POOL: Mutex<Pool> = Mutex::new(Pool { jobs: VecDeque::new(), idle: 0, threads: 0, long_waits: 0 });
+static POOL: Mutex<Pool> = Mutex::new(Pool { jobs: VecDeque::new(), idle: 0 });
 static WORK: Condvar = Condvar::new();
 
 /// Starts `call` on a pool thread at once, and returns a future of its value.
 ///
+/// If the system has no thread to spare, the caller runs `call` and blocks its event loop, as QEMU's C drivers do. So `call` may wait for an
+/// event loop only through [`block_on`](super::block_on).
+///
 /// # Errors
-/// `EIO` if `call` panicked. The error of the thread's creation, if the pool has no other thread.
+/// `EIO` if `call` panicked; `ENOMEM`.
 pub fn spawn_blocking<T, F>(
     request: &Request,
     call: F,
@@ -52,12 +50,14 @@ where
     let done = request.submit(move |token| {
         // The signal also completes the operation if the job is dropped without having run.
         let signal = token.signal();
-        enqueue(Box::new(move || {
+        let started = start(Box::new(move || {
             if let Ok(value) = unwind::catch(call) {
                 *result.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
             }
             drop(signal);
-        }))
+        }));
+        started.unwrap_or_else(|job| job());
+        Ok(())
     });
     async move {
         done.await?;
@@ -66,52 +66,11 @@ where
     }
 }
 
-/// Like [`spawn_blocking`], for a call that may wait for an event for a long time. Such a call doesn't count against the thread
-/// limit, so it delays no other call. The caller has to limit the number of these calls.
-///
-/// # Errors
-/// As for [`spawn_blocking`].
-pub async fn spawn_waiting<T, F>(request: &Request, call: F) -> Result<T, Errno>
-where
-    T: Send + 'static,
-    F: FnOnce() -> T + Send + 'static,
-{
-    let wait = LongWaitGuard::new();
-    spawn_blocking(request, move || {
-        let _wait = wait;
-        call()
-    })
-    .await
-}
-
-/// Counts a call of [`spawn_waiting`], from before it is queued until it has returned.
-struct LongWaitGuard;
-
-impl LongWaitGuard {
-    fn new() -> Self {
-        let mut pool = POOL.lock().unwrap_or_else(PoisonError::into_inner);
-        pool.long_waits = pool.long_waits.saturating_add(1);
-        Self
-    }
-}
-
-impl Drop for LongWaitGuard {
-    fn drop(&mut self) {
-        let mut pool = POOL.lock().unwrap_or_else(PoisonError::into_inner);
-        pool.long_waits = pool.long_waits.saturating_sub(1);
-    }
-}
-
-/// Queues a job, and starts a thread if none is idle.
-fn enqueue(job: Job) -> Result<(), Errno> {
+/// Gives a job to an idle thread, or to a new one. The error is the job, if there is no thread for it.
+fn start(job: Job) -> Result<(), Job> {
     let mut pool = POOL.lock().unwrap_or_else(PoisonError::into_inner);
-    if pool.idle <= pool.jobs.len() && pool.threads < MAX_THREADS.saturating_add(pool.long_waits) {
-        match thread::spawn("qbr-blocking", work) {
-            Ok(()) => pool.threads = pool.threads.saturating_add(1),
-            // An existing thread will run the job.
-            Err(_) if pool.threads > 0 => {}
-            Err(errno) => return Err(errno),
-        }
+    if pool.idle <= pool.jobs.len() && thread::spawn("qbr-blocking", work).is_err() {
+        return Err(job);
     }
     pool.jobs.push_back(job);
     drop(pool);
@@ -134,7 +93,6 @@ fn work() {
         pool = guard;
         pool.idle = pool.idle.saturating_sub(1);
         if timeout.timed_out() && pool.jobs.is_empty() {
-            pool.threads = pool.threads.saturating_sub(1);
             return;
         }
     }
@@ -171,36 +129,14 @@ mod tests {
     }
 
     #[test]
-    fn calls_do_not_wait_for_those_that_wait() {
-        let released = Arc::new((Mutex::new(false), Condvar::new()));
-        let is_released = || *released.0.lock().unwrap();
-        let wait = |released: Arc<(Mutex<bool>, Condvar)>| {
-            drop(released.1.wait_while(released.0.lock().unwrap(), |released| !*released).unwrap());
-        };
-        let waiting: Vec<_> = (0..MAX_THREADS * 2)
-            .map(|_| {
-                let released = Arc::clone(&released);
-                std::thread::spawn(move || {
-                    block_on(async |rq| spawn_waiting(rq, move || wait(released)).await)
-                })
-            })
-            .collect();
-        while POOL.lock().unwrap().long_waits < MAX_THREADS * 2 {
-            std::thread::yield_now();
-        }
-        let called = block_on(async |rq| spawn_blocking(rq, || 42).await);
-        assert_eq!((called, is_released()), (Ok(Ok(42)), false));
-        *released.0.lock().unwrap() = true;
-        released.1.notify_all();
-        for waiter in waiting {
-            assert_eq!(waiter.join().unwrap(), Ok(Ok(())));
-        }
-    }
-
-    #[test]
-    fn spawn_blocking_of_many_calls_runs_them_all() {
+    fn many_calls_that_wait_for_one_another_all_get_a_thread() {
+        let all = Arc::new(std::sync::Barrier::new(64));
         let callers: Vec<_> = (0..64)
-            .map(|n| std::thread::spawn(move || block_on(async |rq| spawn_blocking(rq, move || n).await)))
+            .map(|n| {
+                let all = Arc::clone(&all);
+                let call = move || (all.wait(), n).1;
+                std::thread::spawn(move || block_on(async |rq| spawn_blocking(rq, call).await))
+            })
             .collect();
         for (n, caller) in callers.into_iter().enumerate() {
             assert_eq!(caller.join().unwrap(), Ok(Ok(n)));

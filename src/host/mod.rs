@@ -32,7 +32,7 @@ pub mod unwind;
 #[cfg(any(test, feature = "fuzzing"))]
 mod fake;
 
-pub use blocking::{spawn_blocking, spawn_waiting};
+pub use blocking::spawn_blocking;
 pub use buffer::{Buffer, Lent};
 pub use error::{set_error, HostError};
 pub use in_flight::{InFlight, InFlightEntry};
@@ -43,5 +43,5 @@ pub use range_lock::{RangeGuard, RangeLock};
 pub use request::{block_on, Request};
 pub use rw_lock::{ReadGuard, ReadShare, RwLock, WriteGuard};
 pub use thread::{run_at_idle_priority, run_parallel, spawn as spawn_thread};
-pub use timer::Ticker;
+pub use timer::{Alarm, Ticker};
 pub use token::{Completion, Promise, Signal, Token};

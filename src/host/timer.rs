@@ -22,19 +22,25 @@ type Tick = Box<dyn FnMut(Instant) -> Duration + Send>;
 /// The tickers: number, time of the next call, function. Locked during the calls. Lock order: first this, then [`STATE`].
 static TICKERS: Mutex<Vec<(u64, Instant, Tick)>> = Mutex::new(Vec::new());
 static STATE: Mutex<State> =
-    Mutex::new(State { sleepers: Vec::new(), next: None, last_ticker: 0, is_running: false });
+    Mutex::new(State { sleepers: Vec::new(), next: None, last_number: 0, is_running: false });
 static CHANGED: Condvar = Condvar::new();
 
 struct State {
-    /// Requests that sleep; each goes on when its signal is dropped.
-    sleepers: Vec<(Instant, Signal)>,
+    /// Requests that sleep, with their deadlines and numbers; each goes on when its signal is dropped.
+    sleepers: Vec<(Instant, u64, Signal)>,
     /// When the next round is due; `None` if nothing has been scheduled since the last one began.
     next: Option<Instant>,
-    last_ticker: u64,
+    /// The number of the newest ticker or sleeper.
+    last_number: u64,
     is_running: bool,
 }
 
 impl State {
+    fn new_number(&mut self) -> u64 {
+        self.last_number = self.last_number.wrapping_add(1);
+        self.last_number
+    }
+
     fn schedule(&mut self, at: Instant) {
         if self.next.is_none_or(|next| at < next) {
             self.next = Some(at);
@@ -62,10 +68,10 @@ impl Ticker {
             thread::spawn("qbr-timer", run)?;
             state.is_running = true;
         }
-        state.last_ticker = state.last_ticker.wrapping_add(1);
-        tickers.push((state.last_ticker, now, Box::new(tick)));
+        let number = state.new_number();
+        tickers.push((number, now, Box::new(tick)));
         state.schedule(now);
-        Ok(Self(state.last_ticker))
+        Ok(Self(number))
     }
 }
 
@@ -76,19 +82,56 @@ impl Drop for Ticker {
     }
 }
 
+/// Ends a sleep of [`Request::sleep_with_alarm`] when it is dropped, on any thread.
+#[derive(Debug)]
+pub struct Alarm {
+    number: u64,
+    deadline: Instant,
+}
+
+impl Alarm {
+    /// Whether the sleep ends without the alarm, as its deadline has passed.
+    #[must_use]
+    pub fn is_expired(&self) -> bool {
+        self.deadline <= Instant::now()
+    }
+}
+
+impl Drop for Alarm {
+    fn drop(&mut self) {
+        let mut state = lock(&STATE);
+        let index = state.sleepers.iter().position(|(_, number, _)| *number == self.number);
+        let sleeper = index.map(|index| state.sleepers.swap_remove(index));
+        drop(state);
+        drop(sleeper);
+    }
+}
+
 impl Request {
-    /// Completes at `deadline` or a little later. Fails with `ENOMEM`, or with `ENOMEDIUM` unless a [`Ticker`] exists.
-    pub fn sleep_until(&self, deadline: Instant) -> Completion {
-        self.submit(|token| {
-            let mut state = lock(&STATE);
+    /// Sleeps for `time` or a little longer.
+    ///
+    /// # Errors
+    /// As [`Request::sleep_with_alarm`].
+    pub async fn sleep(&self, time: Duration) -> Result<(), Errno> {
+        let (woken, _alarm) = self.sleep_with_alarm(time);
+        woken.await.map(drop)
+    }
+
+    /// Completes after `time` or a little later, or as soon as the alarm is dropped. Fails with `ENOMEM`, or with `ENOMEDIUM` unless a
+    /// [`Ticker`] exists.
+    pub fn sleep_with_alarm(&self, time: Duration) -> (Completion, Alarm) {
+        let (mut state, now) = (lock(&STATE), Instant::now());
+        let (number, deadline) = (state.new_number(), now.checked_add(time).unwrap_or(now));
+        let woken = self.submit(|token| {
             if !state.is_running {
                 return Err(Errno::ENOMEDIUM);
             }
             state.sleepers.try_reserve(1).map_err(|_| Errno::ENOMEM)?;
-            state.sleepers.push((deadline, token.signal()));
+            state.sleepers.push((deadline, number, token.signal()));
             state.schedule(deadline);
             Ok(())
-        })
+        });
+        (woken, Alarm { number, deadline })
     }
 }
 
@@ -107,11 +150,11 @@ fn run() {
             state.sleepers.clear();
             return;
         }
-        state.sleepers.sort_unstable_by_key(|(at, _)| *at);
-        let count = state.sleepers.partition_point(|(at, _)| *at <= now);
+        state.sleepers.sort_unstable_by_key(|(at, ..)| *at);
+        let count = state.sleepers.partition_point(|(at, ..)| *at <= now);
         due.extend(state.sleepers.drain(..count));
         state.next =
-            tickers.iter().map(|(_, at, _)| *at).chain(state.sleepers.first().map(|(at, _)| *at)).min();
+            tickers.iter().map(|(_, at, _)| *at).chain(state.sleepers.first().map(|(at, ..)| *at)).min();
         drop((state, tickers));
         due.clear();
         wait_for_next_round(after(RESOLUTION));
@@ -152,8 +195,20 @@ mod tests {
     #[test]
     fn short_sleep_does_not_wait_for_a_long_pause() {
         let _ticker = Ticker::start(|_| IDLE).unwrap();
-        let deadline = Instant::now() + Duration::from_millis(5);
-        assert_eq!(block_on(async |rq| rq.sleep_until(deadline).await), Ok(Ok(0)));
-        assert!((deadline..deadline + IDLE / 2).contains(&Instant::now()));
+        let (begun, time) = (Instant::now(), Duration::from_millis(5));
+        assert_eq!(block_on(async |rq| rq.sleep(time).await), Ok(Ok(())));
+        assert!((time..IDLE / 2).contains(&begun.elapsed()));
+    }
+
+    #[test]
+    fn alarm_ends_a_sleep_before_its_deadline() {
+        let (_ticker, begun) = (Ticker::start(|_| IDLE).unwrap(), Instant::now());
+        let woken = block_on(async |rq| {
+            let (woken, alarm) = rq.sleep_with_alarm(IDLE);
+            std::thread::spawn(move || drop(alarm));
+            woken.await
+        });
+        assert_eq!(woken, Ok(Ok(0)));
+        assert!(begun.elapsed() < IDLE / 2);
     }
 }

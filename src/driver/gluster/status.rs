@@ -9,7 +9,7 @@ use super::error::Error;
 use super::state::Gluster;
 use crate::backend::gfapi::{File, Span, Target};
 use crate::errno::{Errno, ToErrno};
-use crate::host::{spawn_blocking, spawn_waiting, Request};
+use crate::host::{spawn_blocking, Request};
 use crate::range::ByteRange;
 
 /// Whether the start of a range is data or zeroes.
@@ -63,7 +63,7 @@ impl Gluster {
         let known_data = *data_after_hole == range.offset();
         // Read this before the search: a concurrent flush may write data back too late for the search to find it.
         let unflushed = self.file.unflushed_by_all();
-        let extent = spawn_waiting(rq, move || find_extent(&file, range.offset(), known_data)).await?;
+        let extent = spawn_blocking(rq, move || find_extent(&file, range.offset(), known_data)).await?;
         Ok(match extent {
             Extent::Unknown => data,
             Extent::Data(end) => aligned(end, range, self.alignment, false),

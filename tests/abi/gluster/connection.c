@@ -339,7 +339,7 @@ TEST(close_does_not_wait_for_the_end_of_the_connection)
     fake_open_gate(FAKE_FINI);
 }
 
-/* Main, event loop, library, one that ends connections, and the most that there are for blocking calls. */
+/* Main, event loop, library, one that ends connections, and some for blocking calls. */
 #define MAX_THREADS (4 + 16)
 
 /* Opens and closes an image many times; the resources of the process must not grow. */

@@ -158,7 +158,6 @@ TEST(block_status_of_a_write_that_a_flush_has_overtaken_is_data)
     qiov_free(qiov);
 }
 
-/* More than there are threads for blocking calls. */
 #define MANY 20
 
 static struct request *start_status(BlockDriverState *bs, int64_t *pnum)
@@ -447,15 +446,19 @@ TEST(getlength_works_in_a_coroutine_and_in_the_main_loop)
     gluster.close(&bs);
 }
 
-TEST(getlength_without_a_thread_to_ask_on_is_an_error)
+TEST(length_status_and_resize_need_no_new_thread)
 {
     BlockDriverState bs = { 0 };
+    int64_t pnum;
 
-    node_with_image(&bs, 1001);
+    open_with_hole_for(&bs, QBR_O_RDWR);
+    loop_default();
     threads_run_out(true);
-    CHECK_INT(gluster.getlength(&bs), -EAGAIN);
+    CHECK_INT(gluster.getlength(&bs), 65536);
+    CHECK_INT(request_finish(start_status(&bs, &pnum)), ZERO);
+    CHECK_INT(request_run((struct request) { .op = OP_TRUNCATE, .bs = &bs, .offset = 131072 }), 0);
+    CHECK_INT(request_run((struct request) { .op = OP_LENGTH, .bs = &bs }), 131072);
     threads_run_out(false);
-    CHECK_INT(gluster.getlength(&bs), 1001);
     gluster.close(&bs);
 }
 

@@ -5,6 +5,7 @@
 
 #include <dirent.h>
 #include <errno.h>
+#include <limits.h>
 #include <pthread.h>
 #include <stdatomic.h>
 #include <stdio.h>
@@ -12,7 +13,8 @@
 
 #include "../test.h"
 
-static atomic_bool none_left;
+static atomic_llong left = LLONG_MAX;
+static atomic_uint refused;
 
 /* The linker puts the one in the place of the other (--wrap). */
 int __real_pthread_create(pthread_t *thread, const pthread_attr_t *attr, void *(*entry)(void *), void *opaque);
@@ -20,12 +22,26 @@ int __wrap_pthread_create(pthread_t *thread, const pthread_attr_t *attr, void *(
 
 int __wrap_pthread_create(pthread_t *thread, const pthread_attr_t *attr, void *(*entry)(void *), void *opaque)
 {
-    return none_left ? EAGAIN : __real_pthread_create(thread, attr, entry, opaque);
+    if (left-- <= 0) {
+        refused++;
+        return EAGAIN;
+    }
+    return __real_pthread_create(thread, attr, entry, opaque);
 }
 
 void threads_run_out(bool on)
 {
-    none_left = on;
+    left = on ? 0 : LLONG_MAX;
+}
+
+void threads_run_out_after(unsigned count)
+{
+    left = count;
+}
+
+unsigned threads_refused(void)
+{
+    return refused;
 }
 
 static unsigned status_line(const char *name)

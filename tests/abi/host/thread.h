@@ -8,6 +8,10 @@
 
 /* From now on no thread can be started (EAGAIN). */
 void threads_run_out(bool on);
+/* The same after @count further threads. */
+void threads_run_out_after(unsigned count);
+/* How many threads could not be started. */
+unsigned threads_refused(void);
 /* Numbers of this process, from /proc. */
 unsigned process_threads(void);
 unsigned process_files(void);

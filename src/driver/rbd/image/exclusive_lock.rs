@@ -28,7 +28,7 @@ use crate::driver::rbd::owner::object_map::LockedMap;
 use crate::driver::rbd::owner::Owner;
 use crate::driver::rbd::refusal::{self, Access};
 use crate::errno::Errno;
-use crate::host::{qemu, spawn_waiting, Request};
+use crate::host::{qemu, Request};
 
 /// How long the main loop waits for the lock. A request in a coroutine waits as long as the owner lives.
 const MAIN_LOOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -233,9 +233,7 @@ impl ExclusiveLock {
                 Next::Acquired => return Ok(()),
                 Next::Again => {}
                 Next::Wait(timeout) => {
-                    let owner = Arc::clone(self.owner());
-                    spawn_waiting(rq, move || owner.watcher.wait_for_lock_notification(seen, timeout))
-                        .await?;
+                    self.owner().watcher.wait_for_lock_notification(rq, seen, timeout).await?
                 }
             }
             if !rq.is_coroutine() && begun.elapsed() > MAIN_LOOP_TIMEOUT {
@@ -310,7 +308,7 @@ impl ExclusiveLock {
     pub(super) async fn reacquire(&self, rq: &Request) -> Result<(), Error> {
         let owner = self.owner();
         // Further clients may be waiting for the lock.
-        owner.watcher.wait_for_lock_notification(owner.watcher.lock_notifications(), GRACE);
+        owner.watcher.wait_for_lock_notification(rq, owner.watcher.lock_notifications(), GRACE).await?;
         if !owner.lock.should_reacquire() {
             return Ok(());
         }
@@ -342,8 +340,8 @@ impl ExclusiveLock {
         if let Some(watch) = self.owner().watcher.working_handle() {
             return Ok(Some(watch));
         }
-        let (owner, header) = (Arc::clone(self.owner()), self.state.header());
-        let watch = spawn_waiting(rq, move || owner.watcher.wait_for_watch(WATCH_TIMEOUT)).await?;
+        let header = self.state.header();
+        let watch = self.owner().watcher.wait_for_watch(rq, WATCH_TIMEOUT).await;
         header.check_not_blocklisted()?;
         self.state.check_not_removed()?;
         let watch =
@@ -389,7 +387,7 @@ impl ExclusiveLock {
         let seen = owner.watcher.lock_notifications();
         if is_due(owner.lock.state()) && self.unlock(rq, &mut guard).await {
             owner.notify_lock(rq, Message::ReleasedLock).await;
-            owner.watcher.wait_for_lock_notification(seen, grace);
+            ignore(owner.watcher.wait_for_lock_notification(rq, seen, grace).await);
         }
         Ok(())
     }

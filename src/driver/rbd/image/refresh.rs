@@ -25,7 +25,7 @@ use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::owner::lock::{Event, State as Lock};
 use crate::driver::rbd::refusal::{self, Access};
 use crate::errno::{Errno, ToErrno};
-use crate::host::{spawn_waiting, RangeLock, Request};
+use crate::host::{RangeLock, Request};
 
 /// How long the other clients have to acknowledge `HeaderUpdate`, in milliseconds.
 const NOTIFY_TIMEOUT: u64 = 5000;
@@ -238,8 +238,8 @@ impl Refresh {
             match outdated_for {
                 None => return Ok(()),
                 Some(time) if time > REOPEN_TIMEOUT => return Err(Errno::ENOENT.into()),
-                #[expect(clippy::disallowed_methods, reason = "nobody notifies changes of a parent's header")]
-                Some(_) => spawn_waiting(rq, || std::thread::sleep(REOPEN_PAUSE)).await?,
+                // Nobody notifies changes of a parent's header.
+                Some(_) => rq.sleep(REOPEN_PAUSE).await?,
             }
         }
     }

@@ -7,12 +7,13 @@
 //! Each image has a thread that registers a lost watch again. This file does not interpret notifications.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::backend::rados::{Watch, Watcher};
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::errno::Errno;
+use crate::host::{Alarm, Request};
 
 /// The pause after a failed attempt to register the watch.
 const RETRY: Duration = Duration::from_secs(1);
@@ -39,6 +40,8 @@ struct State {
     /// Counts the notifications that may be about the lock.
     lock_notifications: u64,
     is_closed: bool,
+    /// Wake the requests that wait for a change of this state.
+    waiting: Vec<Alarm>,
 }
 
 impl State {
@@ -53,6 +56,12 @@ impl ImageWatcher {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Wakes the watch thread and the waiting requests after a change of the state.
+    fn wake(&self, state: &mut State) {
+        state.waiting.clear();
+        self.changed.notify_all();
+    }
+
     /// Registers the first watch, unless that was done before. Blocks on the network.
     ///
     /// # Errors
@@ -65,9 +74,8 @@ impl ImageWatcher {
         let mut state = self.lock();
         state.watch = Some(watch);
         state.has_first = true;
-        drop(state);
         // The watch may be lost already, so wake the watch thread.
-        self.changed.notify_all();
+        self.wake(&mut state);
         Ok(())
     }
 
@@ -77,8 +85,7 @@ impl ImageWatcher {
         // Both under the mutex: the watch thread assumes that a watch that is not marked as lost receives notifications.
         state.is_lost = true;
         header.readiness.set(Reason::WatchLost, true);
-        drop(state);
-        self.changed.notify_all();
+        self.wake(&mut state);
     }
 
     /// Clears [`Reason::WatchLost`] after a re-registration, unless the new watch is lost, too. The caller must have requested a refresh
@@ -135,20 +142,18 @@ impl ImageWatcher {
                 Ok(watch) => {
                     let handle = watch.handle();
                     state.watch = Some(watch);
-                    drop(state);
-                    self.changed.notify_all();
+                    self.wake(&mut state);
                     return Ok(handle);
                 }
                 Err(errno) if errno == Errno::ENOENT || errno.code() == libc::ESHUTDOWN => {
                     state.is_unrecoverable = true;
-                    drop(state);
-                    self.changed.notify_all();
+                    self.wake(&mut state);
                     return Err(errno);
                 }
                 Err(errno) => {
                     state.is_lost = true;
                     state.refusal = Some(errno).filter(|errno| errno.is_denied());
-                    self.changed.notify_all();
+                    self.wake(&mut state);
                     let retry = self.changed.wait_timeout_while(state, RETRY, |state| !state.is_closed);
                     if retry.unwrap_or_else(PoisonError::into_inner).0.is_closed {
                         return Err(errno);
@@ -168,16 +173,16 @@ impl ImageWatcher {
         self.lock().working_handle()
     }
 
-    /// Waits for a working watch and returns its handle, though the watch may be lost again by then. `None` after `timeout`. Blocks.
+    /// Waits for a working watch and returns its handle, though the watch may be lost again by then. `None` after `timeout`.
     ///
     /// # Errors
-    /// This client has lost the permission to watch, or the image is being closed.
-    pub(crate) fn wait_for_watch(&self, timeout: Duration) -> Result<Option<u64>, Errno> {
+    /// This client has lost the permission to watch, or the image is being closed; `ENOMEM`.
+    pub(crate) async fn wait_for_watch(&self, rq: &Request, timeout: Duration) -> Result<Option<u64>, Errno> {
         let decided = |state: &State| {
             let refusal = if state.is_closed { Some(Errno::ENOMEDIUM) } else { state.refusal };
             state.working_handle().map(Ok).or(refusal.map(Err))
         };
-        self.wait(timeout, decided).transpose()
+        self.wait(rq, timeout, decided).await?.transpose()
     }
 
     /// How many notifications there were that may be about the lock.
@@ -189,29 +194,50 @@ impl ImageWatcher {
     pub(crate) fn count_lock_notification(&self) {
         let mut state = self.lock();
         state.lock_notifications = state.lock_notifications.wrapping_add(1);
-        drop(state);
-        self.changed.notify_all();
+        self.wake(&mut state);
     }
 
-    /// Waits until the count of lock notifications differs from `seen`, at most for `timeout`. Blocks.
-    pub(crate) fn wait_for_lock_notification(&self, seen: u64, timeout: Duration) {
-        self.wait(timeout, |state| (state.lock_notifications != seen).then_some(()));
+    /// Waits until the count of lock notifications differs from `seen`, at most for `timeout`.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    pub(crate) async fn wait_for_lock_notification(
+        &self,
+        rq: &Request,
+        seen: u64,
+        timeout: Duration,
+    ) -> Result<(), Errno> {
+        self.wait(rq, timeout, |state| (state.lock_notifications != seen).then_some(())).await.map(drop)
     }
 
     /// Waits until `until` returns a value. `None` after `timeout`, or if the watcher is closed or no watch can be registered any more.
-    fn wait<T>(&self, timeout: Duration, until: impl Fn(&State) -> Option<T>) -> Option<T> {
-        let pending =
-            |state: &mut State| !state.is_closed && !state.is_unrecoverable && until(state).is_none();
-        let (state, _) = self
-            .changed
-            .wait_timeout_while(self.lock(), timeout, pending)
-            .unwrap_or_else(PoisonError::into_inner);
-        until(&state)
+    async fn wait<T>(
+        &self,
+        rq: &Request,
+        timeout: Duration,
+        until: impl Fn(&State) -> Option<T>,
+    ) -> Result<Option<T>, Errno> {
+        let begun = Instant::now();
+        loop {
+            let woken = {
+                let (mut state, left) = (self.lock(), timeout.saturating_sub(begun.elapsed()));
+                let value = until(&state);
+                if value.is_some() || left.is_zero() || state.is_closed || state.is_unrecoverable {
+                    return Ok(value);
+                }
+                let (woken, alarm) = rq.sleep_with_alarm(left);
+                state.waiting.retain(|alarm| !alarm.is_expired());
+                state.waiting.push(alarm);
+                woken
+            };
+            woken.await?;
+        }
     }
 
     /// Wakes all waiters, and tells the watch thread to unregister the watch and exit. Does not block.
     pub(crate) fn close(&self) {
-        self.lock().is_closed = true;
-        self.changed.notify_all();
+        let mut state = self.lock();
+        state.is_closed = true;
+        self.wake(&mut state);
     }
 }

@@ -49,7 +49,7 @@ impl Throttle {
                 return Ok(());
             }
             waits_for(&limit);
-            rq.sleep_until(deadline).await?;
+            rq.sleep(deadline.saturating_duration_since(Instant::now())).await?;
         }
     }
 

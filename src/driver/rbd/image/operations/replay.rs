@@ -32,7 +32,7 @@ use crate::driver::rbd::journal::{self, Journal, JournalHeader, Player};
 use crate::driver::rbd::owner::object_map::is_full;
 use crate::driver::rbd::refusal::Access;
 use crate::errno::{Errno, ToErrno};
-use crate::host::{qemu, spawn_waiting, RangeLock, Request};
+use crate::host::{qemu, spawn_blocking, RangeLock, Request};
 use crate::range::{as_len, ByteRange};
 
 /// The most bytes of writes that are collected, and then applied together.
@@ -180,7 +180,7 @@ impl Replay {
         drop(guard);
         // A rollback blocks its thread, and so does the open of a pool.
         let this = Arc::clone(self);
-        let replayed = spawn_waiting(rq, move || run(async |rq| this.replay(rq, ownership).await)).await?;
+        let replayed = spawn_blocking(rq, move || run(async |rq| this.replay(rq, ownership).await)).await?;
         match replayed {
             // The next owner appends and trims, so the objects that were read need not fit together.
             Err(Error::Journal { .. }) if !self.lock.is_held_since(ownership) => Err(Error::Again),
