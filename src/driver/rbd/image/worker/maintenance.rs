@@ -39,22 +39,28 @@ pub(super) fn accept(image: Arc<Image>, id: RequestId, operation: Operation) -> 
         Admission::Serve(ticket) => ticket,
         Admission::Answer(result) => return result,
     };
+    let subject = describe(&image, id, &operation);
     let started = spawn_thread("qbr-rbd-request", move || {
         serve(&image, &mut ticket, &operation);
         // The worker waits for the ticket, and has to drop the last reference.
         drop(image);
         drop(ticket);
     });
-    // After `ENOTSUP` the requester acquires the lock, and does the work itself.
-    started.map_err(|_| Errno::ENOTSUP)
+    // After `ENOTSUP` the requester acquires the lock, and does the work itself. Any other error is final.
+    started.map_err(|errno| {
+        if !needs_key {
+            return Errno::ENOTSUP;
+        }
+        log(&format!("{subject} is refused, as no thread can be started: {errno}"));
+        errno
+    })
 }
 
 fn serve(image: &Image, ticket: &mut Ticket, operation: &Operation) {
     let (header, request) = (image.state.header(), ticket.id());
     let mut result = Ok(());
     if ticket.is_running() {
-        let subject =
-            format!("rbd image '{}': {operation} for client.{}", header.text(), request.client.instance);
+        let subject = describe(image, request, operation);
         let begun = Instant::now();
         log(&format!("{subject} begins"));
         let outcome = run(async |rq| image.execute(rq, operation, Some(request)).await);
@@ -85,6 +91,11 @@ fn serve(image: &Image, ticket: &mut Ticket, operation: &Operation) {
         }
         Ok(())
     }));
+}
+
+/// The beginning of a line in the log about a request.
+fn describe(image: &Image, request: RequestId, operation: &Operation) -> String {
+    format!("rbd image '{}': {operation} for client.{}", image.state.header().text(), request.client.instance)
 }
 
 /// Logs a line, unless a script makes other clients send too many requests.
