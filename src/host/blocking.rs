@@ -8,13 +8,16 @@
 
 use std::collections::VecDeque;
 use std::future::Future;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{mpsc, Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use super::request::Request;
 use super::{thread, unwind};
 use crate::errno::Errno;
 
+/// The most calls of [`try_blocking`] in the process, including those that have passed their deadline.
+const MAX_OPTIONAL: usize = 32;
 /// How long an idle thread waits for a job before it exits.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
@@ -63,6 +66,42 @@ where
         done.await?;
         let value = value.lock().unwrap_or_else(PoisonError::into_inner).take();
         value.ok_or(Errno::EIO)
+    }
+}
+
+/// As [`spawn_blocking`], for a call that may never return, and that the request can do without. The caller never runs `call`. After `timeout`
+/// the request continues, and the value is dropped whenever `call` returns.
+///
+/// # Errors
+/// `ETIMEDOUT`; `EAGAIN` without a thread, or with [`MAX_OPTIONAL`] calls in progress; `EIO` if `call` panicked; those of
+/// [`Request::sleep_with_alarm`].
+pub fn try_blocking<T, F>(
+    request: &Request,
+    timeout: Duration,
+    call: F,
+) -> impl Future<Output = Result<T, Errno>> + use<T, F>
+where
+    T: Send + 'static,
+    F: FnOnce() -> T + Send + 'static,
+{
+    static IN_PROGRESS: AtomicUsize = AtomicUsize::new(0);
+    let (send, value) = mpsc::sync_channel(1);
+    let (woken, alarm) = request.sleep_with_alarm(timeout);
+    let job = move || {
+        let result = unwind::catch(call).map_err(|_| Errno::EIO);
+        IN_PROGRESS.fetch_sub(1, Ordering::Relaxed);
+        drop(send.send(result));
+        drop(alarm);
+    };
+    let is_started =
+        IN_PROGRESS.fetch_add(1, Ordering::Relaxed) < MAX_OPTIONAL && start(Box::new(job)).is_ok();
+    if !is_started {
+        IN_PROGRESS.fetch_sub(1, Ordering::Relaxed);
+    }
+    async move {
+        woken.await?;
+        let missing = if is_started { Errno::ETIMEDOUT } else { Errno::EAGAIN };
+        value.try_recv().unwrap_or(Err(missing))
     }
 }
 
@@ -126,6 +165,26 @@ mod tests {
     fn spawn_blocking_of_a_panic_is_eio() {
         let result = block_on(async |rq| spawn_blocking(rq, || panic!("on purpose")).await);
         assert_eq!(result, Ok(Err::<(), _>(Errno::EIO)));
+    }
+
+    #[test]
+    fn optional_calls_that_hang_time_out_and_take_a_limited_number_of_threads() {
+        let _ticker = crate::host::Ticker::start(|_| KEEP_ALIVE).unwrap();
+        let disk = Arc::new(std::sync::RwLock::new(()));
+        let read = |timeout| {
+            let disk = Arc::clone(&disk);
+            block_on(async |rq| try_blocking(rq, timeout, move || drop(disk.read())).await).unwrap()
+        };
+        let hang = disk.write().unwrap();
+        for _ in 0..MAX_OPTIONAL {
+            assert_eq!(read(Duration::ZERO), Err(Errno::ETIMEDOUT));
+        }
+        assert_eq!(read(Duration::from_secs(600)), Err(Errno::EAGAIN));
+        assert_eq!(block_on(async |rq| spawn_blocking(rq, || 42).await), Ok(Ok(42)));
+        drop(hang);
+        while read(Duration::from_secs(60)) != Ok(()) {
+            std::thread::yield_now();
+        }
     }
 
     #[test]

@@ -32,7 +32,7 @@ pub mod unwind;
 #[cfg(any(test, feature = "fuzzing"))]
 mod fake;
 
-pub use blocking::spawn_blocking;
+pub use blocking::{spawn_blocking, try_blocking};
 pub use buffer::{Buffer, Lent};
 pub use error::{set_error, HostError};
 pub use in_flight::{InFlight, InFlightEntry};

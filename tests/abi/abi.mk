@@ -15,7 +15,7 @@ CFLAGS := -std=gnu11 -g -Wall -Wextra -Werror -D_GNU_SOURCE -DQBR_HOST_API= $(FL
 COUNTED := malloc calloc realloc posix_memalign mmap mmap64 munmap
 
 $(OUT)/abi-test-$(PROFILE): $(OBJECTS) $(GENERATED)/counted-$(PROFILE).a
-	@$(CC) $(FLAGS) -Wl,--wrap=pthread_create -o $@ $^ -lpthread -ldl -lm
+	@$(CC) $(FLAGS) -Wl,--wrap=pthread_create,--wrap=open64 -o $@ $^ -lpthread -ldl -lm
 
 $(GENERATED)/counted-$(PROFILE).a: $(ARCHIVE) $(TOP)/tests/abi/abi.mk
 	@objcopy $(foreach name,$(COUNTED),--redefine-sym $(name)=archive_$(name)) $< $@

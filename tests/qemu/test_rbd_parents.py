@@ -4,8 +4,10 @@
 import contextlib
 import os
 import random
+import subprocess
 import time
 
+from lib.cell import spawn
 from lib.ceph import Ceph
 from lib.harness import cases, check, test, wait_for
 from lib.model import compare
@@ -198,6 +200,24 @@ def failure_costs_no_data(t, name):
 
 
 cases("rbd_parents", [(f"parent cache that {name} costs no data", failure_costs_no_data, name) for name in FAILURES], alone=True)
+
+
+@test(alone=True)
+def cluster_serves_reads_while_the_disk_of_the_parent_cache_hangs(t):
+    content, conf = template(t), with_cache(t)
+    files = [word for file in warm(t, conf) for word in ("-P", file)]
+    with Served(t, conf=conf) as guest:
+        compare(content[:4 * MIB], read_all(guest, 4 * MIB), "before the hang")
+        argv = ["strace", "-f", "-o", "/dev/null", "-p", str(guest.daemon.pid), *files, "-e", "inject=openat:delay_enter=3600s"]
+        with spawn(argv, stderr=subprocess.PIPE) as hang:
+            try:
+                check(b"attached" in hang.stderr.readline(), "strace can't attach")
+                compare(content, read_all(guest), "during the hang")
+                guest.write(0, content[:BLOCK])
+            finally:
+                hang.kill()
+        check("has not read a file" in guest.daemon.output(), guest.daemon.output())
+    compare(content, plain(t).export(spec(t)), "librbd")
 
 
 @test(alone=True)

@@ -1,22 +1,16 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! A file that another program owns, and may remove or write anew at any time.
+//! A file that another program owns, and may remove or write anew at any time. All functions block.
 
 use std::fs::{File, OpenOptions};
-use std::future::Future;
 use std::hash::Hasher;
-use std::io::{self, ErrorKind, Read};
-use std::os::fd::AsRawFd;
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use twox_hash::XxHash64;
 
-use crate::errno::Errno;
-use crate::host::{spawn_blocking, Request};
-use crate::iov::Span;
 use crate::range::{as_len, as_u64};
 
 /// How many bytes are hashed at a time; they stay in the processor's cache.
@@ -58,7 +52,7 @@ fn open(path: &Path) -> io::Result<File> {
 }
 
 impl LocalFile {
-    /// Looks at a file of `max_length` bytes at most. Blocks.
+    /// Looks at a file of `max_length` bytes at most.
     ///
     /// # Errors
     /// The system's, with the path; `InvalidData` for a file that is too long, or not regular.
@@ -74,20 +68,9 @@ impl LocalFile {
         }
     }
 
-    /// Starts to compute the XXH64 of the file with the seed 0, on a thread of the pool.
-    ///
-    /// # Errors
-    /// As [`LocalFile::read`].
-    pub fn checksum<'a>(
-        self: &Arc<Self>,
-        rq: &'a Request,
-    ) -> impl Future<Output = Result<u64, Errno>> + use<'a> {
-        let file = Arc::clone(self);
-        let checksum = spawn_blocking(rq, move || file.checksum_blocking());
-        async { checksum.await?.ok_or(Errno::EIO) }
-    }
-
-    fn checksum_blocking(&self) -> Option<u64> {
+    /// The XXH64 of the file with the seed 0. `None` if the file is gone, has changed, or can't be read.
+    #[must_use]
+    pub fn checksum(&self) -> Option<u64> {
         let mut file = open(&self.path).ok()?.take(self.version.length);
         let (mut hasher, mut piece) = (XxHash64::with_seed(0), vec![0; PIECE]);
         loop {
@@ -103,28 +86,14 @@ impl LocalFile {
         Version::of(file).is_ok_and(|version| version == self.version)
     }
 
-    /// Reads from `offset` on into `to`, on a thread of the pool. Returns the number of bytes, which is smaller than `to` if the file ends
-    /// first.
-    ///
-    /// # Errors
-    /// `EIO` if the file is gone, has changed, or can't be read; then `to` may have any bytes. Those of [`spawn_blocking`].
-    pub async fn read(self: &Arc<Self>, rq: &Request, offset: u64, to: Span<'_>) -> Result<usize, Errno> {
-        // SAFETY: a span stays valid until the operations of its request have completed, and the call is such an operation.
-        let (file, to) = (Arc::clone(self), unsafe { to.detach() });
-        spawn_blocking(rq, move || file.read_blocking(offset, to.span())).await?.ok_or(Errno::EIO)
-    }
-
-    fn read_blocking(&self, offset: u64, to: Span<'_>) -> Option<usize> {
-        let file = open(&self.path).ok()?;
-        let wanted = as_len(self.version.length.saturating_sub(offset)).min(to.length());
-        let mut done = 0;
-        while done < wanted {
-            let rest = to.part(done, wanted.checked_sub(done)?)?;
-            let at = libc::off_t::try_from(offset.checked_add(as_u64(done))?).ok()?;
-            // SAFETY: the descriptor is open, and the span is valid for its length.
-            let count = unsafe { libc::pread(file.as_raw_fd(), rest.as_ptr().cast(), rest.length(), at) };
-            done = done.checked_add(usize::try_from(count).ok().filter(|count| *count > 0)?)?;
-        }
-        self.is_unchanged(&file).then_some(done)
+    /// Reads `length` bytes from `offset` on, or fewer if the file ends first. `None` as for [`LocalFile::checksum`], and if memory is short.
+    #[must_use]
+    pub fn read(&self, offset: u64, length: usize) -> Option<Vec<u8>> {
+        let (mut file, mut bytes) = (open(&self.path).ok()?, Vec::new());
+        let wanted = as_len(self.version.length.saturating_sub(offset)).min(length);
+        bytes.try_reserve_exact(wanted).ok()?;
+        file.seek(SeekFrom::Start(offset)).ok()?;
+        (&file).take(as_u64(wanted)).read_to_end(&mut bytes).ok()?;
+        (bytes.len() == wanted && self.is_unchanged(&file)).then_some(bytes)
     }
 }

@@ -21,6 +21,25 @@ static int listener;
 static pthread_t thread;
 static atomic_int mode;
 static atomic_uint requests;
+static pthread_mutex_t disk = PTHREAD_MUTEX_INITIALIZER;
+
+/* The linker puts the one in the place of the other (--wrap). Only the archive calls it. */
+int __real_open64(const char *path, int flags, mode_t permissions);
+int __wrap_open64(const char *path, int flags, mode_t permissions);
+
+int __wrap_open64(const char *path, int flags, mode_t permissions)
+{
+    if (!strncmp(path, folder, strlen(folder))) {
+        pthread_mutex_lock(&disk);
+        pthread_mutex_unlock(&disk);
+    }
+    return __real_open64(path, flags, permissions);
+}
+
+void daemon_disk_hangs(bool on)
+{
+    (on ? pthread_mutex_lock : pthread_mutex_unlock)(&disk);
+}
 
 static void reply(int fd, uint16_t type, const char *path)
 {

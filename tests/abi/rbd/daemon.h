@@ -4,6 +4,8 @@
 #ifndef QBR_TEST_RBD_DAEMON_H
 #define QBR_TEST_RBD_DAEMON_H
 
+#include <stdbool.h>
+
 /* What the daemon does with the request for an object. */
 enum daemon_mode {
     /* Names the object's file, which it writes if it is missing; or an empty path if the object is missing. */
@@ -38,6 +40,8 @@ unsigned daemon_requests(void);
 /* Removes all files, or cuts them to 100 bytes. Any thread. */
 void daemon_evict(void);
 void daemon_cut_files(void);
+/* Until it is called with false, each open of a file hangs. */
+void daemon_disk_hangs(bool on);
 /* Stops it, and removes its folder. */
 void daemon_stop(void);
 

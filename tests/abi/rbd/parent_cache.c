@@ -171,3 +171,44 @@ TEST(rbd_event_loop_goes_on_while_the_parent_cache_is_silent)
     close_clone(&bs);
     qiov_free(qiov);
 }
+
+/* Object 0 has a file that the node knows. */
+static void check_hanging_disk(int64_t offset)
+{
+    BlockDriverState bs = { 0 };
+
+    open_clone(&bs, DAEMON_WARM);
+    check_image(&bs, 0, 512, 0);
+    daemon_disk_hangs(true);
+    check_image(&bs, offset, 512, offset);
+    CHECK_CONTAINS(warning_take(), "has not read a file within 2 s");
+    check_image(&bs, 0, 8 * OBJECT, 0);
+    rbd_close(&bs);
+    daemon_disk_hangs(false);
+    daemon_stop();
+}
+
+TEST(rbd_cluster_serves_a_read_of_the_parent_cache_whose_disk_hangs)
+{
+    check_hanging_disk(512);
+}
+
+TEST(rbd_cluster_serves_a_read_of_a_new_object_while_the_disk_of_the_parent_cache_hangs)
+{
+    check_hanging_disk(OBJECT);
+}
+
+TEST(rbd_parent_cache_is_used_again_after_its_disk_has_hung)
+{
+    BlockDriverState bs = { 0 };
+
+    open_clone(&bs, DAEMON_WARM);
+    daemon_disk_hangs(true);
+    check_image(&bs, 0, 512, 0);
+    daemon_disk_hangs(false);
+    while (!ceph_log_count("checksum ")) {
+        check_image(&bs, 0, 512, 0);
+    }
+    warning_take();
+    close_clone(&bs);
+}

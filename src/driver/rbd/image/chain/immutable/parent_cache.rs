@@ -5,9 +5,12 @@
 //!
 //! The protocol does not name the cluster, and the daemon keeps whatever an OSD answers for a snapshot that is gone or not made yet. So before a
 //! file is used, its checksum is compared with one that the OSD computes. Whatever goes wrong, the caller reads from the cluster.
+//!
+//! The disk below the files may hang. So every access has a deadline, and reads into private memory, as it may go on after its request.
 
 use std::collections::HashMap;
 use std::fmt::Display;
+use std::future::Future;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,14 +22,17 @@ use super::source::{ObjectId, Source};
 use crate::backend::local::LocalFile;
 use crate::driver::rbd::format::object_cache::Object;
 use crate::driver::rbd::format::striping::ObjectRange;
-use crate::host::{qemu, spawn_blocking, RangeLock, Request};
-use crate::iov::Span;
+use crate::errno::Errno;
+use crate::host::{qemu, try_blocking, RangeLock, Request};
+use crate::iov::{ReadMemory, Span};
 
 /// The most objects that are remembered. Then all are forgotten.
 const MAX_OBJECTS: usize = 16_384;
 /// The first pause before the daemon is asked again for an object that it had no file for.
 const OBJECT_PAUSE: Duration = Duration::from_millis(100);
-/// The first pause after a failure of the daemon.
+/// The deadline of each access to the daemon and its files.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// The first pause after a failure of the daemon or its disk.
 const DAEMON_PAUSE: Duration = Duration::from_secs(1);
 /// Pauses double up to this one.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
@@ -48,6 +54,8 @@ struct State {
     objects: HashMap<ObjectId, Result<Arc<LocalFile>, Pause>>,
     /// Set from a failure of the daemon until its next answer.
     failure: Option<Pause>,
+    /// Set from an access that has passed its deadline until one that has not. No file is read during this pause.
+    hang: Option<Pause>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -61,6 +69,13 @@ impl Pause {
     fn after(last: Option<Self>, first: Duration) -> Self {
         let length = last.map_or(first, |last| last.length.saturating_mul(2).max(first).min(MAX_PAUSE));
         Self { begun: Instant::now(), length }
+    }
+
+    /// Begins the next pause after a failure, unless a concurrent request has done so.
+    fn renew(pause: &mut Option<Self>) {
+        if pause.is_none_or(Self::is_over) {
+            *pause = Some(Self::after(*pause, DAEMON_PAUSE));
+        }
     }
 
     fn is_over(self) -> bool {
@@ -78,6 +93,7 @@ enum Route {
 impl State {
     fn route(&self, id: ObjectId) -> Route {
         match self.objects.get(&id) {
+            _ if self.hang.is_some_and(|pause| !pause.is_over()) => Route::Cluster,
             Some(Ok(file)) => Route::File(Arc::clone(file)),
             Some(Err(pause)) if !pause.is_over() => Route::Cluster,
             _ if self.failure.is_some_and(|pause| !pause.is_over()) => Route::Cluster,
@@ -127,11 +143,36 @@ impl ParentCache {
             Route::Cluster => return None,
             Route::Daemon => Box::pin(self.find(rq, source, socket, id)).await?,
         };
-        let read = file.read(rq, range.offset, to).await;
-        if read.is_err() {
+        let (offset, length) = (range.offset, to.length());
+        let Some(bytes) = self.access(rq, move || file.read(offset, length)).await? else {
             self.state().set(id, Err(OBJECT_PAUSE));
+            return None;
+        };
+        ReadMemory::Buffer(to).copy_in(0, &bytes, bytes.len());
+        i64::try_from(bytes.len()).ok()
+    }
+
+    /// Starts a blocking call to the daemon or its files. `None` if the call has no thread, or passes its deadline.
+    fn access<'a, T, F>(&'a self, rq: &Request, call: F) -> impl Future<Output = Option<T>> + use<'a, T, F>
+    where
+        T: Send + 'static,
+        F: FnOnce() -> T + Send + 'static,
+    {
+        let result = try_blocking(rq, TIMEOUT, call);
+        async move {
+            let result = result.await;
+            match result {
+                Ok(_) => {
+                    self.state().hang.take_if(|pause| pause.is_over());
+                }
+                Err(Errno::ETIMEDOUT) => {
+                    Pause::renew(&mut self.state().hang);
+                    self.warn(format_args!("has not read a file within {} s", TIMEOUT.as_secs()));
+                }
+                Err(_) => {}
+            }
+            result.ok()
         }
-        i64::try_from(read.ok()?).ok()
     }
 
     /// Asks the daemon for the file of an object, verifies the file, and remembers the result.
@@ -172,7 +213,7 @@ impl ParentCache {
             size: source.data.layout().object_size(),
         };
         let path = Arc::clone(socket);
-        let answer = spawn_blocking(rq, move || {
+        let answer = self.access(rq, move || {
             let Some(file) = daemon::lookup(&path, &object)? else { return Ok(None) };
             match LocalFile::open(file, object.size) {
                 // The daemon has evicted the file since.
@@ -180,7 +221,7 @@ impl ParentCache {
                 opened => opened.map(Some),
             }
         });
-        let answer = answer.await.ok()?;
+        let answer = answer.await?;
         let mut state = self.state();
         match answer {
             Ok(file) => {
@@ -188,9 +229,7 @@ impl ParentCache {
                 file.map(Arc::new)
             }
             Err(error) => {
-                if state.failure.is_none_or(Pause::is_over) {
-                    state.failure = Some(Pause::after(state.failure, DAEMON_PAUSE));
-                }
+                Pause::renew(&mut state.failure);
                 drop(state);
                 self.warn(format_args!("at {} fails: {error}", socket.display()));
                 None
@@ -206,10 +245,11 @@ impl ParentCache {
         id: ObjectId,
         file: &Arc<LocalFile>,
     ) -> Result<(), Duration> {
-        let of_file = file.checksum(rq);
-        match (source.data.checksum(rq, id.number).await, of_file.await) {
-            (Ok(Some(of_object)), Ok(of_file)) if of_object == of_file => Ok(()),
-            (Ok(Some(_)), Ok(_)) => {
+        let file = Arc::clone(file);
+        let of_file = self.access(rq, move || file.checksum());
+        match (source.data.checksum(rq, id.number).await, of_file.await.flatten()) {
+            (Ok(Some(of_object)), Some(of_file)) if of_object == of_file => Ok(()),
+            (Ok(Some(_)), Some(_)) => {
                 let name = source.data.object_name(id.number);
                 self.warn(format_args!("has a wrong copy of {name:?}; its daemon may serve another cluster"));
                 Err(MAX_PAUSE)
