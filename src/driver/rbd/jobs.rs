@@ -3,7 +3,7 @@
 
 //! The queue of an open image's worker thread. Library callbacks and requests add jobs; `image::worker` runs them.
 //!
-//! The worker exists as long as the image is open, so no job depends on whether the system can start a thread at that moment.
+//! The worker exists as long as the image is open, so no job that a request waits for depends on whether the system can start a thread.
 
 use std::mem;
 use std::sync::mpsc::Sender;
@@ -24,7 +24,7 @@ const QUIESCE_TIMEOUT: Duration = Duration::from_secs(10);
 const QUIESCE_REPEATED: Duration = Duration::from_secs(60);
 
 /// Work without arguments. Several requests for the same job count as one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Job {
     /// Notify the other clients that this client has acquired the exclusive lock.
     NotifyAcquired,
@@ -42,17 +42,23 @@ pub(crate) enum Job {
     Measure,
     /// Acquire the exclusive lock again after another client has released it.
     Reacquire,
-    /// Look for changes of the settings, update the times of access and modification, and commit the journal's position.
+    /// Follow changes of the client's settings, and add the next three jobs if they are due. No I/O.
     Poll,
-    /// Remove the entries of the journal that no client needs any more.
+    /// In the background: read the pool's overrides of settings.
+    ReadPoolSettings,
+    /// In the background: update the times of access and modification.
+    StoreTimestamps,
+    /// In the background: store the journal's commit position.
+    CommitJournal,
+    /// In the background: remove the entries of the journal that no client needs any more.
     TrimJournal,
-    /// Copy up objects for which the parent was read.
+    /// In the background: copy up objects for which the parent was read.
     CopyOnRead,
 }
 
 impl Job {
     /// All jobs, in the order in which the worker runs them.
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 14] = [
         Self::NotifyAcquired,
         Self::Release,
         Self::ReleaseStale,
@@ -62,6 +68,9 @@ impl Job {
         Self::Measure,
         Self::Reacquire,
         Self::Poll,
+        Self::ReadPoolSettings,
+        Self::StoreTimestamps,
+        Self::CommitJournal,
         Self::TrimJournal,
         Self::CopyOnRead,
     ];

@@ -5,6 +5,7 @@
 #include <time.h>
 
 #include "rbd.h"
+#include "operator.h"
 
 enum { BLOCK = 4096 };
 
@@ -539,4 +540,87 @@ TEST(rbd_copy_on_read_in_a_full_pool_leaves_the_map_right)
     rbd_close(&bs);
     CHECK(!has_object(1));
     CHECK_INT(ceph_map_state(IMAGE, 1), CEPH_ABSENT);
+}
+
+/* The guest has read object 1, and the parent does not answer the read of the copy. */
+static void start_copy_that_hangs(BlockDriverState *bs, uint64_t features)
+{
+    QEMUIOVector *qiov = qiov_flat(BLOCK);
+    struct rbd_request *read;
+
+    ceph_configure("rbd_readahead_max_bytes", "0");
+    ceph_configure("rbd_cache_max_dirty_age", "0.01");
+    ceph_configure("rbd_cache_writethrough_until_flush", "false");
+    ceph_without_sparse_reads();
+    open_copying(bs, features, QBR_O_RDWR);
+    write_block(bs, 0);
+    CHECK_INT(rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = bs }), 0);
+    ceph_mode(CEPH_READ, CEPH_WHEN_RELEASED);
+    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = bs, .offset = OBJECT, .bytes = BLOCK, .qiov = qiov });
+    ceph_wait_for_held(1);
+    ceph_release(0);
+    CHECK_INT(rbd_finish(read), 0);
+    ceph_wait_for_held(1);
+    ceph_mode(CEPH_READ, CEPH_ON_THREAD);
+    qiov_free(qiov);
+}
+
+TEST(rbd_copy_on_read_that_waits_for_the_parent_delays_no_write_back_and_no_operation)
+{
+    BlockDriverState bs = { 0 };
+
+    start_copy_that_hangs(&bs, WITH_MAP);
+    ceph_log_clear();
+    write_block(&bs, 0);
+    ceph_wait_for_log(ceph_data(IMAGE, 0), 1);
+    CHECK_INT(order_run(order_metadata("key", "value")), 0);
+    CHECK_INT(rbd.inactivate(&bs), 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    ceph_release_all();
+    rbd_close(&bs);
+    CHECK(!has_object(1));
+}
+
+TEST(rbd_copy_on_read_drops_parent_data_that_a_shrink_has_cut_off_meanwhile)
+{
+    BlockDriverState bs = { 0 };
+
+    start_copy_that_hangs(&bs, WITH_MAP);
+    CHECK_INT(rbd_truncate(&bs, OBJECT), 0);
+    CHECK_INT(rbd_truncate(&bs, 2 * OBJECT), 0);
+    ceph_release_all();
+    rbd_close(&bs);
+    CHECK(!has_object(1));
+}
+
+TEST(rbd_copy_on_read_gives_its_data_to_a_snapshot_that_was_made_meanwhile)
+{
+    BlockDriverState bs = { 0 };
+
+    start_copy_that_hangs(&bs, WITH_MAP);
+    CHECK_INT(rbd_snapshot(&bs, "meanwhile"), 0);
+    ceph_release_all();
+    wait_for_copy(1);
+    CHECK_INT(order_run(order_flatten()), 0);
+    rbd_close(&bs);
+    rbd_open_ok(&bs, IMAGE_OPTIONS ",snapshot=meanwhile", 0);
+    check_image(&bs, OBJECT, OBJECT, OBJECT);
+    rbd_close(&bs);
+}
+
+TEST(rbd_write_back_goes_on_while_the_settings_of_the_pool_cannot_be_read)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_configure("rbd_cache_max_dirty_age", "0.01");
+    ceph_configure("rbd_cache_writethrough_until_flush", "false");
+    rbd_node(&bs);
+    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+    ceph_monitor_setting("rbd_config_pool_override_update_timestamp", "12345");
+    ceph_wait_for_held(1);
+    ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
+    write_block(&bs, 0);
+    ceph_wait_for_log(ceph_data(IMAGE, 0), 1);
+    ceph_release_all();
+    rbd_close(&bs);
 }

@@ -98,32 +98,32 @@ impl Settings {
         self.update(&mut sources);
     }
 
-    /// Follows changes of the client's settings and of the pool's overrides. Without a change this neither allocates nor asks the cluster.
-    ///
-    /// # Errors
-    /// The cluster's. The old overrides stay then, and the next call reads them again.
-    pub(crate) async fn poll(&self, rq: &Request) -> Result<(), Error> {
-        let Some(again) = self.poll_client() else { return Ok(()) };
-        let read = Lookup { rq, pool: &self.pool }.pool_overrides().await;
-        let mut sources = self.sources();
-        sources.set_pool(read)?;
-        sources.pool_due = again;
-        self.update(&mut sources);
-        Ok(())
-    }
-
-    /// Follows changes of the client's settings. If the pool's overrides have to be read now, returns when they are due again.
-    fn poll_client(&self) -> Option<Option<Instant>> {
+    /// Follows changes of the client's settings. True if [`Settings::read_pool`] is due. No I/O, and without a change no allocation.
+    pub(crate) fn poll(&self) -> bool {
         let (cluster, mut sources, now) = (self.pool.cluster(), self.sources(), Instant::now());
         if !sources.client.iter().all(|(key, value)| cluster.has_value(key, value.as_deref())) {
             self.update(&mut sources);
         }
         if cluster.has_value(POOL_TIMESTAMP, sources.pool_timestamp.as_deref()) {
-            return sources.pool_due.filter(|due| *due <= now).map(|_| None);
+            return sources.pool_due.is_some_and(|due| due <= now);
         }
         sources.pool_timestamp = cluster.get(POOL_TIMESTAMP);
         sources.pool_due = now.checked_add(SAME_TIMESTAMP);
-        Some(sources.pool_due)
+        true
+    }
+
+    /// Reads the pool's overrides again. One call at a time.
+    ///
+    /// # Errors
+    /// The cluster's. The old overrides stay then, and the read stays due.
+    pub(crate) async fn read_pool(&self, rq: &Request) -> Result<(), Error> {
+        let begun = Instant::now();
+        let read = Lookup { rq, pool: &self.pool }.pool_overrides().await;
+        let mut sources = self.sources();
+        sources.set_pool(read)?;
+        sources.pool_due.take_if(|due| *due <= begun);
+        self.update(&mut sources);
+        Ok(())
     }
 
     fn sources(&self) -> MutexGuard<'_, Sources> {

@@ -329,10 +329,11 @@ impl Journal {
         self.header.remove(rq).await
     }
 
-    /// Whether the last commit is older than `rbd_journal_commit_age`.
+    /// Whether the position has moved, and the last commit is older than `rbd_journal_commit_age`.
     pub(crate) fn is_commit_due(&self) -> bool {
-        let age = self.committed.lock().unwrap_or_else(PoisonError::into_inner).1.elapsed();
-        age >= self.owner.settings.config().journal.commit_age
+        let position = lock(&self.state).queue.position();
+        let (committed, at) = &*self.committed.lock().unwrap_or_else(PoisonError::into_inner);
+        position != *committed && at.elapsed() >= self.owner.settings.config().journal.commit_age
     }
 
     /// Removes the entries that no client needs any more, and notifies the mirrors. Needs neither a guard nor the lock.

@@ -3,7 +3,7 @@
 
 //! The times of access and modification in the header. Source: RBD format document, section 8.3.
 //!
-//! The first request of an interval sets a flag, and the worker has a thread do the rest. No request waits for that, and errors are ignored: a client may
+//! The first request of an interval sets a flag, and a background job does the rest. No request waits for that, and errors are ignored: a client may
 //! be allowed only to read.
 
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,9 +1,10 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Copy-on-read: the worker copies up the objects for which a guest has read the parent. Source: RBD format document, section 15.3.
+//! Copy-on-read: a background job copies up the objects for which a guest has read the parent. Source: RBD format document, section 15.3.
 //!
 //! It is only an optimisation. So no request waits for it, it waits neither for space nor for the exclusive lock, and it ignores errors.
+//! It reads the parent without a guard: a refresh that waited for the parent's pool would stop all writes.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::iter;
@@ -14,7 +15,7 @@ use super::discard::Discard;
 use super::request::Objects;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
-use crate::driver::rbd::image::state::{Purpose, WhenFull, WriteContext};
+use crate::driver::rbd::image::state::{Purpose, WhenFull};
 use crate::driver::rbd::jobs::{Job, RETRY};
 use crate::driver::rbd::owner::object_map::is_full;
 use crate::driver::rbd::refusal::Access;
@@ -25,7 +26,7 @@ use crate::range::ByteRange;
 const MAX_QUEUED: usize = 4096;
 /// How many objects are remembered as queued or tried.
 const MAX_KNOWN: usize = 65_536;
-/// How many objects one job copies side by side. The worker's other jobs wait meanwhile.
+/// How many objects one job copies side by side.
 const BATCH: usize = 4;
 
 /// The copy-on-read of an image.
@@ -78,31 +79,42 @@ impl CopyOnRead {
         }
     }
 
-    /// Copies some objects, and queues the job for the next ones. Only for the worker.
+    /// Copies some objects, and queues the job for the next ones. One call at a time.
     // DIVERGES: copy-on-read waits until a write has acquired the exclusive lock.
     pub(crate) async fn run(&self, rq: &Request) {
-        let state = self.objects.state();
+        let jobs = &self.objects.state().owner().jobs;
         if !self.is_enabled() {
             *self.queue() = Queue::default();
             return;
         }
-        let Some(guard) = state.try_shared() else {
-            state.owner().jobs.add_after(Job::CopyOnRead, RETRY);
-            return;
-        };
-        let next = iter::from_fn(|| self.queue().waiting.pop_front());
-        let missing = next.filter(|object| self.objects.may_need_copyup(&guard, *object));
-        let batch = missing.take(BATCH.min(self.objects.copyup().concurrency()));
-        rq.join_all(batch, async |rq, object| drop(self.copy(rq, &guard, object).await)).await;
+        let Some(batch) = self.next_batch() else { return jobs.add_after(Job::CopyOnRead, RETRY) };
+        rq.join_all(batch.into_iter(), async |rq, object| drop(self.copy(rq, object).await)).await;
         if !self.queue().waiting.is_empty() {
-            state.owner().jobs.add(Job::CopyOnRead);
+            jobs.add(Job::CopyOnRead);
         }
     }
 
-    async fn copy(&self, rq: &Request, context: &WriteContext, object: u64) -> Result<(), Error> {
+    /// Takes objects from the queue that may be missing. `None` if nothing can be written now.
+    fn next_batch(&self) -> Option<Vec<u64>> {
+        let (guard, _) = &self.objects.state().try_shared_in_background()?;
+        let next = iter::from_fn(|| self.queue().waiting.pop_front());
+        // A deep copy waits for space. `rbd migration execute` copies the objects in any case.
+        let missing =
+            next.filter(|object| !guard.is_migrating && self.objects.may_need_copyup(guard, *object));
+        Some(missing.take(BATCH.min(self.objects.copyup().concurrency())).collect())
+    }
+
+    async fn copy(&self, rq: &Request, object: u64) -> Result<(), Error> {
         let (objects, copyup) = (&*self.objects, self.objects.copyup());
-        if context.is_migrating {
-            // A deep copy waits for space. `rbd migration execute` copies the objects in any case.
+        let ancestry = objects.chain().ancestry();
+        let parent_data = Some(copyup.read_parent(rq, &ancestry, object, 0..0).await?);
+        let guards = objects.state().try_shared_in_background();
+        let Some((context, _)) = guards.as_ref().filter(|_| ancestry.is_same(&objects.chain().ancestry()))
+        else {
+            self.queue().waiting.push_front(object);
+            return Ok(());
+        };
+        if !objects.may_need_copyup(context, object) {
             return Ok(());
         }
         let whole = ObjectRange::of(object, 0, objects.state().layout().object_size());
@@ -112,6 +124,7 @@ impl CopyOnRead {
             is_guess: context.valid_map().is_none(),
             purpose: Purpose::Discard,
             when_full: WhenFull::Try,
+            parent_data,
         };
         match copyup.change(rq, context, &whole, None, miss).await {
             Err(Error::Errno(errno)) if is_full(errno) => {

@@ -37,7 +37,7 @@ const PIECE: i64 = 1 << 20;
 const MAX_BYTES: u64 = 64 << 20;
 
 /// How a request has found an object missing.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub(super) struct Miss {
     /// The result of [`Copyup::generation`] before the request looked for the object.
     pub(super) generation: u64,
@@ -45,6 +45,8 @@ pub(super) struct Miss {
     pub(super) is_guess: bool,
     pub(super) purpose: Purpose,
     pub(super) when_full: WhenFull,
+    /// All that the present ancestry shows in the object, if the request has read it already.
+    pub(super) parent_data: Option<NewObject>,
 }
 
 /// The copyups of an image.
@@ -131,7 +133,10 @@ impl Copyup {
             change.filter(|_| !context.has_snapshots()).map_or(0..0, |change| change.replaced(range));
         // A guess is checked while the parent is read. The stat is awaited also if that read fails.
         let stat = miss.is_guess.then(|| self.state.data().stat(rq, object));
-        let content = self.read_parent(rq, &self.chain.ancestry(), object, replaced).await;
+        let content = match miss.parent_data {
+            Some(content) => Ok(content),
+            None => self.read_parent(rq, &self.chain.ancestry(), object, replaced).await,
+        };
         if let Some(stat) = stat {
             let exists = stat.await.and_then(Errno::check) != Err(Errno::ENOENT);
             self.chain.set_exists(object, exists);
@@ -183,7 +188,13 @@ impl Copyup {
         {
             return Ok(());
         }
-        let miss = Miss { generation, is_guess: false, purpose: Purpose::Write, when_full: WhenFull::Wait };
+        let miss = Miss {
+            generation,
+            is_guess: false,
+            purpose: Purpose::Write,
+            when_full: WhenFull::Wait,
+            parent_data: None,
+        };
         self.change(rq, context, &self.whole(object), None, miss).await
     }
 
@@ -325,8 +336,11 @@ impl Copyup {
         ObjectRange::of(object, 0, self.state.layout().object_size())
     }
 
-    /// Reads what the parents show in an object, and leaves out the bytes `replaced`.
-    async fn read_parent(
+    /// Reads what the parents show in an object, and leaves out the bytes `replaced`. Needs no guard.
+    ///
+    /// # Errors
+    /// The cluster's; [`Error::ParentMoved`].
+    pub(super) async fn read_parent(
         &self,
         rq: &Request,
         ancestry: &Ancestry,

@@ -197,7 +197,13 @@ impl Objects {
             return sent;
         }
         let copy = async |rq: &Request, ((range, at), is_guess): (Item, bool)| {
-            let miss = Miss { generation, is_guess, purpose: options.purpose, when_full: options.when_full };
+            let miss = Miss {
+                generation,
+                is_guess,
+                purpose: options.purpose,
+                when_full: options.when_full,
+                parent_data: None,
+            };
             let copied = self.copyup.change(rq, context, &range, Some(change(&range, at)?), miss).await;
             options.report(range.object, copied)
         };

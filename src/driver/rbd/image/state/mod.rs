@@ -21,7 +21,7 @@ use crate::driver::rbd::owner::Owner;
 use crate::driver::rbd::refusal::Access;
 use crate::driver::rbd::requests::Requests;
 use crate::errno::Errno;
-use crate::host::qemu;
+use crate::host::{qemu, ReadGuard, Request, RwLock, WriteGuard};
 
 /// The handles of an open image, and its header as it was last read; librbd's `ImageCtx`.
 #[derive(Debug)]
@@ -29,6 +29,8 @@ pub(crate) struct ImageState {
     owner: Arc<Owner>,
     data: DataObjects,
     context: ContextLock,
+    /// A background job shares this gate while it has a guard.
+    background: RwLock<()>,
     requests: Requests,
     /// The raw size in bytes.
     size: AtomicI64,
@@ -57,6 +59,7 @@ impl ImageState {
             owner: Arc::new(owner),
             data,
             context: ContextLock::new(context),
+            background: RwLock::new(()),
             requests: Requests::default(),
             size: AtomicI64::new(size),
             size_limit: AtomicI64::new(i64::MAX),
@@ -91,6 +94,20 @@ impl ImageState {
     /// Takes a shared guard for a write, if a write may go out at once: the header is current, and this client owns the exclusive lock.
     pub(crate) fn try_shared(&self) -> Option<SharedGuard<'_>> {
         self.context.try_shared().filter(|_| self.header().readiness.is_ready())
+    }
+
+    /// As [`ImageState::try_shared`], for a background job. The pair has to be dropped as a whole, which releases the gate last.
+    pub(crate) fn try_shared_in_background(&self) -> Option<(SharedGuard<'_>, ReadGuard<'_, ()>)> {
+        let gate = self.background.try_read()?;
+        Some((self.try_shared()?, gate))
+    }
+
+    /// Waits until no background job has a guard, and keeps these jobs from taking one. Unlike a request they need no event loop to finish.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    pub(crate) async fn block_background(&self, rq: &Request) -> Result<WriteGuard<'_, ()>, Errno> {
+        self.background.write(rq).await
     }
 
     /// The raw size in bytes, up to which the image may be written. It doesn't shrink while the caller has a guard.

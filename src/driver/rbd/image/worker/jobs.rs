@@ -3,12 +3,12 @@
 
 //! The worker thread of an image. Source: RBD format document, sections 11.7 and 12.6.
 
-use std::cell::RefCell;
-use std::sync::mpsc::{channel, Receiver, Sender, TryRecvError};
+use std::sync::mpsc::{Receiver, Sender};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use super::background::Background;
 use crate::backend::rados::Ack;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::notify::{encode_response, Message};
@@ -17,7 +17,7 @@ use crate::driver::rbd::image::exclusive_lock::GRACE;
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::{Closing, Job, Round, POLL, RETRY};
 use crate::errno::ToErrno;
-use crate::host::{block_on, spawn_thread, Request};
+use crate::host::{block_on, Request};
 
 /// The pause before a release of the lock looks again whether a replay has ended.
 const REPLAY_POLL: Duration = Duration::from_millis(20);
@@ -25,13 +25,12 @@ const REPLAY_POLL: Duration = Duration::from_millis(20);
 /// Runs the jobs of an image, one after the other.
 pub(super) struct Worker {
     image: Arc<Image>,
-    /// Disconnects when the thread that stores the timestamps has ended.
-    storing: RefCell<Option<Receiver<()>>>,
+    background: Arc<Background>,
 }
 
 impl Worker {
     pub(super) fn new(image: Arc<Image>) -> Self {
-        Self { image, storing: RefCell::default() }
+        Self { image, background: Arc::default() }
     }
 
     /// The life of the thread. `watch_thread` disconnects when the image's other thread has ended.
@@ -44,10 +43,13 @@ impl Worker {
             // A panic has been printed, and any other failure shows at the next write.
             drop(block_on(async |rq| self.run_round(rq, round, closing.is_some()).await));
             if let Some(closing) = closing.take_if(|closing| self.may_end(closing)) {
+                // Without a watch a background job could write with an old snapshot context.
+                let gate = block_on(async |rq| self.image.state.block_background(rq).await);
                 self.image.state.owner().watcher.close();
                 watch_thread.recv().unwrap_or_default();
                 self.image.state.owner().requests.wait_for_threads();
-                self.storing.take().inspect(|thread| thread.recv().unwrap_or_default());
+                self.background.wait();
+                drop(gate);
                 drop(block_on(async |rq| self.image.chain.wait_for_read_ahead(rq).await));
                 drop(self);
                 drop(closing);
@@ -88,15 +90,16 @@ impl Worker {
                 Job::Refresh => image.refresh.block_and_refresh(rq).await.map(|()| queue.refresh_succeeded()),
                 Job::Measure => image.usage.measure(rq).await,
                 Job::Reacquire => image.lock.reacquire(rq).await,
-                Job::Poll => self.poll(rq).await,
-                Job::TrimJournal => {
-                    match image.state.context().peek(|context| context.journal.clone()).flatten() {
-                        Some(journal) => journal.trim(rq).await,
-                        None => continue,
-                    }
+                Job::Poll => {
+                    self.poll();
+                    continue;
                 }
-                Job::CopyOnRead => {
-                    image.writer.copy_on_read().run(rq).await;
+                Job::ReadPoolSettings
+                | Job::StoreTimestamps
+                | Job::CommitJournal
+                | Job::TrimJournal
+                | Job::CopyOnRead => {
+                    self.background.start(rq, image, job).await;
                     continue;
                 }
             };
@@ -106,46 +109,22 @@ impl Worker {
         }
     }
 
-    async fn poll(&self, rq: &Request) -> Result<(), Error> {
-        let (state, now) = (&self.image.state, Instant::now());
-        state.owner().jobs.add_after(Job::Poll, POLL);
+    fn poll(&self) {
+        let (state, queue) = (&self.image.state, &self.image.state.owner().jobs);
+        queue.add_after(Job::Poll, POLL);
         self.image.chain.free_if_idle();
-        if state.requests().timestamps().poll(&state.config(), now) {
-            self.store_timestamps();
+        if state.settings().poll() {
+            queue.add(Job::ReadPoolSettings);
         }
-        self.commit_journal(rq).await.and(state.settings().poll(rq).await)
-    }
-
-    /// Stores the journal's commit position if that is due, and has the journal trimmed.
-    async fn commit_journal(&self, rq: &Request) -> Result<(), Error> {
-        let Some(guard) = self.image.state.try_shared() else { return Ok(()) };
-        let Some(journal) = guard.journal.as_ref().filter(|journal| journal.is_commit_due()) else {
-            return Ok(());
-        };
-        if journal.commit(rq).await? {
-            self.image.state.owner().jobs.add(Job::TrimJournal);
+        if state.requests().timestamps().poll(&state.config(), Instant::now()) {
+            queue.add(Job::StoreTimestamps);
         }
-        Ok(())
-    }
-
-    /// Starts a thread that stores the timestamps, unless one runs. The write-back must go on while the header's OSD does not answer.
-    fn store_timestamps(&self) {
-        let mut storing = self.storing.borrow_mut();
-        if storing.as_ref().is_some_and(|thread| thread.try_recv() == Err(TryRecvError::Empty)) {
-            return;
+        if state
+            .try_shared()
+            .is_some_and(|guard| guard.journal.as_ref().is_some_and(|journal| journal.is_commit_due()))
+        {
+            queue.add(Job::CommitJournal);
         }
-        let (image, (ended, thread)) = (Arc::clone(&self.image), channel::<()>());
-        *storing = Some(thread);
-        // Without a thread the next poll tries again.
-        let _started = spawn_thread("qbr-rbd-times", move || {
-            let state = &image.state;
-            drop(block_on(async |rq| {
-                state.requests().timestamps().store(rq, state.header(), &state.config()).await
-            }));
-            // The worker has to drop the last reference.
-            drop(image);
-            drop(ended);
-        });
     }
 
     async fn write_back(&self, rq: &Request) -> Result<(), Error> {
@@ -200,6 +179,7 @@ impl Worker {
         let Image { state, lock, cache, .. } = &*self.image;
         // An operation for another client ends at its next step, and must not keep the guard from this job.
         state.owner().requests.wait_for_operations();
+        let _gate = state.block_background(rq).await;
         let is_settled = cache.wait_for_write_arounds(rq, None).await.is_ok()
             && cache.check_not_lost().is_ok()
             && WriteBack::wait_for_detached(cache, rq).await.is_ok();

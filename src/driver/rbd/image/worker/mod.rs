@@ -5,8 +5,10 @@
 //!
 //! An image has two threads as long as it is open. `qbr-rbd-watch` registers a lost watch again. `qbr-rbd-image` is the worker: it runs the
 //! jobs that wait for requests in flight, or for the cluster. They are two because the watch has to be registered again also while the worker
-//! waits for a write that no OSD answers. A request of another client has a third one, `qbr-rbd-request`, while it is served.
+//! waits for a write that no OSD answers. A request of another client has a thread `qbr-rbd-request` while it is served, and a background job
+//! has a thread `qbr-rbd-job`. No guest request depends on these two.
 
+mod background;
 mod jobs;
 mod maintenance;
 mod watchdog;

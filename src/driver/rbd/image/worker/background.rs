@@ -1,0 +1,100 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The jobs that no guest request waits for. Each runs on a thread of its own, as it may wait for a pool or an image that the write-back and
+//! the release of the lock do not need.
+
+use std::collections::HashMap;
+use std::mem;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::image::Image;
+use crate::driver::rbd::jobs::{Job, RETRY};
+use crate::host::{block_on, spawn_thread, Request};
+
+/// The threads of an image's background jobs.
+#[derive(Default)]
+pub(super) struct Background {
+    /// The jobs that have a thread, and whether each has to run again.
+    running: Mutex<HashMap<Job, bool>>,
+    ended: Condvar,
+}
+
+impl Background {
+    fn running(&self) -> MutexGuard<'_, HashMap<Job, bool>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Starts a thread for a job; a job that has one runs again. Without a thread the worker runs the job, unless the job can wait.
+    pub(super) async fn start(self: &Arc<Self>, rq: &Request, image: &Arc<Image>, job: Job) {
+        if self.try_start(image, job) {
+            return;
+        }
+        match job {
+            Job::CopyOnRead => image.state.owner().jobs.add_after(job, RETRY),
+            // The next poll adds it again.
+            Job::StoreTimestamps => {}
+            _ => drop(run(rq, image, job).await),
+        }
+    }
+
+    fn try_start(self: &Arc<Self>, image: &Arc<Image>, job: Job) -> bool {
+        let mut running = self.running();
+        if let Some(again) = running.get_mut(&job) {
+            *again = true;
+            return true;
+        }
+        let (this, image) = (Arc::clone(self), Arc::clone(image));
+        let started = spawn_thread("qbr-rbd-job", move || this.run_while_due(image, job));
+        started.is_ok() && running.insert(job, false).is_none()
+    }
+
+    /// The life of a job's thread.
+    fn run_while_due(&self, image: Arc<Image>, job: Job) {
+        let mut running = loop {
+            // A panic has been printed. After an error the job is due again at a later poll.
+            drop(block_on(async |rq| run(rq, &image, job).await));
+            let mut running = self.running();
+            if !running.get_mut(&job).is_some_and(mem::take) {
+                break running;
+            }
+        };
+        // The worker has to drop the last reference.
+        drop(image);
+        running.remove(&job);
+        self.ended.notify_all();
+    }
+
+    /// Blocks until no job runs.
+    pub(super) fn wait(&self) {
+        drop(self.ended.wait_while(self.running(), |running| !running.is_empty()));
+    }
+}
+
+async fn run(rq: &Request, image: &Image, job: Job) -> Result<(), Error> {
+    let state = &image.state;
+    match job {
+        Job::ReadPoolSettings => state.settings().read_pool(rq).await?,
+        Job::StoreTimestamps => {
+            state.requests().timestamps().store(rq, state.header(), &state.config()).await
+        }
+        Job::CommitJournal => {
+            let Some((guard, _)) = &state.try_shared_in_background() else { return Ok(()) };
+            let Some(journal) = &guard.journal else { return Ok(()) };
+            if journal.commit(rq).await? {
+                state.owner().jobs.add(Job::TrimJournal);
+            }
+        }
+        Job::TrimJournal => {
+            let Some(journal) = state.context().peek(|context| context.journal.clone()).flatten() else {
+                return Ok(());
+            };
+            journal.trim(rq).await?;
+        }
+        Job::CopyOnRead => image.writer.copy_on_read().run(rq).await,
+        // The worker runs the other jobs.
+        _ => {}
+    }
+    Ok(())
+}
