@@ -54,11 +54,13 @@ pub(crate) enum Job {
     TrimJournal,
     /// In the background: copy up objects for which the parent was read.
     CopyOnRead,
+    /// In the background: remove the snapshots of parents that are in the trash, and have lost their last clone.
+    RemoveOrphans,
 }
 
 impl Job {
     /// All jobs, in the order in which the worker runs them.
-    const ALL: [Self; 14] = [
+    const ALL: [Self; 15] = [
         Self::NotifyAcquired,
         Self::Release,
         Self::ReleaseStale,
@@ -73,6 +75,7 @@ impl Job {
         Self::CommitJournal,
         Self::TrimJournal,
         Self::CopyOnRead,
+        Self::RemoveOrphans,
     ];
 
     fn bit(self) -> u16 {

@@ -16,7 +16,6 @@ use super::format::operation::{Operation, Quiesce, SnapshotName};
 use super::image::{BlockStatus, Image};
 use super::options::Options;
 use super::refusal::Access;
-use super::trash::remove_orphans;
 use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::Bs;
 use crate::host::Request;
@@ -290,8 +289,9 @@ impl Rbd {
         let name = name.filter(|name| id.is_none_or(|id| id.is_empty() || id == *name));
         let operation =
             Operation::SnapRemove(SnapshotName::user(name.ok_or_else(|| failed(Errno::EINVAL.into()))?));
-        let orphan = self.image.execute(rq, &operation, None).await.map_err(failed)?;
-        remove_orphans(&self.origin.options, self.origin.key.as_ref(), orphan);
+        if let Some(orphan) = self.image.execute(rq, &operation, None).await.map_err(failed)? {
+            self.image.remove_orphan_later(orphan);
+        }
         Ok(())
     }
 

@@ -120,14 +120,20 @@ fn connect_and_open(
     mode: Mode,
 ) -> Result<Rbd, Error> {
     let access = mode.access;
-    let connection = Connection::new(options, key.as_ref())?;
-    let opened = pool(connection.cluster(), options).and_then(|pool| {
-        let image = run(async |rq| find(rq, &pool, options, encryption, access).await)?;
-        image.start().map_err(|errno| open_error(options, "starting its threads", errno))
-    });
-    let image = opened.inspect_err(|error| connection.record_error(error.errno()))?;
-    let (connect, secret) = (options.clone(), key.clone());
-    image.set_remove_orphan(Box::new(move |orphan| remove_orphans(&connect, secret.as_ref(), Some(orphan))));
+    let find_through = |connection: Connection| {
+        let image = pool(connection.cluster(), options)
+            .and_then(|pool| run(async |rq| find(rq, &pool, options, encryption, access).await))
+            .inspect_err(|error| connection.record_error(error.errno()))?;
+        let is_claimed = connection.claim(image.state().header());
+        Ok::<_, Error>((connection, image, is_claimed))
+    };
+    let (connection, image, _) = match find_through(Connection::new(options, key.as_ref())?)? {
+        // A shared connection has the image open under another name.
+        (.., false) => find_through(Connection::private(options, key.as_ref())?)?,
+        found => found,
+    };
+    let image = image.start().map_err(|errno| open_error(options, "starting its threads", errno))?;
+    image.set_remove_orphan(remove_orphans);
     match begin(&image, options, access) {
         Ok(probe) => {
             let origin = Origin { options: options.clone(), connection, key, probe };

@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Removing a parent's snapshot from the trash when its last clone has been detached. Runs in the main loop, outside of coroutines, and
-//! blocks on the network. Source: RBD format document, section 19.4.
+//! Removing a parent's snapshot from the trash when its last clone has been detached. Blocks on the network and on the parent's
+//! lock, so it runs on a thread of the clone. Source: RBD format document, section 19.4.
 
-use super::cluster::connect::Key;
+use std::sync::Arc;
+
 use super::cluster::header::Header;
 use super::cluster::run;
 use super::cluster::share::Connection;
@@ -12,15 +13,17 @@ use super::error::Error;
 use super::format::operation::Operation;
 use super::format::records::ParentSpec;
 use super::load::{load, Keys};
-use super::options::Options;
 use super::refusal::Access;
+use crate::backend::rados::Cluster;
+use crate::errno::Errno;
 use crate::host::qemu;
 
 /// Removes the snapshot `orphan`, and then each snapshot further up the chain that thereby loses its last clone. An error only costs space,
-/// so it is a warning. `options` and `key` say how to connect.
-pub(super) fn remove_orphans(options: &Options, key: Option<&Key>, mut orphan: Option<ParentSpec>) {
+/// so it is a warning.
+pub(super) fn remove_orphans(cluster: &Arc<Cluster>, orphan: ParentSpec) {
+    let mut orphan = Some(orphan);
     while let Some(spec) = orphan {
-        orphan = remove(options, key, &spec).unwrap_or_else(|error| {
+        orphan = remove(cluster, &spec).unwrap_or_else(|error| {
             qemu::report_warning(&format!(
                 "rbd: snapshot {0} of the image with the id '{1}' in pool {2} has no clone any more, but stays in the trash \
                  ('rbd snap rm --snap-id {0}' removes it): {error}",
@@ -33,10 +36,14 @@ pub(super) fn remove_orphans(options: &Options, key: Option<&Key>, mut orphan: O
     }
 }
 
-/// Opens the parent for writing, as a client of its own: a node may have the parent open, too. Returns the next orphan.
-fn remove(options: &Options, key: Option<&Key>, spec: &ParentSpec) -> Result<Option<ParentSpec>, Error> {
-    let connection = Connection::private(options, key)?;
-    let header = Header::of_parent(connection.cluster(), spec)?;
+/// Opens the parent for writing, on the clone's connection: librados aborts if a new client lacks a thread or a file descriptor. Returns the
+/// next orphan.
+fn remove(cluster: &Arc<Cluster>, spec: &ParentSpec) -> Result<Option<ParentSpec>, Error> {
+    let (connection, header) = (Connection::of(cluster), Header::of_parent(cluster, spec)?);
+    if !connection.claim(&header) {
+        // A node that shares the connection has the parent open, and the lock could not tell the two apart.
+        return Err(Errno::EBUSY.into());
+    }
     let parent = run(async |rq| load(rq, header, None, &Keys::Passphrases(Vec::new()), Access::Write).await)?
         .start()?;
     let removed = parent.watch().map_err(Error::from).and_then(|()| parent.refresh());

@@ -2,7 +2,7 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /* Connections that several nodes have in common. */
 
-#include "rbd.h"
+#include "operator.h"
 
 #define OPTIONS(image) "pool=rbd,image=" image
 
@@ -163,5 +163,19 @@ TEST(rbd_share_connection_that_was_shut_out_makes_one_open_fail)
     error_free(error);
     rbd_open_ok(&b, OPTIONS("b"), QBR_O_RDWR);
     check_works(&b);
+    close_two(&a, &b);
+}
+
+TEST(rbd_share_nodes_of_one_image_have_connections_of_their_own_also_after_a_rename)
+{
+    BlockDriverState a = { 0 }, b = { 0 };
+
+    share("1");
+    ceph_image(IMAGE, OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
+    rbd_open_ok(&a, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(write_one(&a), 0);
+    CHECK_INT(order_run(order_rename("b")), 0);
+    rbd_open_ok(&b, OPTIONS("b"), QBR_O_RDWR);
+    CHECK_INT(ceph_clients(), 2);
     close_two(&a, &b);
 }

@@ -12,6 +12,7 @@ use std::ffi::CString;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use super::connect::{connect, Key};
+use super::header::Header;
 use crate::backend::rados::Cluster;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::options::Options;
@@ -44,8 +45,19 @@ struct Entry {
 
 static SHARED: Mutex<Vec<Entry>> = Mutex::new(Vec::new());
 
-/// A node's connection.
-#[derive(Debug, Clone)]
+/// An image that is open on a connection. Unlike its name, the header identifies it also after a rename, and as a parent.
+#[derive(Debug)]
+struct Claim {
+    cluster: Weak<Cluster>,
+    /// Pool, namespace and name of the header object.
+    header: (i64, CString, CString),
+    image: Weak<()>,
+}
+
+static CLAIMS: Mutex<Vec<Claim>> = Mutex::new(Vec::new());
+
+/// The connection of one open image.
+#[derive(Debug)]
 pub(crate) struct Connection {
     cluster: Arc<Cluster>,
     /// While this token is alive, no other node of the same image gets the connection.
@@ -79,7 +91,7 @@ impl Connection {
             };
             entry.images.retain(|(_, image)| image.strong_count() > 0);
             if entry.images.iter().all(|(other, _)| *other != image) {
-                let connection = Self { cluster, image: Arc::default() };
+                let connection = Self::of(&cluster);
                 entry.images.push((image, Arc::downgrade(&connection.image)));
                 return Ok(connection);
             }
@@ -95,17 +107,40 @@ impl Connection {
     /// # Errors
     /// As [`connect`].
     pub(crate) fn private(options: &Options, key: Option<&Key>) -> Result<Self, Error> {
-        let cluster = Arc::new(connect(options, key.map(|key| &key.0))?);
-        Ok(Self { cluster, image: Arc::default() })
+        Ok(Self::of(&Arc::new(connect(options, key.map(|key| &key.0))?)))
     }
 
-    /// Whether nodes of other images use the connection.
+    /// The connection of an open image, for another image.
+    pub(crate) fn of(cluster: &Arc<Cluster>) -> Self {
+        Self { cluster: Arc::clone(cluster), image: Arc::default() }
+    }
+
+    /// Records that an image is open on the connection, until `self` is dropped. False if the image is open on the connection already.
+    pub(crate) fn claim(&self, header: &Header) -> bool {
+        let header = (header.pool.id(), header.pool.namespace().to_owned(), header.object.clone());
+        let mut claims = CLAIMS.lock().unwrap_or_else(PoisonError::into_inner);
+        claims.retain(|claim| claim.image.strong_count() > 0);
+        let is_free = !claims.iter().any(|claim| self.is_beside(claim) && claim.header == header);
+        if is_free {
+            claims.push(Claim {
+                cluster: Arc::downgrade(&self.cluster),
+                header,
+                image: Arc::downgrade(&self.image),
+            });
+        }
+        is_free
+    }
+
+    /// Whether other images are open on the connection.
     pub(crate) fn is_shared(&self) -> bool {
-        let shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
-        let own = Arc::downgrade(&self.image);
-        let is_other = |(_, image): &(Name, Weak<()>)| !image.ptr_eq(&own) && image.strong_count() > 0;
-        let is_this = |entry: &&Entry| entry.cluster.as_ptr() == Arc::as_ptr(&self.cluster);
-        shared.iter().find(is_this).is_some_and(|entry| entry.images.iter().any(is_other))
+        CLAIMS.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|claim| self.is_beside(claim))
+    }
+
+    /// Whether a claim is that of another open image on the connection.
+    fn is_beside(&self, claim: &Claim) -> bool {
+        claim.cluster.as_ptr() == Arc::as_ptr(&self.cluster)
+            && claim.image.strong_count() > 0
+            && claim.image.as_ptr() != Arc::as_ptr(&self.image)
     }
 
     /// Marks the connection as blocklisted if the error of a failed open says so; no other node may have noticed yet. The next open then

@@ -31,13 +31,15 @@ pub use chain::BlockStatus;
 pub(crate) use chain::{parent_error, read_raw, read_start, Ancestry, ParentLink, Parents, Walk};
 pub(crate) use state::{ImageState, WriteContext};
 
-use std::fmt;
+use std::mem;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use super::data::ChainCrypto;
 use super::format::records::ParentSpec;
+use super::jobs::Job;
 use super::refusal::Access;
+use crate::backend::rados::Cluster;
 use cache::Cache;
 use chain::Chain;
 use exclusive_lock::ExclusiveLock;
@@ -61,9 +63,10 @@ pub(crate) struct Image {
 }
 
 /// Removes a parent's snapshot from the trash that has lost its last clone. Blocks on the network.
-pub(crate) type RemoveOrphan = Box<dyn Fn(ParentSpec) + Send + Sync>;
+pub(crate) type RemoveOrphan = fn(&Arc<Cluster>, ParentSpec);
 
 /// What the image knows of its node.
+#[derive(Debug)]
 struct NodeState {
     /// The largest raw size that QEMU may know, in bytes.
     reported_size: AtomicI64,
@@ -71,12 +74,8 @@ struct NodeState {
     was_active: AtomicBool,
     /// Only the node knows how to open another image.
     remove_orphan: OnceLock<RemoveOrphan>,
-}
-
-impl fmt::Debug for NodeState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NodeState").field("reported_size", &self.reported_size).finish_non_exhaustive()
-    }
+    /// The orphans that [`Job::RemoveOrphans`] has to remove.
+    orphans: Mutex<Vec<ParentSpec>>,
 }
 
 impl Image {
@@ -109,6 +108,7 @@ impl Image {
                 reported_size: AtomicI64::new(state.size()),
                 was_active: AtomicBool::new(false),
                 remove_orphan: OnceLock::new(),
+                orphans: Mutex::default(),
             },
             state,
             chain,
@@ -147,9 +147,29 @@ impl Image {
         self.state.settings().set_cached((self.state.access() == Access::Write).then_some(is_cached));
     }
 
-    /// Says how orphans are removed that an operation of another client leaves.
+    /// Says how orphans are removed that an operation leaves.
     pub(crate) fn set_remove_orphan(&self, remove: RemoveOrphan) {
         self.node.remove_orphan.get_or_init(|| remove);
+    }
+
+    /// Has a background job remove an orphan. The main loop must not wait for the parent's lock: its owner may be another node of this
+    /// process, whose writes need the main loop.
+    pub(crate) fn remove_orphan_later(&self, orphan: ParentSpec) {
+        self.node.orphans.lock().unwrap_or_else(PoisonError::into_inner).push(orphan);
+        self.state.owner().jobs.add(Job::RemoveOrphans);
+    }
+
+    /// Removes the orphans of [`Image::remove_orphan_later`]. Blocks.
+    fn remove_queued_orphans(&self) {
+        let orphans = mem::take(&mut *self.node.orphans.lock().unwrap_or_else(PoisonError::into_inner));
+        orphans.into_iter().for_each(|orphan| self.remove_orphan(orphan));
+    }
+
+    /// See [`RemoveOrphan`].
+    fn remove_orphan(&self, orphan: ParentSpec) {
+        if let Some(remove) = self.node.remove_orphan.get() {
+            remove(self.state.header().pool.cluster(), orphan);
+        }
     }
 
     /// Takes over what QEMU knows of the image `old`, which this one replaces.

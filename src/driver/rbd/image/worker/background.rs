@@ -93,6 +93,7 @@ async fn run(rq: &Request, image: &Image, job: Job) -> Result<(), Error> {
             journal.trim(rq).await?;
         }
         Job::CopyOnRead => image.writer.copy_on_read().run(rq).await,
+        Job::RemoveOrphans => image.remove_queued_orphans(),
         // The worker runs the other jobs.
         _ => {}
     }

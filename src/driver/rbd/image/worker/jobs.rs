@@ -17,7 +17,7 @@ use crate::driver::rbd::image::exclusive_lock::GRACE;
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::{Closing, Job, Round, POLL, RETRY};
 use crate::errno::ToErrno;
-use crate::host::{block_on, Request};
+use crate::host::{block_on, unwind, Request};
 
 /// The pause before a release of the lock looks again whether a replay has ended.
 const REPLAY_POLL: Duration = Duration::from_millis(20);
@@ -50,6 +50,7 @@ impl Worker {
                 self.image.state.owner().requests.wait_for_threads();
                 self.background.wait();
                 drop(gate);
+                drop(unwind::catch(|| self.image.remove_queued_orphans()));
                 drop(block_on(async |rq| self.image.chain.wait_for_read_ahead(rq).await));
                 drop(self);
                 drop(closing);
@@ -98,7 +99,8 @@ impl Worker {
                 | Job::StoreTimestamps
                 | Job::CommitJournal
                 | Job::TrimJournal
-                | Job::CopyOnRead => {
+                | Job::CopyOnRead
+                | Job::RemoveOrphans => {
                     self.background.start(rq, image, job).await;
                     continue;
                 }

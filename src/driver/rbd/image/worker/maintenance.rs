@@ -67,8 +67,8 @@ fn serve(image: &Image, ticket: &mut Ticket, operation: &Operation) {
         result = ticket.finish(outcome.as_ref().map(drop).map_err(ToErrno::errno));
         match outcome {
             Ok(orphan) => {
-                if let Some((remove, orphan)) = image.node.remove_orphan.get().zip(orphan) {
-                    remove(orphan);
+                if let Some(orphan) = orphan {
+                    image.remove_orphan(orphan);
                 }
                 log(&format!("{subject} is done after {:.1} s", begun.elapsed().as_secs_f64()));
             }

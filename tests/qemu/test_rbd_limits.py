@@ -1,0 +1,120 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""A process at its limit of threads or file descriptors, and what a node must not wait for."""
+
+from lib.harness import cases, check, check_equal, test, wait_for
+from lib.limits import leave_descriptors, leave_threads, limited_cell
+from lib.model import compare
+from lib.nbd import WRITE
+from lib.rbd import MIB, Served, exported, features, make, node, plain, snapshots, some_bytes, spec
+from lib.rbd_operator import BLOCK, PASSPHRASE, WITH_KEY, Guest, Tool, librbd
+
+SIZE = 8 * MIB
+SHALLOW = ("layering", "exclusive-lock", "object-map", "fast-diff")
+
+
+def all_snapshots(t, name):
+    return plain(t).rbd_json("snap", "ls", "--all", spec(t, name))
+
+
+def clone_of_a_snapshot_in_the_trash(t, *options):
+    """The clone "a" of "parent"; its content."""
+    ceph, content, snapshot = plain(t), some_bytes(SIZE), spec(t, "parent") + "@s"
+    ceph.load(spec(t, "parent"), content, "--object-size", "1M")
+    ceph.rbd("snap", "create", "--no-progress", snapshot)
+    ceph.rbd("clone", "--rbd-default-clone-format", "2", *options, snapshot, spec(t))
+    ceph.rbd("snap", "rm", "--no-progress", snapshot)
+    return content
+
+
+def flatten_of_the_last_clone(t, leave, count):
+    content = clone_of_a_snapshot_in_the_trash(t)
+    with Served(t, cell=limited_cell(t.cell)) as client, Guest(client, 0, content[:MIB]) as guest:
+        leave(client.daemon, count)
+        Tool(t, "flatten", spec(t)).succeed()
+        guest.go_on()
+    check(not guest.errors, guest.errors)
+    compare(guest.content() + content[MIB:], exported(t), "librbd")
+    check_equal(all_snapshots(t, "parent"), [])
+
+
+cases("rbd_limits", [(f"flatten of the last clone works with {count} {what} to spare", flatten_of_the_last_clone, leave, count)
+                     for what, leave, counts in (("threads", leave_threads, (0, 8)), ("file descriptors", leave_descriptors, (0, 4, 10)))
+                     for count in counts])
+
+
+@test(core=True)
+def flatten_without_the_passphrase_and_without_a_thread_is_refused(t):
+    content = clone_of_a_snapshot_in_the_trash(t)
+    with librbd(t) as other:
+        other("encrypt", t.image("a"), PASSPHRASE)
+    with Served(t, cell=limited_cell(t.cell), **WITH_KEY) as client:
+        client.write(0, content[:BLOCK])
+        before = client.read_all()
+        leave_threads(client.daemon, 0)
+        done = Tool(t, "flatten", spec(t)).wait()
+        check(done.status > 0 and "temporarily unavailable" in done.err, done)
+        compare(before, client.read_all(), "the guest")
+        check("no thread can be started" in client.daemon.output(), client.daemon.output())
+
+
+@test()
+def journaled_image_works_after_a_snapshot_without_a_thread(t):
+    make(t, "a", SIZE, wanted=(*SHALLOW, "journaling"))
+    with Served(t, cell=limited_cell(t.cell)) as client:
+        client.write(0, bytes(BLOCK))
+        wait_for(lambda: "qbr-blocking" not in client.daemon.threads(), 60, "the end of the idle threads")
+        leave_threads(client.daemon, 0)
+        with Guest(client, 0, bytes(MIB)) as guest:
+            Tool(t, "snap", "create", spec(t) + "@s").succeed()
+            guest.go_on()
+    check(not guest.errors, guest.errors)
+    check_equal(snapshots(t), ["s"])
+    compare(guest.content(), exported(t)[:MIB], "librbd")
+
+
+@test(core=True)
+def deleting_the_last_snapshot_of_a_clone_does_not_stall_the_writer_of_its_parent(t):
+    content = clone_of_a_snapshot_in_the_trash(t, *features(SHALLOW))
+    plain(t).rbd("snap", "create", "--no-progress", spec(t) + "@last")
+    plain(t).rbd("flatten", "--no-progress", spec(t))
+    with Served(t, "parent", cache={"direct": True}) as client:
+        daemon = client.daemon
+        daemon.add(node(t, "a", "clone"))
+        client.write(0, content[:BLOCK])
+        # Writes are in flight when the command arrives, and only the main loop completes them.
+        for offset in range(0, SIZE, 16 * BLOCK):
+            client.submit(WRITE, offset, data=content[offset:offset + 16 * BLOCK])
+        daemon.raw("blockdev-snapshot-delete-internal-sync", {"device": "clone", "name": "last"}, timeout=25)
+        while client.in_flight:
+            check(client.receive()[1] == 0, "a write fails")
+        wait_for(lambda: not all_snapshots(t, "parent"), 25, "the removal from the trash")
+        compare(content, client.read_all(), "the parent")
+
+
+@test()
+def guest_writes_while_copy_on_read_waits_for_the_data_pool_of_the_parent(t):
+    ceph, content, pool = plain(t), some_bytes(16 * MIB), t.image("pool")
+    ceph.pool(pool)
+    ceph.load(spec(t, "parent"), content, "--data-pool", pool)
+    ceph.rbd("snap", "create", "--no-progress", spec(t, "parent") + "@s")
+    ceph.rbd("clone", "--rbd-default-clone-format", "2", spec(t, "parent") + "@s", spec(t))
+    ceph.rbd("resize", "--no-progress", "-s", "64M", spec(t))
+    ceph.cli("osd", "pool", "set", pool, "size", "2")
+    ceph.cli("osd", "pool", "set", pool, "min_size", "1")
+    with Served(t, conf=ceph.with_settings(t.path("conf"), rbd_clone_copy_on_read="true")) as client:
+        # The copies begin when a write has acquired the lock.
+        for offset in range(0, 16 * MIB, 4 * MIB):
+            client.read(offset, BLOCK)
+        ceph.cli("osd", "pool", "set", pool, "min_size", "2")
+        try:
+            client.write(16 * MIB, bytes(BLOCK))
+            client.flush()
+            wait_for(lambda: "qbr-rbd-job" in client.daemon.threads(), 30, "the copy")
+            written = some_bytes(48 * MIB, 2)
+            for offset in range(0, 48 * MIB, MIB // 4):
+                client.write(16 * MIB + offset, written[offset:offset + MIB // 4])
+            Tool(t, "image-meta", "set", spec(t), "key", "value").succeed()
+            client.flush()
+        finally:
+            ceph.cli("osd", "pool", "set", pool, "min_size", "1")
+    compare(content + written, exported(t), "librbd")
