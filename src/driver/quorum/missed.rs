@@ -42,6 +42,10 @@ pub(super) struct Missed {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Epoch(u64);
 
+/// A number of copies. Take it before a flush starts: if it is the same afterwards, the flush has covered all copies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Copies(u64);
+
 /// The last failed flush of a child.
 #[derive(Debug)]
 struct Loss {
@@ -71,6 +75,10 @@ struct State {
     written: Written,
     /// The earlier writes that no successful flush has covered.
     flushing: Written,
+    /// The ranges that were copied to each child since its last good flush. Only that child can lose them.
+    copied: Record<Child>,
+    /// The number of copies so far.
+    copies: Copies,
     losses: Vec<Loss>,
     /// Whether several children may have lost the same write, and no warning has said so yet.
     may_differ: bool,
@@ -194,6 +202,24 @@ impl State {
         self.losses.iter_mut().for_each(|loss| loss.doubtful.remove(range));
     }
 
+    /// Records a successful flush of the child, which began after that many `copies`.
+    fn note_flush(&mut self, child: Child, copies: Copies) {
+        if copies == self.copies {
+            self.copied.remove(child, ByteRange::ALL);
+        }
+    }
+
+    /// Records that `child` may have lost its unflushed copies. Their sources still have the data, even if they don't work now.
+    fn lose_copies(&mut self, children: &[Child], child: Child) {
+        let others: Vec<usize> =
+            (0..children.len()).filter(|index| children.get(*index) != Some(&child)).collect();
+        let copied = self.copied.ranges(child).cloned().unwrap_or_default();
+        for range in copied.within(ByteRange::ALL) {
+            self.add_where_redundant(children, child, &others, range, false);
+        }
+        self.copied.remove(child, ByteRange::ALL);
+    }
+
     /// Records that the child has written something that it may lose.
     fn note_unflushed(&mut self, child: Child) {
         for loss in self.losses.iter_mut().filter(|loss| loss.child == child) {
@@ -210,6 +236,7 @@ pub(super) struct ToFlush {
     /// The ranges that children lacked when the flush began. Data that a child has received since may have arrived after its
     /// flush.
     unflushed: Record<Child>,
+    copies: Copies,
 }
 
 impl Missed {
@@ -222,6 +249,8 @@ impl Missed {
         let (written, flushing) = (Written::new(), Written::new());
         let (images, losses, absent) = (Vec::new(), Vec::new(), Vec::new());
         let state = State {
+            copied: missed.clone(),
+            copies: Copies(0),
             missed,
             unflushed,
             since_flush,
@@ -327,12 +356,22 @@ impl Missed {
         if state.has_lost(child, began) || state.missed.sections(children, range).any(is_source_outdated) {
             return false;
         }
-        state.written.add(range);
+        state.copied.add(child, range);
+        state.copies = Copies(state.copies.0.wrapping_add(1));
         state.end_doubts(range);
         state.remove(child, range);
-        state.note_unflushed(child);
         self.settle(&mut state, children.len());
         true
+    }
+
+    /// The number of copies so far.
+    pub(super) fn copies(&self) -> Copies {
+        self.lock().copies
+    }
+
+    /// Records a successful flush of `child` alone, which began after that many `copies`.
+    pub(super) fn note_flush(&self, child: Child, copies: Copies) {
+        self.lock().note_flush(child, copies);
     }
 
     /// Records a write that has failed, but may have changed some children.
@@ -360,7 +399,7 @@ impl Missed {
         written.clear();
         state.since_flush.clear();
         state.last_flush = state.last_flush.wrapping_add(1);
-        ToFlush { number: state.last_flush, unflushed: state.unflushed.clone() }
+        ToFlush { number: state.last_flush, unflushed: state.unflushed.clone(), copies: state.copies }
     }
 
     /// Ends a flush; `has_flushed` gets an index of `children`. Returns whether `threshold` children have succeeded, and each write
@@ -382,6 +421,11 @@ impl Missed {
             }
         }
         let mut state = self.lock();
+        if !state.copied.is_empty() {
+            for (_, child) in children.iter().enumerate().filter(|(index, _)| has_flushed(*index)) {
+                state.note_flush(*child, flush.copies);
+            }
+        }
         // The block layer runs one flush of a node at a time. If a later flush has begun nevertheless, leave the record to that
         // flush.
         if state.last_flush == flush.number {
@@ -407,6 +451,7 @@ impl Missed {
             state.losses.iter().position(|loss| loss.child == child).map(|index| state.losses.remove(index));
         let (was_recorded, mut doubtful) =
             last.map(|loss| (loss.is_recorded, loss.doubtful)).unwrap_or_default();
+        state.lose_copies(children, child);
         if !was_recorded {
             let earlier = state.flushing.ranges().map(|range| (range, !are_flushed));
             let lost: Vec<(ByteRange, bool)> =
@@ -421,8 +466,8 @@ impl Missed {
             {
                 state.may_differ = true;
             }
-            self.settle(&mut state, children.len());
         }
+        self.settle(&mut state, children.len());
         state.losses.push(Loss { child, epoch, is_recorded: was_recorded || !good.is_empty(), doubtful });
     }
 
@@ -457,10 +502,13 @@ impl Missed {
         if let Some(key) = key {
             // No flush reaches the child any more, so nothing shows that it keeps the unflushed writes.
             let missed = state.missed.ranges(child).into_iter().flat_map(|ranges| ranges.within(whole));
-            let lacked = missed.chain(state.written.ranges()).chain(state.flushing.ranges()).collect();
+            let copied = state.copied.ranges(child).into_iter().flat_map(|ranges| ranges.within(whole));
+            let lacked =
+                missed.chain(copied).chain(state.written.ranges()).chain(state.flushing.ranges()).collect();
             state.remember(Absent::new(key, lacked, alone));
         }
         state.remove(child, ByteRange::ALL);
+        state.copied.remove(child, ByteRange::ALL);
         state.losses.retain(|loss| loss.child != child);
         state.ruled_out.clear();
         // The data of a single remaining child defines the node's data. A child that is added later is a copy of that data.
@@ -648,6 +696,7 @@ impl Missed {
     /// Ends a change of the records of a node with `count` children.
     fn settle(&self, state: &mut State, count: usize) {
         state.missed.limit_memory(count);
+        state.copied.limit_memory(count);
         state.unflushed.limit_memory(count);
         state.since_flush.limit_memory(count);
         self.publish(state);

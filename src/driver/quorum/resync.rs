@@ -183,10 +183,12 @@ impl Quorum {
     async fn flush_child(&self, rq: &Request, index: usize, member: &Member) -> bool {
         let Ok(mut operations) = self.pool.acquire_empty(self.list().len()) else { return false };
         let job = Job { op: Op::Flush, range: ByteRange::EMPTY, event: None };
+        let copies = self.missed.copies();
         if self.run_on(rq, &mut operations, job, index, member).await.is_err() {
             self.missed.note_loss(self.list(), member.child, &self.working_children_besides(index), false);
             return false;
         }
+        self.missed.note_flush(member.child, copies);
         member.history().needs_flush = false;
         true
     }

@@ -450,3 +450,51 @@ TEST(other_node_than_the_blank_one_that_was_named_is_not_added)
     voters_close(&voters);
     disk_free(blank);
 }
+
+TEST(source_that_fails_in_a_resync_does_not_lack_what_was_copied_from_it)
+{
+    struct voters voters;
+    int64_t at;
+
+    voters_open(&voters, 2, 8 * MIB, FIFO);
+    voters_miss(&voters, 0, 0, 4 * MIB);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    /* Beside a busy guest the first round copies only a part, and doesn't flush it. */
+    quorum_rounds(&voters.bs, 1);
+    CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:resync:3145728 disk1:in-sync:0 ");
+    disk_crash(voters.disk[1], false);
+    CHECK_INT(quorum_write_news(&voters.bs, 7 * MIB, BYTES), 0);
+    quorum_rounds(&voters.bs, 1);
+    CHECK_CONTAINS(quorum_query(&voters.bs)->text, "disk1:failed:4096 ");
+    /* The target loses the copies. */
+    for (at = 0; at < MIB; at++) {
+        voters.disk[0]->content[at] = disk_byte(at);
+    }
+    disk_crash(voters.disk[0], false);
+    CHECK_INT(quorum_flush(&voters.bs), -EIO);
+    disk_restart(voters.disk[0]);
+    disk_restart(voters.disk[1]);
+    quorum_rounds(&voters.bs, ENOUGH);
+    CHECK(disk_has_news(voters.disk[0], 0, 4 * MIB) && disk_has_news(voters.disk[1], 0, 4 * MIB));
+    messages_forget();
+    events_take();
+    voters_close(&voters);
+}
+
+TEST(child_that_fails_after_a_resync_lacks_none_of_the_copies)
+{
+    struct voters voters;
+    unsigned failing;
+
+    for (failing = 0; failing < 2; failing++) {
+        voters_open(&voters, 2, LENGTH, FIFO);
+        voters_miss(&voters, 0, 0, BYTES);
+        CHECK_INT(quorum_flush(&voters.bs), 0);
+        heal(&voters);
+        disk_fail_some(voters.disk[failing], QBR_CHILD_FLUSH, 0, 1, EIO);
+        CHECK_INT(quorum_flush(&voters.bs), 0);
+        CHECK_CONTAINS(quorum_query(&voters.bs)->text, ":failed:0 ");
+        heal(&voters);
+        voters_close(&voters);
+    }
+}
