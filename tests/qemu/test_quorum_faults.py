@@ -75,3 +75,33 @@ def target_that_crashes_after_its_source_has_failed_does_not_overwrite_the_sourc
             wait_for(lambda: all(child["state"] in ("in-sync", "stale") for child in children(daemon).values()), 120, "the resync")
             check(all(guest.read(at, MIB) == data[:MIB] for at in range(0, len(data), MIB)), "the guest reads other data")
         check(a.content().startswith(data) and b.content().startswith(data), "an image lacks flushed data")
+
+
+@test(core=True)
+def blank_disk_and_a_stale_child_do_not_outvote_the_good_one(t):
+    data = b"d" * 2 * MIB
+    with cluster(t, "abcn") as (daemon, a, b, c, blank):
+        node = quorum_node([a.node(), b.node(), c.node()], 2, **REPAIRS)
+        daemon.add(node)
+        with guest_of(t, daemon) as guest:
+            c.kill()
+            fill(guest, data)
+        daemon.unexport("q")
+        # The next open doesn't know that c is stale.
+        daemon.remove("q")
+        c.start()
+        daemon.add(node)
+        b.kill()
+        daemon.raw("x-blockdev-change", {"parent": "q", "child": "children.1"})
+        daemon.add(blank.node())
+        resync(daemon, "new:n")
+        daemon.raw("x-blockdev-change", {"parent": "q", "node": "n"})
+        with guest_of(t, daemon) as guest:
+            check_equal(answer(guest.read, 0, MIB)[0], errno.EIO)
+            wait_for_message(daemon, "can't get")
+            check_equal(answer(guest.read, 0, MIB)[0], errno.EIO)
+            check(a.content().startswith(data), "the good child was overwritten")
+            resync(daemon, "c")
+            wait_until_in_sync(daemon)
+            check(guest.read(0, len(data)) == data, "the guest reads other data")
+        check(a.content() == c.content() == blank.content(), "the images differ")

@@ -193,15 +193,20 @@ impl Quorum {
             for sector in section.range.sectors() {
                 let end = at.saturating_add(sector.len());
                 let content = |index: usize| operations.bytes(index, end).get(at..).unwrap_or_default();
-                let votes = vote::on_content(read.iter().map(|index| (*index, content(*index))));
-                // A version that only outdated children have is stale, and can't win.
-                let winner = votes.winner_if(|index| !section.outdated.contains(&index))?;
+                let in_sync = read.iter().filter(|index| !section.outdated.contains(index));
+                let votes = vote::on_content(in_sync.map(|index| (*index, content(*index))));
+                let winner = votes.winner()?;
                 let from = *winner.children.first()?;
-                if winner.children.len() < self.options.threshold {
+                let agrees = |index: &&usize| content(**index) == content(from);
+                // An outdated child may confirm what the children in sync say, but never decides between them.
+                let is_disputed = votes.bad_children(winner).next().is_some();
+                let support =
+                    if is_disputed { winner.children.len() } else { read.iter().filter(agrees).count() };
+                if support < self.options.threshold {
                     return None;
                 }
-                for index in votes.bad_children(winner) {
-                    if let Some(is_bad) = is_bad.get_mut(index) {
+                for index in read.iter().filter(|index| !agrees(index)) {
+                    if let Some(is_bad) = is_bad.get_mut(*index) {
                         *is_bad = true;
                     }
                 }

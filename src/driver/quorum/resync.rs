@@ -240,7 +240,8 @@ impl Quorum {
         }
     }
 
-    /// Reads a section from the children that are in sync there. If these differ, the data is what a read of the guest would give.
+    /// Reads a section from the children that are in sync there. With the pattern `quorum` as many of them as the threshold must
+    /// agree, or all: the copy gives their data one more vote.
     /// Returns the slot that has the data, and the indices of the children in sync that have answered.
     async fn read_newest(
         &self,
@@ -255,12 +256,16 @@ impl Quorum {
         let sources: Vec<usize> = (0..self.list().len()).filter(has_answered).collect();
         let (first, others) = sources.split_first()?;
         let content = |index: &usize| operations.bytes(*index, job.range.len());
-        if self.options.pattern == ReadPattern::Fifo
-            || others.iter().all(|other| content(other) == content(first))
-        {
+        if self.options.pattern == ReadPattern::Fifo {
             return Some((*first, sources));
         }
-        self.run(rq, operations, job, self.options.threshold, |_| true).await.ok()?;
+        let in_sync = self.list().len().saturating_sub(section.outdated.len());
+        if sources.len() < self.options.threshold.min(in_sync) {
+            return None;
+        }
+        if others.iter().all(|other| content(other) == content(first)) {
+            return Some((*first, sources));
+        }
         self.vote(operations, &[section])?;
         Some((WINNER, sources))
     }

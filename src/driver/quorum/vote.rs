@@ -42,15 +42,8 @@ impl<T: PartialEq> Votes<T> {
     /// The version with the most votes, or the last such version on a tie; `None` if no child has voted.
     #[must_use]
     pub fn winner(&self) -> Option<&Version<T>> {
-        self.winner_if(|_| true)
-    }
-
-    /// Like [`Votes::winner`], but a version can only win if `may_decide` accepts at least one of its children.
-    #[must_use]
-    pub fn winner_if(&self, may_decide: impl Fn(usize) -> bool) -> Option<&Version<T>> {
-        let allowed = |version: &&Version<T>| version.children.iter().any(|child| may_decide(*child));
         // On a tie `max_by_key` returns the last element.
-        self.versions.iter().filter(allowed).max_by_key(|version| version.children.len())
+        self.versions.iter().max_by_key(|version| version.children.len())
     }
 
     /// The children that have another version than `winner`, in the order of their versions.
@@ -121,14 +114,6 @@ mod tests {
         assert_eq!(winner_of(&[b"one", b"two", b"three"]), [2]);
         assert_eq!(winner_of(&[b"one", b"two", b"one", b"two"]), [1, 3]);
         assert_eq!(winner_of(&[b"one", b"two", b"two", b"one"]), [1, 2]);
-    }
-
-    #[test]
-    fn winner_if_nobody_for_it_knows_is_another_one() {
-        let votes = on_content([(0, b"old".as_slice()), (1, b"old"), (2, b"new")].into_iter());
-        assert_eq!(votes.winner_if(|child| child == 2).unwrap().children, [2]);
-        assert_eq!(votes.winner_if(|child| child > 0).unwrap().children, [0, 1]);
-        assert_eq!(votes.winner_if(|_| false), None);
     }
 
     #[test]

@@ -498,3 +498,49 @@ TEST(child_that_fails_after_a_resync_lacks_none_of_the_copies)
         voters_close(&voters);
     }
 }
+
+/* Only the first child has the news. The second has missed them in an earlier open, and the third is blank. */
+static void open_with_one_good_child(struct voters *voters)
+{
+    QEMUIOVector *news = qiov_of_news(BYTES);
+
+    voters_open(voters, 3, LENGTH, MAJORITY ",rewrite-corrupted=?on");
+    qiov_copy_out(news, voters->disk[0]->content);
+    CHECK_TEXT(request_resync(voters, "disk2"), "");
+    qiov_free(news);
+}
+
+TEST(blank_child_does_not_break_a_tie)
+{
+    QEMUIOVector *qiov = qiov_flat(BYTES);
+    struct voters voters;
+
+    open_with_one_good_child(&voters);
+    CHECK_INT(quorum_read(&voters.bs, 0, qiov), -EIO);
+    quorum_rounds(&voters.bs, 10);
+    CHECK_INT(quorum_read(&voters.bs, 0, qiov), -EIO);
+    CHECK(disk_has_news(voters.disk[0], 0, BYTES));
+    CHECK_CONTAINS(warnings_take(2), "can't get");
+    CHECK_TEXT(request_resync(&voters, "disk1"), "");
+    heal(&voters);
+    CHECK(disk_has_news(voters.disk[2], 0, BYTES));
+    voters_close(&voters);
+    qiov_free(qiov);
+}
+
+TEST(resync_does_not_copy_from_one_of_two_sources_with_a_threshold_of_two)
+{
+    QEMUIOVector *qiov = qiov_flat(BYTES);
+    struct voters voters;
+
+    open_with_one_good_child(&voters);
+    disk_fail(voters.disk[0], QBR_CHILD_READ, EIO);
+    quorum_rounds(&voters.bs, 10);
+    disk_fail(voters.disk[0], QBR_CHILD_READ, 0);
+    CHECK_INT(quorum_read(&voters.bs, 0, qiov), -EIO);
+    CHECK(disk_has_news(voters.disk[0], 0, BYTES));
+    messages_forget();
+    events_take();
+    voters_close(&voters);
+    qiov_free(qiov);
+}
