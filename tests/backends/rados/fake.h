@@ -193,6 +193,7 @@ void ceph_move_to_trash(const char *image, bool is_removed);
 uint64_t ceph_snapshot(const char *image, const char *name);
 /* A snapshot of another kind than the users': 1 of a group, 2 in the trash, 3 of mirroring. */
 uint64_t ceph_snapshot_of(const char *image, const char *name, uint32_t kind);
+uint64_t ceph_snapshot_id(const char *image, const char *name);
 void ceph_protect(const char *image, uint64_t snapshot, uint8_t status);
 void ceph_children(const char *image, uint64_t snapshot, uint32_t count);
 void ceph_resize(const char *image, uint64_t size);
@@ -234,8 +235,13 @@ struct ceph_target {
 };
 /* As 'rbd migration prepare' of an image that is closed: it becomes @source, and an empty target with its snapshots takes its name. */
 void ceph_prepare_migration(const char *image, const char *source, struct ceph_target target);
+/* The same in two halves, between which @source can get clones. The second half links those to the target, and notifies them. */
+void ceph_change_id(const char *image, const char *source);
+void ceph_create_target(const char *image, const char *source, struct ceph_target target);
 /* As 'rbd migration commit': removes the source, an object at a time, and then the record. Nobody is notified. */
 void ceph_commit_migration(const char *image);
+/* As 'rbd migration abort', but the source gets no changes back: links the clones to the source, notifies them, and removes the target. */
+void ceph_abort_migration(const char *image);
 
 /* --- Journals ------------------------------------------------------------------------------------------------------------- */
 
@@ -281,6 +287,8 @@ int64_t ceph_map_count(const char *image);
 void ceph_map_set(const char *image, uint64_t number, int state);
 void ceph_map_resize(const char *image, uint64_t count);
 void ceph_map_damage(const char *image);
+/* As 'rbd feature disable' and 'enable' of the map: the maps of the image and of its snapshots are empty, and flagged as invalid. */
+void ceph_map_reset(const char *image);
 /* The flags of the image, and of a snapshot. */
 uint64_t ceph_flags(const char *image);
 uint64_t ceph_flags_at(const char *image, uint64_t snapshot);

@@ -24,13 +24,13 @@ static bool is_format1(const char *image)
     return false;
 }
 
-/* Text that stays for the next few calls. */
+/* Text that stays for the next few calls of this thread. */
 static char *text_place(void)
 {
-    static char texts[32][MAX_NAME];
-    static unsigned next;
+    static __thread char texts[32][MAX_NAME];
+    static __thread unsigned next;
 
-    return texts[__atomic_fetch_add(&next, 1, __ATOMIC_RELAXED) % 32];
+    return texts[next++ % 32];
 }
 
 const char *ceph_header(const char *image)
@@ -163,6 +163,21 @@ static struct snapshot *snapshot_of(const char *image, uint64_t id)
         }
     }
     abort();
+}
+
+uint64_t ceph_snapshot_id(const char *image, const char *name)
+{
+    const struct header *header;
+    uint64_t id = 0;
+    unsigned i;
+
+    ceph_acquire();
+    header = store_header(image);
+    for (i = 0; i < header->snapshots; i++) {
+        id = strcmp(header->snapshot[i].name, name) ? id : header->snapshot[i].id;
+    }
+    ceph_release_lock();
+    return id;
 }
 
 void ceph_protect(const char *image, uint64_t snapshot, uint8_t status)

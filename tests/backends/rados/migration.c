@@ -65,12 +65,50 @@ static uint64_t object_count(const struct header *header, uint64_t size)
     return size / set * header->count + (rest < header->count ? rest : header->count);
 }
 
-void ceph_prepare_migration(const char *image, const char *source, struct ceph_target target)
+/* The snapshot whose clones are wanted. */
+static uint64_t wanted_snapshot;
+
+static void find_clone(const struct object *object)
 {
-    struct header *old, *new = malloc(sizeof(*new));
+    if (object->header && !strcmp(object->header->parent, wanted) && object->header->parent_snapshot == wanted_snapshot) {
+        found = (struct object *)object;
+    }
+}
+
+/* Links the clones of one image of a migration to the other one, and notifies each. */
+static void relink_clones(const char *target, enum ceph_role to)
+{
+    static const unsigned char header_update[] = { 7, 1, 4, 0, 0, 0, 3, 0, 0, 0 };
+    struct migration migration;
+    char name[MAX_NAME];
+    unsigned i = 0;
+
+    ceph_acquire();
+    migration = store_header(target)->migration;
+    while (i < migration.snapshots) {
+        wanted = to == CEPH_TARGET ? migration.other : target;
+        wanted_snapshot = migration.ids[i][to != CEPH_TARGET];
+        found = NULL;
+        store_each(find_clone);
+        if (!found) {
+            i++;
+            continue;
+        }
+        snprintf(found->header->parent, MAX_NAME, "%s", to == CEPH_TARGET ? target : migration.other);
+        found->header->parent_snapshot = migration.ids[i][to == CEPH_TARGET];
+        store_touch(found);
+        strcpy(name, found->name);
+        ceph_release_lock();
+        ceph_tell(name, header_update, sizeof(header_update));
+        ceph_acquire();
+    }
+    ceph_release_lock();
+}
+
+void ceph_change_id(const char *image, const char *source)
+{
     struct object *object;
     char name[MAX_NAME];
-    unsigned i;
 
     ceph_acquire();
     while ((object = any_part(image))) {
@@ -79,9 +117,20 @@ void ceph_prepare_migration(const char *image, const char *source, struct ceph_t
         snprintf(name, sizeof(name), "%.*s%s%s", id, object->name, source, object->name + id + strlen(image));
         strcpy(object->name, name);
     }
+    snprintf(store_header(source)->prefix, MAX_NAME, "rbd_data.%s", source);
+    ceph_release_lock();
+}
+
+void ceph_create_target(const char *image, const char *source, struct ceph_target target)
+{
+    struct header *old, *new = malloc(sizeof(*new));
+    struct object *object;
+    unsigned i;
+
+    ceph_acquire();
     old = store_header(source);
     *new = *old;
-    snprintf(old->prefix, sizeof(old->prefix), "rbd_data.%s", source);
+    snprintf(new->prefix, sizeof(new->prefix), "rbd_data.%s", image);
     if (target.count) {
         new->order = target.order;
         new->unit = target.unit;
@@ -117,33 +166,60 @@ void ceph_prepare_migration(const char *image, const char *source, struct ceph_t
     ceph_release_lock();
     ceph_set_migration(source, CEPH_SOURCE, CEPH_PREPARED);
     ceph_set_migration(image, CEPH_TARGET, CEPH_PREPARED);
+    relink_clones(image, CEPH_TARGET);
 }
 
-void ceph_commit_migration(const char *image)
+void ceph_prepare_migration(const char *image, const char *source, struct ceph_target target)
 {
-    struct migration migration;
+    ceph_change_id(image, source);
+    ceph_create_target(image, source, target);
+}
+
+/* Removes the other image of a migration, an object at a time, and then the record of @image. */
+static void end_migration(const char *image)
+{
+    char other[MAX_NAME];
     struct header *header;
     struct object *object;
-    unsigned i;
 
     ceph_acquire();
-    migration = store_header(image)->migration;
-    for (i = 0; i < migration.snapshots; i++) {
-        store_remove_snap(2, migration.ids[i][0]);
+    strcpy(other, store_header(image)->migration.other);
+    header = store_header(other);
+    while (header->snapshots) {
+        store_remove_snap(2, header->snapshot[--header->snapshots].id);
     }
-    store_header(migration.other)->snapshots = 0;
-    store_header(migration.other)->flags = CEPH_INVALID;
-    while ((object = any_part(migration.other)) && !object->clones) {
-        object->exists = false;
-        store_sweep();
+    header->flags = CEPH_INVALID;
+    while ((object = any_part(other))) {
+        if (object->clones) {
+            /* A client has failed to remove this snapshot from the pool. */
+            store_remove_snap(2, object->clones->ids[0]);
+        } else {
+            object->exists = false;
+            store_sweep();
+        }
         ceph_release_lock();
         ceph_acquire();
-    }
-    if (object) {
-        abort();
     }
     header = store_header(image);
     header->features &= ~CEPH_MIGRATING;
     header->migration.role = 0;
     ceph_release_lock();
+}
+
+void ceph_commit_migration(const char *image)
+{
+    end_migration(image);
+}
+
+void ceph_abort_migration(const char *image)
+{
+    char source[MAX_NAME];
+
+    ceph_acquire();
+    strcpy(source, store_header(image)->migration.other);
+    ceph_release_lock();
+    ceph_set_migration(source, CEPH_SOURCE, CEPH_ABORTING);
+    ceph_set_migration(image, CEPH_TARGET, CEPH_ABORTING);
+    relink_clones(image, CEPH_SOURCE);
+    end_migration(source);
 }

@@ -559,6 +559,28 @@ void ceph_map_set(const char *image, uint64_t number, int state)
     ceph_release_lock();
 }
 
+static void make_empty(struct map *map, uint64_t value)
+{
+    (void)value;
+    memset(map->state, CEPH_ABSENT, map->count);
+}
+
+void ceph_map_reset(const char *image)
+{
+    struct header *header;
+    unsigned i;
+
+    ceph_acquire();
+    header = store_header(image);
+    header->flags = CEPH_INVALID;
+    change_map(ceph_map(image), make_empty, 0);
+    for (i = 0; i < header->snapshots; i++) {
+        header->snapshot[i].flags = CEPH_INVALID;
+        change_map(ceph_map_at(image, header->snapshot[i].id), make_empty, 0);
+    }
+    ceph_release_lock();
+}
+
 void ceph_map_damage(const char *image)
 {
     struct object *object;
