@@ -9,7 +9,7 @@ import zlib
 
 from lib.harness import Skip, cases, check, check_equal, test
 from lib.model import compare
-from lib.nbd import Client
+from lib.nbd import WRITE, Client
 from lib.qmp import Daemon, QmpError
 from lib.rbd import DATA_POOL, MIB, POOL, SPACE, Served, make, node, plain, some_bytes, spec, url
 from lib.rbd_lock import DEFAULT
@@ -519,6 +519,51 @@ def killed_during_execute(t, is_finished_by_librbd):
 cases("rbd_live_migration", [("our node completes deep copies that a kill has interrupted", killed_during_execute, False),
                              ("librbd completes our deep copies that a kill has interrupted", killed_during_execute, True)])
 
+
+# --- readers that stay open ---
+
+def read_sequentially(client, start, end):
+    """In pieces that the driver reads ahead."""
+    return b"".join(client.read(at, OBJECT // 4) for at in range(start, end, OBJECT // 4))
+
+
+def read_ahead_beside_an_incomplete_deep_copy(t, is_clone):
+    """The copy of object 8 has had its first step, as after a kill. librbd completes it when the reader has come to the end of object 7."""
+    with librbd(t) as other:
+        steps = [("write", 0, 3 * MIB, 1), ("create_snap", "v1"), ("write", 0, 3 * MIB, 2), ("create_snap", "v2"), ("write", 0, 3 * MIB, 3)]
+        disk = Disk.new(t, other, wanted=("layering", "exclusive-lock")).change(steps).prepare()
+        disk.change([("write", number * OBJECT, BLOCK, 4) for number in range(8)])
+        with open(t.path("step"), "wb") as file:
+            file.write(disk.snapshots["v1"][8 * OBJECT:9 * OBJECT])
+        plain(t).rados("-p", POOL, "put", f"{plain(t).rbd_json('info', disk.spec)['block_name_prefix']}.{8:016x}", t.path("step"))
+        with disk.clone("v2", "b").served() if is_clone else disk.served(writable=False, snapshot="v2") as reader:
+            found = read_sequentially(reader, 0, 8 * OBJECT)
+            disk.change([("write", 8 * OBJECT, BLOCK, 5)])
+            compare(disk.snapshots["v2"], found + read_sequentially(reader, 8 * OBJECT, 3 * MIB), "v2")
+
+
+cases("rbd_live_migration", [("snapshot is read right beside an incomplete deep copy", read_ahead_beside_an_incomplete_deep_copy, False),
+                             ("clone is read right beside an incomplete deep copy", read_ahead_beside_an_incomplete_deep_copy, True)])
+
+
+@test()
+def snapshot_is_read_right_behind_the_deep_copies_of_a_guest(t):
+    """The guest is far away, and its deep copies take many steps. So the reader always finds the next one in progress."""
+    with librbd(t) as other:
+        steps = [step for number in range(1, 13) for step in (("write", 0, 24 * OBJECT, number), ("create_snap", f"v{number}"))]
+        disk = Disk.new(t, other).change([*steps, ("write", 0, 24 * OBJECT, 13)]).prepare()
+        with disk.served(cell=far_away(t, 0.005), cache={"direct": True}) as guest, disk.served(writable=False, snapshot="v12") as reader:
+            found = b""
+            guest.write(0, bytes(BLOCK))
+            for number in range(1, 24):
+                guest.submit(WRITE, number * OBJECT, BLOCK, bytes(BLOCK))
+                other("wait_for_object", t.image(disk.name), number)
+                found += read_sequentially(reader, len(found), number * OBJECT)
+                guest.receive()
+            compare(disk.snapshots["v12"], found + read_sequentially(reader, len(found), 3 * MIB), "v12")
+
+
+# --- commands ---
 
 @test()
 def execute_shows_progress(t):

@@ -200,7 +200,7 @@ impl Chain {
         let is_plain = |first: &ObjectRange| {
             first.is_all_of(range)
                 && data.crypto.is_none()
-                && !Source { data, parent: None, config }.is_cached(first.length)
+                && !Source::new(&ancestry.walk(data), 0, config).is_cached(first.length)
                 && own.existence(first.object) == Existence::Possible
                 && ancestry.migration().is_none()
         };

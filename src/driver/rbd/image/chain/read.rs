@@ -223,11 +223,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     }
 
     fn source(&self, context: Context<'a>, task: &Task) -> Source<'a> {
-        Source {
-            data: self.walk.data(task.part.depth),
-            parent: self.walk.parent(task.part.depth),
-            config: context.config,
-        }
+        Source::new(&self.walk, task.part.depth, context.config)
     }
 
     /// Runs the cached tasks of a round, and returns their results. A round that reads a grandparent also checks the parents' headers if that

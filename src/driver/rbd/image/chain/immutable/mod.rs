@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Caches for the objects of snapshots, which never change: the host's parent cache, and the node's read-ahead.
+//! Caches for the objects of snapshots: the host's parent cache, and the node's read-ahead. [`Source::final_object`] says what they may keep.
 //!
 //! Neither cache ever says that an object is missing, as a flatten may still create it. The caller validates a cached read as any other, so
 //! the removal of a snapshot is noticed in the same way. Both caches have the bytes as they are stored, which may be encrypted.

@@ -136,7 +136,7 @@ impl ParentCache {
         to: Span<'_>,
     ) -> Option<i64> {
         let socket = source.config.parent_cache.as_ref().filter(|_| source.parent.is_some())?;
-        let id = source.object(range.object);
+        let id = source.final_object(range.object)?;
         let route = self.state().route(id);
         let file = match route {
             Route::File(file) => file,

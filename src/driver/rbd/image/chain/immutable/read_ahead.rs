@@ -87,7 +87,7 @@ impl ReadAhead {
     /// Records a read, and starts the fetches that it needs. Returns its pieces, and how many blocks are to be fetched ahead of it. `None` if
     /// a block is missing and not worth a fetch.
     fn start(&self, source: Source<'_>, range: &ObjectRange) -> Option<(Vec<Piece>, u64)> {
-        let object = source.object(range.object);
+        let object = source.final_object(range.object)?;
         let end = range.offset.saturating_add(range.length);
         let parts = || {
             let keys = iter::successors(Some(block_at(source, object, range.offset)), |key| {
@@ -118,7 +118,7 @@ impl ReadAhead {
         Some((pieces.collect::<Option<_>>()?, ahead))
     }
 
-    /// Starts the fetches of the `count` blocks behind `key`, as far as the snapshot has data.
+    /// Starts the fetches of the `count` blocks behind `key`, as far as the snapshot has final data.
     fn run_ahead(&self, source: Source<'_>, key: Key, count: u64) {
         let keys = iter::successors(Some(key), |key| next(source, *key)).skip(1).take(as_len(count));
         for key in keys {
@@ -175,16 +175,18 @@ fn block_at(source: Source<'_>, object: ObjectId, offset: u64) -> Key {
 fn previous(source: Source<'_>, key: Key) -> Option<Key> {
     let (layout, mut object, mut end) = (source.data.layout(), key.object, key.offset);
     if end == 0 {
-        (object.number, end) = (object.number.checked_sub(layout.stripe_count())?, layout.object_size());
+        object = source.final_object(object.number.checked_sub(layout.stripe_count())?)?;
+        end = layout.object_size();
     }
     Some(block_at(source, object, end.checked_sub(1)?))
 }
 
-/// The block that a stream reads after `key`; `None` if the snapshot is known to have no data there.
+/// The block that a stream reads after `key`; `None` if the snapshot is known to have no data there, or the data is not final.
 fn next(source: Source<'_>, key: Key) -> Option<Key> {
     let (layout, mut object, mut offset) = (source.data.layout(), key.object, key.end());
     if offset >= layout.object_size() {
-        (object.number, offset) = (object.number.checked_add(layout.stripe_count())?, 0);
+        object = source.final_object(object.number.checked_add(layout.stripe_count())?)?;
+        offset = 0;
     }
     let has_data = source.parent.is_none_or(|parent| {
         !parent.is_absent(object.number)
