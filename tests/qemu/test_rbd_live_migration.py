@@ -9,7 +9,7 @@ import zlib
 
 from lib.harness import Skip, cases, check, check_equal, test
 from lib.model import compare
-from lib.nbd import WRITE, Client
+from lib.nbd import WRITE, ZERO, Client, StatusClient
 from lib.qmp import Daemon, QmpError
 from lib.rbd import DATA_POOL, MIB, POOL, SPACE, Served, make, node, plain, some_bytes, spec, url
 from lib.rbd_lock import DEFAULT
@@ -561,6 +561,34 @@ def snapshot_is_read_right_behind_the_deep_copies_of_a_guest(t):
                 found += read_sequentially(reader, len(found), number * OBJECT)
                 guest.receive()
             compare(disk.snapshots["v12"], found + read_sequentially(reader, len(found), 3 * MIB), "v12")
+
+
+def snapshot_is_copied_during_execute(t, is_executed_by_us):
+    """The snapshot has data where its parent has holes, and the same overlap with the parent as with the source."""
+    def zeroes():
+        with StatusClient(t.work, socket, "r") as client:
+            return sum(length for length, bits in client.status(0, 3 * MIB) if bits & ZERO)
+
+    with librbd(t) as other:
+        parent = Disk.new(t, other, "parent").change([("write", 0, MIB // 2, 1), ("create_snap", "s")])
+        disk = parent.clone("s", "a").change([("write", MIB, MIB, 2), ("create_snap", "backup")]).prepare()
+        with Daemon(t.cell, t.work) as daemon, disk.served() as guest:
+            if is_executed_by_us:
+                disk.change_through(guest, [("write", 3 * MIB - BLOCK, BLOCK, 3)])
+            daemon.add(node(t, disk.name, snapshot="backup", **{"read-only": True}))
+            socket = daemon.export("r", writable=False)
+            for step in (lambda: None, disk.execute, disk.commit):
+                step()
+                # qemu-img reads no range that block status reports as zeroes.
+                t.img("convert", "-f", "raw", f"nbd+unix:///r?socket={socket}", t.path("copy"))
+                with open(t.path("copy"), "rb") as file:
+                    compare(disk.snapshots["backup"], file.read(), "the copy")
+                check(zeroes() == 3 * MIB // 2, f"block status reports {zeroes()} bytes of zeroes")
+            daemon.quit()
+
+
+cases("rbd_live_migration", [("open snapshot is copied right after librbd has executed", snapshot_is_copied_during_execute, False),
+                             ("open snapshot is copied right after our node has executed", snapshot_is_copied_during_execute, True)])
 
 
 # --- commands ---

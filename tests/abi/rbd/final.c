@@ -67,6 +67,18 @@ static void read_sequentially(BlockDriverState *bs, unsigned object)
     }
 }
 
+/* Whether the first byte of an object is reported as zero. */
+static bool is_zero(BlockDriverState *bs, unsigned object)
+{
+    BlockDriverState *file = NULL;
+    int64_t pnum, map;
+    int status = rbd_run((struct rbd_request) { .op = R_STATUS, .bs = bs, .mode = QBR_WANT_ZERO, .offset = object * OBJECT,
+                                                .bytes = OBJECT, .pnum = &pnum, .map = &map, .file = &file });
+
+    CHECK(status >= 0);
+    return status & QBR_BLOCK_ZERO;
+}
+
 /* --- Bytes ----------------------------------------------------------------------------------------------------------------- */
 
 static void read_beside_a_deep_copy(const char *options, uint64_t features)
@@ -106,4 +118,80 @@ TEST(rbd_parent_cache_is_not_asked_for_an_object_whose_deep_copy_is_incomplete)
     CHECK(daemon_requests() > 0);
     CHECK_INT(warnings_reported(), 0);
     daemon_stop();
+}
+
+/* --- Maps ------------------------------------------------------------------------------------------------------------------ */
+
+/* The overlap is the same with the source and with the parent. */
+TEST(rbd_status_of_a_snapshot_knows_what_a_migration_gave_it)
+{
+    BlockDriverState writer = { 0 }, reader = { .name = "reader" }, unwatched = { .name = "unwatched" };
+
+    ceph_image("parent", SIZE, ORDER, MAPPED);
+    ceph_image(IMAGE, SIZE, ORDER, MAPPED);
+    ceph_set_parent(IMAGE, "parent", ceph_snapshot("parent", "one"), SIZE);
+    ceph_fill(ceph_data(IMAGE, 1), 0, OBJECT, OBJECT);
+    ceph_snapshot(IMAGE, "new");
+    ceph_prepare_migration(IMAGE, "source", (struct ceph_target) { 0 });
+    rbd_open_ok(&writer, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(write_object(&writer, 3), 0);
+    rbd_open_ok(&reader, NEW, 0);
+    ceph_fail(CEPH_WATCH, EACCES);
+    rbd_open_ok(&unwatched, NEW, 0);
+    CHECK(is_zero(&reader, 0) && !is_zero(&reader, 1) && !is_zero(&unwatched, 1));
+
+    CHECK_INT(order_run(order_migrate()), 0);
+    ceph_set_migration(IMAGE, CEPH_TARGET, CEPH_EXECUTED);
+    CHECK_INT(ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE), 2);
+    ceph_commit_migration(IMAGE);
+    /* After these reads both nodes have read the header again. */
+    check_image(&reader, OBJECT, OBJECT, OBJECT);
+    check_hole(&unwatched, 0, OBJECT);
+    rbd_run((struct rbd_request) { .op = R_STATUS, .bs = &unwatched, .mode = QBR_WANT_ZERO, .offset = SIZE, .bytes = OBJECT,
+                                   .pnum = &(int64_t) { 0 }, .map = &(int64_t) { 0 }, .file = &(BlockDriverState *) { NULL } });
+    CHECK(is_zero(&reader, 0) && !is_zero(&reader, 1));
+    CHECK(is_zero(&unwatched, 0) && !is_zero(&unwatched, 1));
+    rbd.close(&unwatched);
+    rbd.close(&reader);
+    rbd_close(&writer);
+}
+
+/* Only object 1 has data. */
+static uint64_t make_snapshot(void)
+{
+    ceph_image(IMAGE, SIZE, ORDER, MAPPED);
+    ceph_fill(ceph_data(IMAGE, 1), 0, OBJECT, OBJECT);
+    return ceph_snapshot(IMAGE, "new");
+}
+
+TEST(rbd_status_of_a_snapshot_goes_by_its_rebuilt_map)
+{
+    BlockDriverState bs = { 0 };
+    uint64_t snapshot = make_snapshot();
+    const unsigned char *map;
+    size_t length;
+
+    ceph_image("empty", SIZE, ORDER, MAPPED);
+    map = ceph_bytes(ceph_map("empty"), &length);
+    ceph_put(ceph_map_at(IMAGE, snapshot), map, length);
+    rbd_open_ok(&bs, NEW, 0);
+    CHECK(is_zero(&bs, 1));
+    map = ceph_bytes(MAP, &length);
+    ceph_put(ceph_map_at(IMAGE, snapshot), map, length);
+    CHECK_INT(ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE), 1);
+    CHECK(!is_zero(&bs, 1));
+    rbd_close(&bs);
+}
+
+/* The node has no watch, and has failed to load the map at its open. */
+TEST(rbd_status_of_a_snapshot_does_not_go_by_a_map_that_was_created_anew)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_fail_object(ceph_map_at(IMAGE, make_snapshot()), CEPH_READ_OP, 0, 1, ETIMEDOUT);
+    ceph_fail(CEPH_WATCH, EACCES);
+    rbd_open_ok(&bs, NEW, 0);
+    ceph_map_reset(IMAGE);
+    CHECK(!is_zero(&bs, 1));
+    rbd_close(&bs);
 }

@@ -122,6 +122,9 @@ impl Chain {
 
     /// Replaces the parents and the overlap. The caller has the exclusive guard.
     pub(super) fn set_ancestry(&self, ancestry: Ancestry) {
+        if !ancestry.is_same(&self.ancestry()) {
+            self.unlocked_map.clear();
+        }
         let mut parents = self.lock();
         self.overlap.store(ancestry.overlap, Ordering::Release);
         *parents = ancestry.parents;
@@ -371,7 +374,7 @@ impl Chain {
     /// # Errors
     /// The cluster's.
     pub(super) async fn load_unlocked_map(&self, rq: &Request) -> Result<Option<Arc<ObjectMap>>, Error> {
-        self.unlocked_map.current(rq, &self.state, self.overlap()).await
+        self.unlocked_map.current(rq, &self.state).await
     }
 
     /// An object map that another client may be changing; `None` if there is no valid one.
@@ -385,11 +388,9 @@ impl Chain {
         }
     }
 
-    /// Drops the map that was loaded without the lock, as another client may change the image. The map of a snapshot stays.
+    /// Drops the map that was loaded without the lock, as another client may have changed it.
     pub(super) fn drop_unlocked_map(&self) {
-        if self.state.data().snapshot.is_none() {
-            self.unlocked_map.clear();
-        }
+        self.unlocked_map.clear();
     }
 
     /// Whether a missing object is known to be a hole, and not missing because the image or the snapshot was removed.
@@ -397,7 +398,7 @@ impl Chain {
         self.state.check_not_removed().is_ok()
             && match self.state.data().snapshot {
                 None => self.state.learns_of_changes(),
-                Some(_) => self.unlocked_map.snapshot_lacks(self.overlap(), object),
+                Some(_) => self.unlocked_map.snapshot_lacks(object),
             }
     }
 }

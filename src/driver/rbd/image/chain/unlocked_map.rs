@@ -3,6 +3,10 @@
 
 //! The object map for a client that does not own the exclusive lock: the map of a snapshot, or of an image whose lock is free. Source: RBD
 //! format document, sections 13.7 and 21.1.
+//!
+//! No map is final, not even a snapshot's: a copyup or a deep copy adds objects, and a rebuild replaces the map. An older map is still right
+//! together with the parents of its time, which have the data of the added objects. So a map is dropped before the image gets other parents,
+//! and whenever another client notifies a change.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -11,11 +15,11 @@ use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::calls::{self, Version};
 use crate::driver::rbd::format::features::Features;
+use crate::driver::rbd::format::header::Snapshot;
 use crate::driver::rbd::format::object_map::{ObjectMap, State};
 use crate::driver::rbd::format::{lock, replies};
 use crate::driver::rbd::image::state::ImageState;
 use crate::driver::rbd::owner::object_map::load_unlocked;
-use crate::driver::rbd::owner::snapshot_maps;
 use crate::errno::Errno;
 use crate::host::Request;
 
@@ -25,82 +29,80 @@ const VALIDITY: Duration = Duration::from_micros(200);
 
 /// The map that was loaded last.
 #[derive(Debug, Default)]
-pub(super) struct UnlockedMap(Mutex<Option<Loaded>>);
+pub(super) struct UnlockedMap(Mutex<Slot>);
+
+#[derive(Debug, Default, Clone)]
+struct Slot {
+    loaded: Option<Loaded>,
+    /// Counts the calls of [`UnlockedMap::clear`].
+    generation: u64,
+}
 
 #[derive(Debug, Clone)]
 struct Loaded {
     map: Arc<ObjectMap>,
-    /// The map is current while this value is. For an image it is the version of the header object, which changes when a client takes the
-    /// lock. For a snapshot it is the overlap, which changes when a flatten gives the snapshot objects.
+    /// The version of the header object. The map of an image is current only with that version, which changes when a client takes the lock.
     version: u64,
     /// When the header last had that version.
     checked: Instant,
 }
 
 impl UnlockedMap {
-    fn lock(&self) -> MutexGuard<'_, Option<Loaded>> {
+    fn lock(&self) -> MutexGuard<'_, Slot> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Drops the map, and any map that is being loaded.
     pub(super) fn clear(&self) {
-        *self.lock() = None;
+        let mut slot = self.lock();
+        *slot = Slot { loaded: None, generation: slot.generation.wrapping_add(1) };
     }
 
-    /// Whether the loaded map of a snapshot with that overlap lacks an object.
-    pub(super) fn snapshot_lacks(&self, overlap: u64, object: u64) -> bool {
-        let lacks =
-            |loaded: &Loaded| loaded.version == overlap && loaded.map.state(object) == Some(State::Absent);
-        self.lock().as_ref().is_some_and(lacks)
+    /// Whether the loaded map of a snapshot lacks an object.
+    pub(super) fn snapshot_lacks(&self, object: u64) -> bool {
+        self.lock().loaded.as_ref().is_some_and(|loaded| loaded.map.state(object) == Some(State::Absent))
     }
 
-    /// A map that is current; `None` if the image has no valid map, or another client owns the lock. `overlap` is in bytes.
+    /// A map that is current; `None` if there is no valid map, or if another client owns the lock of an image that is no snapshot.
     pub(super) async fn current(
         &self,
         rq: &Request,
         state: &ImageState,
-        overlap: u64,
     ) -> Result<Option<Arc<ObjectMap>>, Error> {
-        let (header, last) = (state.header(), self.lock().clone());
+        let (header, snapshot) = (state.header(), state.data().snapshot);
+        let Slot { loaded: last, generation } = self.lock().clone();
         let Kind::Format2(id) = &header.kind else { return Ok(None) };
-        if let Some(snapshot) = state.data().snapshot {
-            if let Some(last) = last.filter(|last| last.version == overlap) {
-                return Ok(Some(last.map));
-            }
-            let snapshots = state.snapshots();
-            let snapshot = snapshots.iter().find(|other| other.info.id == snapshot);
-            let Some(snapshot) = snapshot.filter(|_| has_map(state) == Some(true)) else { return Ok(None) };
-            let map = snapshot_maps::of_snapshot(header, rq, snapshot).await?;
-            return Ok(self.keep(state, map.map(Arc::new), overlap, Instant::now()));
+        if let Some(last) = last.as_ref().filter(|_| snapshot.is_some()) {
+            return Ok(Some(Arc::clone(&last.map)));
         }
-        if has_map(state) != Some(true) {
+        let is_flagged =
+            |other: &Snapshot| Some(other.info.id) == snapshot && !other.flags.object_map_is_valid();
+        if has_map(state) != Some(true) || state.snapshots().iter().any(is_flagged) {
             return Ok(None);
         }
         let checked = Instant::now();
         if let Some(last) = last.as_ref().filter(|last| is_valid(last.checked, checked)) {
             return Ok(Some(Arc::clone(&last.map)));
         }
-        let Some(version) = version_if_unlocked(rq, state).await? else { return Ok(None) };
+        let Some(version) = version_if_usable(rq, state).await? else { return Ok(None) };
         if let Some(last) = last.filter(|last| last.version == version) {
-            return Ok(self.keep(state, Some(last.map), version, checked));
+            return Ok(self.keep(state, generation, Loaded { checked, ..last }));
         }
-        let map = load_unlocked(header, rq, &id.object_map(None)).await?;
+        let Some(map) = load_unlocked(header, rq, &id.object_map(snapshot)).await? else { return Ok(None) };
         let checked = Instant::now();
-        if version_if_unlocked(rq, state).await? != Some(version) {
+        if version_if_usable(rq, state).await? != Some(version) {
             return Ok(None);
         }
-        Ok(self.keep(state, map.map(Arc::new), version, checked))
+        Ok(self.keep(state, generation, Loaded { map: Arc::new(map), version, checked }))
     }
 
-    /// Stores a map, and returns it, if it has an entry for each object.
-    fn keep(
-        &self,
-        state: &ImageState,
-        map: Option<Arc<ObjectMap>>,
-        version: u64,
-        checked: Instant,
-    ) -> Option<Arc<ObjectMap>> {
-        let map = map.filter(|map| map.len() >= state.object_count())?;
-        *self.lock() = Some(Loaded { map: Arc::clone(&map), version, checked });
+    /// Returns a map if it has an entry for each object, and stores it unless the slot was cleared since `generation`.
+    fn keep(&self, state: &ImageState, generation: u64, loaded: Loaded) -> Option<Arc<ObjectMap>> {
+        let map = Some(Arc::clone(&loaded.map)).filter(|map| map.len() >= state.object_count())?;
+        let mut slot = self.lock();
+        if slot.generation == generation {
+            slot.loaded = Some(loaded);
+        }
         Some(map)
     }
 }
@@ -126,12 +128,14 @@ fn has_map(state: &ImageState) -> Option<bool> {
     state.context().peek(|context| context.features.contains(Features::OBJECT_MAP))
 }
 
-/// The version of the header object, if the lock is free and the image has a valid map.
-async fn version_if_unlocked(rq: &Request, state: &ImageState) -> Result<Option<u64>, Error> {
-    let calls = [calls::get_flags(Version::Head), lock::get_info(), calls::get_features(true)];
+/// The version of the header object, if the snapshot has a valid map; for an image, if it has one and its lock is free.
+async fn version_if_usable(rq: &Request, state: &ImageState) -> Result<Option<u64>, Error> {
+    let snapshot = state.data().snapshot;
+    let flags = calls::get_flags(snapshot.map_or(Version::Head, Version::Snapshot));
+    let calls = [flags, lock::get_info(), calls::get_features(true)];
     let replies = state.header().ask(rq, &calls).await?;
     let is_valid = replies::flags(replies.bytes(0))?.object_map_is_valid();
-    let is_free = lock::Info::decode(replies.bytes(1))?.lockers.is_empty();
+    let is_free = snapshot.is_some() || lock::Info::decode(replies.bytes(1))?.lockers.is_empty();
     // A client without a watch does not learn that the feature was disabled.
     let (features, _) = replies::features(replies.bytes(2))?;
     Ok((is_valid && is_free && features.contains(Features::OBJECT_MAP)).then(|| replies.version()))
