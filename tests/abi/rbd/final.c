@@ -6,6 +6,8 @@
 #include "map.h"
 #include "operator.h"
 
+#include <pthread.h>
+
 #define WRITE_THROUGH (QBR_O_RDWR | QBR_O_NOCACHE)
 #define LOCKED (CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK)
 #define SIZE (4 * OBJECT)
@@ -193,5 +195,55 @@ TEST(rbd_status_of_a_snapshot_does_not_go_by_a_map_that_was_created_anew)
     rbd_open_ok(&bs, NEW, 0);
     ceph_map_reset(IMAGE);
     CHECK(!is_zero(&bs, 1));
+    rbd_close(&bs);
+}
+
+/* --- Changes during an open -------------------------------------------------------------------------------------------------- */
+
+struct meanwhile {
+    /* A part of the log. */
+    const char *after;
+    void (*change)(void);
+};
+
+static void *change_meanwhile(void *opaque)
+{
+    const struct meanwhile *meanwhile = opaque;
+
+    while (!ceph_log_count(meanwhile->after)) {
+        ceph_wait_for_held(1);
+        ceph_release(0);
+    }
+    meanwhile->change();
+    ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
+    ceph_release_all();
+    return NULL;
+}
+
+/* Opens a node, between two of whose operations another client makes a change. */
+static void open_beside(BlockDriverState *bs, const char *options, struct meanwhile meanwhile)
+{
+    pthread_t thread;
+
+    ceph_log_clear();
+    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+    CHECK_INT(pthread_create(&thread, NULL, change_meanwhile, &meanwhile), 0);
+    rbd_open_ok(bs, options, 0);
+    pthread_join(thread, NULL);
+}
+
+static void reset_maps(void)
+{
+    ceph_map_reset(IMAGE);
+}
+
+TEST(rbd_clone_does_not_go_by_a_parents_map_that_is_created_anew_during_the_open)
+{
+    BlockDriverState bs = { 0 };
+
+    make_snapshot();
+    make_clone();
+    open_beside(&bs, CLONE, (struct meanwhile) { "rbd_header." IMAGE " snapshot_get", reset_maps });
+    check_image(&bs, OBJECT, OBJECT, OBJECT);
     rbd_close(&bs);
 }

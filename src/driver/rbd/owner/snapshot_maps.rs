@@ -12,11 +12,12 @@ use crate::backend::rados::WriteOp;
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::cluster::window::{join_each, WINDOW};
-use crate::driver::rbd::error::Error;
-use crate::driver::rbd::format::calls;
+use crate::driver::rbd::error::{unless_gone, Error};
+use crate::driver::rbd::format::calls::{self, Version};
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::header::{Snapshot, State as HeaderState};
 use crate::driver::rbd::format::object_map::{self, ObjectMap, State};
+use crate::driver::rbd::format::replies;
 use crate::errno::Errno;
 use crate::host::Request;
 
@@ -131,6 +132,19 @@ pub(crate) async fn of_snapshot(
         return Ok(None);
     }
     load_unlocked(header, rq, &id.object_map(Some(snapshot.info.id))).await
+}
+
+/// As [`of_snapshot`], for a client without the exclusive lock. `rbd feature enable` flags the maps and then creates empty ones, so the flags
+/// are read again after the map.
+pub(crate) async fn of_parent(
+    header: &Header,
+    rq: &Request,
+    snapshot: &Snapshot,
+) -> Result<Option<ObjectMap>, Error> {
+    let Some(map) = of_snapshot(header, rq, snapshot).await? else { return Ok(None) };
+    let flags = [calls::get_flags(Version::Snapshot(snapshot.info.id))];
+    let Some(flags) = unless_gone(header.ask(rq, &flags).await)? else { return Ok(None) };
+    Ok(replies::flags(flags.bytes(0))?.object_map_is_valid().then_some(map))
 }
 
 /// As [`of_snapshot`], for an image as it is now that no client may write.

@@ -295,7 +295,7 @@ impl Parent {
         let size = snapshot.map_or(Ok(state.size), |snapshot| check_size(snapshot.info.size))?;
         let count = identity.layout.object_count(size.unsigned_abs());
         let map = match snapshot {
-            Some(snapshot) => snapshot_maps::of_snapshot(&header, rq, snapshot).await?,
+            Some(snapshot) => snapshot_maps::of_parent(&header, rq, snapshot).await?,
             None => snapshot_maps::of_head(&header, rq, &state).await?,
         };
         let map = map.filter(|map| map.len() >= count);
