@@ -122,6 +122,19 @@ TEST(rbd_parent_cache_is_not_asked_for_an_object_whose_deep_copy_is_incomplete)
     daemon_stop();
 }
 
+/* The target has no overlap then. */
+TEST(rbd_incomplete_deep_copy_is_not_read_if_only_snapshots_of_the_source_have_bytes)
+{
+    BlockDriverState bs = { 0 };
+
+    prepare(LOCKED, 0);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_truncate(&bs, SIZE), 0);
+    interrupt_deep_copy(&bs, 1);
+    check_hole(&bs, OBJECT + PIECE, PIECE);
+    rbd_close(&bs);
+}
+
 /* --- Maps ------------------------------------------------------------------------------------------------------------------ */
 
 /* The overlap is the same with the source and with the parent. */

@@ -23,7 +23,7 @@ pub use status::BlockStatus;
 pub(crate) use walk::{Ancestry, Walk};
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::state::{ImageState, WriteContext};
@@ -51,6 +51,8 @@ pub(super) struct Chain {
     parents: Mutex<Option<Arc<Parents>>>,
     /// See [`Ancestry::overlap`]. It changes under the mutex of `parents`.
     overlap: AtomicI64,
+    /// Lets an image without parents read without the mutex. An overlap of 0 is no proof: an empty source of a migration may have snapshots.
+    has_parents: AtomicBool,
     crypto: Arc<ChainCrypto>,
     existence: ExistenceCache,
     unlocked_map: UnlockedMap,
@@ -97,6 +99,7 @@ impl Chain {
         Self {
             caches: ImmutableCaches::new(state.header().text()),
             state,
+            has_parents: AtomicBool::new(ancestry.parents.is_some()),
             parents: Mutex::new(ancestry.parents),
             overlap: AtomicI64::new(ancestry.overlap),
             crypto,
@@ -127,6 +130,7 @@ impl Chain {
         }
         let mut parents = self.lock();
         self.overlap.store(ancestry.overlap, Ordering::Release);
+        self.has_parents.store(ancestry.parents.is_some(), Ordering::Release);
         *parents = ancestry.parents;
     }
 
@@ -196,7 +200,8 @@ impl Chain {
         memory: ReadMemory<'_>,
         config: &Config,
     ) -> Result<Sources, Error> {
-        let ancestry = if self.overlap() > 0 { self.ancestry() } else { Ancestry::default() };
+        let ancestry =
+            if self.has_parents.load(Ordering::Acquire) { self.ancestry() } else { Ancestry::default() };
         let mut own = Own { chain: self, may_predict: true, has_unconfirmed_hole: false };
         let (data, part) = (self.state.data(), Part { depth: 0, range, at: 0 });
         // Nearly every read is one operation that brings all bytes. So a reader is only set up after that first round.
