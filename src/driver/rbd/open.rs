@@ -173,10 +173,16 @@ async fn find(
     access: Access,
 ) -> Result<Image, Error> {
     let name = &options.image;
-    let meta = enter_namespace(rq, pool, options).await?;
-    let kind = Lookup { rq, pool: &meta }.find(name).await?;
-    let header = Header::new(name.clone(), kind, meta)?;
-    load(rq, header, options.snapshot.as_deref(), encryption, access).await
+    let attempt = async || {
+        let meta = enter_namespace(rq, pool, options).await?;
+        let kind = Lookup { rq, pool: &meta }.find(name).await?;
+        let header = Header::new(name.clone(), kind, meta)?;
+        load(rq, header, options.snapshot.as_deref(), encryption, access).await
+    };
+    match attempt().await {
+        Err(Error::ParentMoved) => attempt().await,
+        found => found,
+    }
 }
 
 /// A handle of the pool in the namespace that the options name.

@@ -260,3 +260,23 @@ TEST(rbd_clone_does_not_go_by_a_parents_map_that_is_created_anew_during_the_open
     check_image(&bs, OBJECT, OBJECT, OBJECT);
     rbd_close(&bs);
 }
+
+static void end_execute(void)
+{
+    ceph_set_migration(IMAGE, CEPH_TARGET, CEPH_EXECUTED);
+}
+
+TEST(rbd_open_succeeds_if_the_migration_is_executed_meanwhile)
+{
+    BlockDriverState bs = { 0 };
+
+    prepare(MAPPED, SIZE);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd_truncate(&bs, SIZE), 0);
+    CHECK_INT(order_run(order_migrate()), 0);
+    rbd_close(&bs);
+    open_beside(&bs, NEW, (struct meanwhile) { "migration_get", end_execute });
+    read_sequentially(&bs, 0);
+    rbd_close(&bs);
+    messages_forget();
+}

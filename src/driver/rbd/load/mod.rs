@@ -43,6 +43,7 @@ pub(super) enum Keys {
 ///
 /// # Errors
 /// No such snapshot, a feature that rules out `access`, a parent or a key that can't be used; the cluster's.
+/// [`Error::ParentMoved`] if the image's migration was executed meanwhile.
 pub(super) async fn load(
     rq: &Request,
     header: Header,
@@ -98,7 +99,13 @@ pub(super) async fn load(
     let mut parents = None;
     if let Some(link) = &link {
         let cluster = header.pool.cluster();
-        if parents.insert(Parents::open(rq, &header, &data, link, &known).await?).is_empty() {
+        let opened = match Parents::open(rq, &header, &data, link, &known).await {
+            Err(Error::Errno(errno)) if errno == Errno::ENOENT && link.migration.is_some() => {
+                Err(Error::ParentMoved)
+            }
+            opened => opened,
+        };
+        if parents.insert(opened?).is_empty() {
             return Err(parent_error(rq, cluster, &link.spec, &Errno::ENOENT).await);
         }
     }
