@@ -208,13 +208,14 @@ unsigned picture_sectors(const struct picture *picture)
     return picture->sectors;
 }
 
-void picture_check(struct picture *picture, const char *what, const unsigned char *bytes)
+void picture_check(struct picture *picture, const char *what, const unsigned char *bytes, unsigned sector, unsigned count)
 {
     unsigned i, j;
 
-    for (i = 0; i < picture->sectors; i++) {
-        uint32_t value = value_of(what, bytes + i * SECTOR, i);
+    for (i = sector; i < sector + count; i++) {
+        uint32_t value = value_of(what, bytes + (i - sector) * SECTOR, i);
 
+        pthread_mutex_lock(&lock);
         for (j = 0; j < picture->at[i].count && picture->at[i].values[j] != value; j++) {
         }
         if (j == picture->at[i].count) {
@@ -222,6 +223,7 @@ void picture_check(struct picture *picture, const char *what, const unsigned cha
         }
         picture->at[i].values[0] = value;
         picture->at[i].count = 1;
+        pthread_mutex_unlock(&lock);
     }
 }
 

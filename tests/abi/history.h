@@ -35,8 +35,8 @@ struct picture;
 /* The moment was between then and now. */
 struct picture *picture_take(unsigned sectors, uint64_t since);
 unsigned picture_sectors(const struct picture *picture);
-/* Checks all of it. From here on it is what was read. */
-void picture_check(struct picture *picture, const char *what, const unsigned char *bytes);
+/* Checks sectors that were read. From here on they are what was read. */
+void picture_check(struct picture *picture, const char *what, const unsigned char *bytes, unsigned sector, unsigned count);
 /* The image begins to become that again; as for history_begin(), but for each sector its value. */
 uint64_t picture_begin(const struct picture *picture);
 void picture_free(struct picture *picture);

@@ -8,6 +8,7 @@
  * the lock again, and none that lives was shut out.
  *
  * Some images have a journal, whose mirror has to equal them in the end. Some images, and some parents, are the target of a live migration.
+ * Readers stay open on snapshots and on their clones meanwhile; those of clones from before 'prepare' until after 'commit' or 'abort'.
  */
 
 #include <pthread.h>
@@ -21,11 +22,13 @@
 #include "daemon.h"
 #include "luks.h"
 #include "operator.h"
+#include "reader.h"
 
 #define CLIENTS 2
 #define LOOPS 2
 #define WORKERS 3
 #define MAX_PICTURES 12
+#define READERS 3
 
 /* Sectors that a request touches. */
 struct tracked {
@@ -53,6 +56,15 @@ struct node {
 struct snapshot {
     char name[16];
     struct picture *picture;
+    /* The source of the migration has it, too. */
+    bool is_in_source;
+};
+
+/* A place for a reader, which is free while that has no picture. */
+struct seat {
+    struct reader reader;
+    /* It reads a clone that 'rbd migration abort' links to the source. */
+    bool survives_abort;
 };
 
 static struct node nodes[CLIENTS];
@@ -67,6 +79,7 @@ static unsigned cipher_sectors;
 static unsigned sectors;
 static struct snapshot snapshots[MAX_PICTURES];
 static unsigned snapshot_count;
+static struct seat seats[READERS];
 static _Atomic uint32_t last_value;
 /* One operation out of that many fails; 0: none. */
 static unsigned rarity;
@@ -131,6 +144,12 @@ static bool succeeded(const char *what, int64_t ret)
         test_fail(__FILE__, __LINE__, "%s returns %lld: %s", what, (long long)ret, last_error_reported());
     }
     return true;
+}
+
+/* A step of a trial takes less than a second; one that takes so long hangs. */
+static void begin_step(void)
+{
+    alarm(30);
 }
 
 static const char *image_options(void)
@@ -349,6 +368,73 @@ static void many_requests(void *opaque)
     }
 }
 
+/* --- Readers of snapshots and of their clones, which the thread of the trial opens and closes ------------------------------------ */
+
+static void close_reader(struct seat *seat)
+{
+    if (seat->reader.picture) {
+        begin_step();
+        calm();
+        if (trial_over) {
+            reader_check_all(&seat->reader);
+        }
+        reader_stop(&seat->reader);
+        go_on();
+        *seat = (struct seat) { .reader.loop = seat->reader.loop };
+    }
+}
+
+/* A reader of a snapshot of @image, or of a new clone of one. Only while no other client registers a watch may it go without one. */
+static void open_reader(struct seat *seat, const char *image, bool is_clone, bool is_watched)
+{
+    struct snapshot *snapshot = &snapshots[chaos_below(snapshot_count)];
+    uint64_t size = data_start + (uint64_t)picture_sectors(snapshot->picture) * SECTOR;
+    char clone[16], options[200];
+    static unsigned number;
+
+    seat->survives_abort = is_clone && snapshot->is_in_source;
+    seat->reader.picture = snapshot->picture;
+    seat->reader.succeeded = succeeded;
+    snprintf(seat->reader.name, sizeof(seat->reader.name), "%s%.15s", is_clone ? "a clone of " : "the snapshot ", snapshot->name);
+    calm();
+    if (is_clone) {
+        snprintf(clone, sizeof(clone), "clone%u", number++);
+        ceph_image(clone, size, data_start ? 12 : 12 + chaos_below(3), CEPH_LAYERING);
+        ceph_set_parent(clone, image, ceph_snapshot_id(image, snapshot->name), size);
+        snprintf(options, sizeof(options), "pool=rbd,image=%s%s", clone, data_start ? "," LUKS_OPTIONS : "");
+    } else {
+        snprintf(options, sizeof(options), "%s,snapshot=%s", image_options(), snapshot->name);
+    }
+    ceph_fail(CEPH_WATCH, is_watched ? 0 : EACCES);
+    /* A clone that may be written copies on read, if that is set. */
+    reader_start(&seat->reader, options, is_clone && is_watched && chaos_one_in(2) ? QBR_O_RDWR : 0);
+    ceph_fail(CEPH_WATCH, 0);
+    go_on();
+}
+
+/* Before the writers start. The source of a migration must have no watchers, so only its clones are read. */
+static void open_first_readers(const char *image)
+{
+    bool is_source = strcmp(image, IMAGE);
+    unsigned i;
+
+    for (i = 0; i < READERS && snapshot_count; i++) {
+        if (!seats[i].reader.picture && (!is_source || chaos_one_in(3))) {
+            open_reader(&seats[i], image, is_source || chaos_one_in(3), !chaos_one_in(4));
+        }
+    }
+}
+
+static void replace_reader(void)
+{
+    struct seat *seat = &seats[chaos_below(READERS)];
+
+    if (snapshot_count) {
+        close_reader(seat);
+        open_reader(seat, IMAGE, chaos_one_in(2), true);
+    }
+}
+
 /* --- Changes of the image, in the thread of the trial ------------------------------------------------------------------------ */
 
 static struct node *any_node(void)
@@ -479,10 +565,16 @@ static void delete_snapshot(void)
 {
     struct node *node = any_node();
     struct snapshot *snapshot = &snapshots[chaos_below(snapshot_count + 1)];
+    unsigned i;
     int ret;
 
     if (!snapshot->picture) {
         return;
+    }
+    for (i = 0; i < READERS; i++) {
+        if (seats[i].reader.picture == snapshot->picture) {
+            close_reader(&seats[i]);
+        }
     }
     gate_hold(&node->gate);
     if (!succeeded("a deletion", rbd.snapshot_delete(&node->bs, NULL, snapshot->name, NULL))) {
@@ -494,7 +586,7 @@ static void delete_snapshot(void)
     gate_let_go(&node->gate);
     picture_free(snapshot->picture);
     *snapshot = snapshots[--snapshot_count];
-    snapshots[snapshot_count].picture = NULL;
+    snapshots[snapshot_count] = (struct snapshot) { .picture = NULL };
 }
 
 /* Reads a whole snapshot through a node of its own. */
@@ -513,7 +605,7 @@ static void check_snapshot(struct snapshot *snapshot)
     if (size) {
         CHECK_INT(rbd_read(&bs, 0, qiov), 0);
         qiov_copy_out(qiov, bytes);
-        picture_check(snapshot->picture, snapshot->name, bytes);
+        picture_check(snapshot->picture, snapshot->name, bytes, 0, size / SECTOR);
     }
     rbd.close(&bs);
     qiov_free(qiov);
@@ -613,6 +705,20 @@ static void migrate_parent(void)
         ceph_commit_migration("parent");
         has_parent_source = false;
     }
+}
+
+/* 'rbd migration abort', when the writers are closed. The target must have no watchers, and its later snapshots no clones. */
+static void operator_abort(void)
+{
+    unsigned i;
+
+    for (i = 0; i < READERS; i++) {
+        if (!seats[i].survives_abort) {
+            close_reader(&seats[i]);
+        }
+    }
+    ceph_wait_for_watches(ceph_header(IMAGE), 0);
+    ceph_abort_migration(IMAGE);
 }
 
 /* Maintenance that changes no byte, beside everything else. */
@@ -833,7 +939,7 @@ static bool is_encrypted(const unsigned char *bytes, size_t length)
     return true;
 }
 
-static void make_image(void)
+static void make_image(bool migrates)
 {
     static const uint64_t kinds[] = { CEPH_LAYERING, CEPH_EXCLUSIVE_LOCK, CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP,
                                       CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP | CEPH_FAST_DIFF };
@@ -851,7 +957,7 @@ static void make_image(void)
     } else {
         ceph_image(IMAGE, sectors * SECTOR, order, features);
     }
-    is_clone = chaos_one_in(3);
+    is_clone = chaos_one_in(migrates ? 2 : 3);
     if (chaos_one_in(3)) {
         /* A large sector is not striped. */
         unsigned version = stripe_count == 1 ? 1 + chaos_below(2) : 1;
@@ -869,10 +975,9 @@ static void make_image(void)
     clients = features & CEPH_EXCLUSIVE_LOCK ? 1 + chaos_below(CLIENTS) : 1;
 }
 
-/* Gives the image a history, and makes it the target of a migration, often with other objects. */
-static void prepare_migration(void)
+/* Gives the image a history, which a migration has to copy. */
+static void make_history(void)
 {
-    struct ceph_target target = { 0 };
     unsigned all = clients, versions = 1 + chaos_below(4), i;
 
     clients = 1;
@@ -892,6 +997,34 @@ static void prepare_migration(void)
     }
     rbd_close(&nodes[0].bs);
     clients = all;
+}
+
+/* Writes to the first objects, and leaves some of their deep copies half done, as a client that is killed does. In a coroutine. */
+static void begin_deep_copies(void *opaque)
+{
+    struct node *node = opaque;
+    unsigned end = chaos_below(12) * object_sectors, sector;
+
+    for (sector = 0; sector < end && sector < sectors; sector += object_sectors) {
+        if (chaos_one_in(3)) {
+            ceph_fail_object("rbd_data." IMAGE ".", CEPH_WRITE_OP, 1, CEPH_FOR_EVER, EIO);
+        }
+        write_sectors(node, sector, 1, ++last_value);
+        ceph_pass_objects();
+    }
+}
+
+/* Makes the image the target of a migration, often with other objects. */
+static void prepare_migration(void)
+{
+    struct ceph_target target = { 0 };
+    unsigned i;
+
+    for (i = 0; i < snapshot_count; i++) {
+        snapshots[i].is_in_source = true;
+    }
+    ceph_change_id(IMAGE, "source");
+    open_first_readers("source");
     /* The data of an encrypted image begins at a set of objects. */
     if (chaos_one_in(2) && !data_start) {
         target.order = 12 + chaos_below(3);
@@ -901,8 +1034,13 @@ static void prepare_migration(void)
     }
     /* See may_take_snapshot(). */
     flattens = target.flatten = chaos_one_in(3) && (!data_start || !snapshot_count);
-    ceph_prepare_migration(IMAGE, "source", target);
+    ceph_create_target(IMAGE, "source", target);
     is_migrating = has_source = true;
+    if (chaos_one_in(2)) {
+        rbd_open_ok(&nodes[0].bs, image_options(), QBR_O_RDWR | QBR_O_NOCACHE);
+        co_run(begin_deep_copies, &nodes[0]);
+        rbd.close(&nodes[0].bs);
+    }
 }
 
 /* Small objects, so that sets fill up and are trimmed. */
@@ -922,6 +1060,7 @@ static void check_all(void)
     unsigned round, i;
     uint64_t since;
 
+    begin_step();
     for (round = 0; round < 2 && sectors; round++) {
         for (i = 0; i < clients; i++) {
             uint32_t value = ++last_value;
@@ -956,23 +1095,18 @@ CHAOS(rbd)
     struct loop *loops[LOOPS];
     struct co *workers[CLIENTS][WORKERS];
     pthread_t troublemaker, operator;
-    bool has_operator = chaos_one_in(2);
+    bool has_operator = chaos_one_in(2), migrates = chaos_one_in(3), aborts;
     unsigned i, j, steps = chaos_below(12);
     unsigned next_rarity;
 
     whole_objects = chaos_one_in(3);
     next_rarity = whole_objects || chaos_one_in(4) ? 0 : 10 << chaos_below(5);
-    /* A trial takes less than a second; one that takes so long hangs. */
-    alarm(30);
-    make_image();
+    begin_step();
+    make_image(migrates);
     /* Before there may be no thread for it. */
     loop_default();
-    if (chaos_one_in(3)) {
-        prepare_migration();
-    }
-    /* librbd has no journal for an encrypted image. */
-    if ((features & CEPH_EXCLUSIVE_LOCK) && !data_start && chaos_one_in(2)) {
-        make_journal();
+    if (migrates) {
+        make_history();
     }
     ceph_shuffle(chaos_below);
     ceph_fates(choose_fate);
@@ -1004,6 +1138,17 @@ CHAOS(rbd)
     for (i = 0; i < LOOPS; i++) {
         loops[i] = loop_start();
     }
+    for (i = 0; i < READERS; i++) {
+        seats[i].reader.loop = loop_start();
+    }
+    if (migrates) {
+        prepare_migration();
+    }
+    /* librbd has no journal for an encrypted image. */
+    if ((features & CEPH_EXCLUSIVE_LOCK) && !data_start && chaos_one_in(2)) {
+        make_journal();
+    }
+    open_first_readers(IMAGE);
     for (i = 0; i < clients; i++) {
         rbd_open_ok(&nodes[i].bs, image_options(), QBR_O_RDWR);
         nodes[i].sectors = sectors;
@@ -1019,6 +1164,7 @@ CHAOS(rbd)
     /* The last one, as it takes the threads away. */
     CHECK(!pthread_create(&troublemaker, NULL, trouble, NULL));
     for (i = 0; i < steps; i++) {
+        begin_step();
         usleep(chaos_below(3000));
         changes[chaos_below(sizeof(changes) / sizeof(changes[0]))]();
         if (has_source && chaos_one_in(4)) {
@@ -1030,7 +1176,11 @@ CHAOS(rbd)
         if (snapshot_count && chaos_one_in(4)) {
             check_snapshot(&snapshots[chaos_below(snapshot_count)]);
         }
+        if (chaos_one_in(4)) {
+            replace_reader();
+        }
     }
+    begin_step();
     trial_over = true;
     pthread_join(troublemaker, NULL);
     calm();
@@ -1044,7 +1194,9 @@ CHAOS(rbd)
     }
     ceph_do_delayed();
     check_all();
-    if (has_source) {
+    /* The mirror is compared with the target. */
+    aborts = has_source && !has_journal && chaos_one_in(3);
+    if (has_source && !aborts) {
         operator_migrate();
         operator_migrate();
         check_all();
@@ -1052,6 +1204,12 @@ CHAOS(rbd)
     CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
     for (i = 0; i < clients; i++) {
         rbd.close(&nodes[i].bs);
+    }
+    if (aborts) {
+        operator_abort();
+    }
+    for (i = 0; i < READERS; i++) {
+        close_reader(&seats[i]);
     }
     ceph_wait_for_no_client();
     if (has_journal) {
@@ -1062,6 +1220,9 @@ CHAOS(rbd)
     }
     for (i = 0; i < LOOPS; i++) {
         loop_stop(loops[i]);
+    }
+    for (i = 0; i < READERS; i++) {
+        loop_stop(seats[i].reader.loop);
     }
     messages_forget();
     secrets_forget();
