@@ -603,7 +603,7 @@ fn preallocation(mode: &str) -> RbdError {
 /// Prints an error, for a callback that can only return an errno.
 fn printed(error: RbdError) -> RbdError {
     report_error(&match error.hint() {
-        Some(hint) => format!("{error}\n{hint}"),
+        Some(hint) => format!("{error}. {hint}"),
         None => error.to_string(),
     });
     error

@@ -7,7 +7,7 @@ use std::ffi::CStr;
 use std::fmt;
 use std::ptr::{self, NonNull};
 
-use super::text::c_text;
+use super::text::c_message;
 use crate::sys::host as raw;
 use crate::sys::host::Error;
 
@@ -85,8 +85,8 @@ impl fmt::Debug for HostError {
 /// # Safety
 /// `errp` is NULL or points to an error pointer that is not set yet.
 pub unsafe fn set_error(errp: *mut *mut Error, message: &str, hint: Option<&str>) {
-    let message = c_text(message);
-    let hint = hint.map(c_text);
+    let message = c_message(message);
+    let hint = hint.map(c_message);
     let hint = hint.as_ref().map_or(ptr::null(), |hint| hint.as_ptr());
     // SAFETY: the caller's promise; both strings live until the call returns.
     unsafe { raw::qbr_host_error_set(errp, message.as_ptr(), hint) }

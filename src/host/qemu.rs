@@ -6,7 +6,7 @@
 use std::ffi::{c_char, c_void, CStr, CString};
 use std::ptr::{self, NonNull};
 
-use super::text::c_text;
+use super::text::c_message;
 use crate::errno::Errno;
 use crate::range::ByteRange;
 use crate::sys::host as raw;
@@ -171,7 +171,7 @@ impl Bs {
     /// # Errors
     /// The block layer's own, when `auto-read-only` is off.
     pub fn apply_auto_read_only(self, reason: &str) -> Result<(), Errno> {
-        let reason = c_text(reason);
+        let reason = c_message(reason);
         // SAFETY: valid by the constructor's contract; a NULL error pointer is allowed.
         let ret =
             unsafe { raw::qbr_host_apply_auto_read_only(self.0.as_ptr(), reason.as_ptr(), ptr::null_mut()) };
@@ -232,28 +232,28 @@ impl Reopen {
 
 /// Prints a line and ends the process with status 1.
 pub fn exit_with(line: &str) -> ! {
-    let line = c_text(line);
+    let line = c_message(line);
     // SAFETY: the string lives as long as the process.
     unsafe { raw::qbr_host_exit_with(line.as_ptr()) }
 }
 
 /// Prints an error where QEMU prints its errors.
 pub fn report_error(message: &str) {
-    let message = c_text(message);
+    let message = c_message(message);
     // SAFETY: the string lives until the call returns.
     unsafe { raw::qbr_host_error_report(message.as_ptr()) }
 }
 
 /// Prints a warning where QEMU prints its warnings.
 pub fn report_warning(message: &str) {
-    let message = c_text(message);
+    let message = c_message(message);
     // SAFETY: the string lives until the call returns.
     unsafe { raw::qbr_host_warn_report(message.as_ptr()) }
 }
 
 /// Prints a line of information where QEMU prints its warnings.
 pub fn report_info(message: &str) {
-    let message = c_text(message);
+    let message = c_message(message);
     // SAFETY: the string lives until the call returns.
     unsafe { raw::qbr_host_info_report(message.as_ptr()) }
 }
