@@ -47,7 +47,7 @@ pub enum OptionsError {
     /// `filename` is not a valid Gluster URI.
     #[error("invalid URI {uri}: {source}")]
     Uri {
-        /// The URI as the user gave it.
+        /// The URI as the user gave it, without a password.
         uri: String,
         /// What is wrong with it.
         source: UriError,
@@ -104,7 +104,7 @@ impl Options {
     /// # Errors
     /// What is wrong with the URI.
     pub fn from_uri(text: &[u8], debug: i32, logfile: Option<Vec<u8>>) -> Result<Self, OptionsError> {
-        let invalid = |source| OptionsError::Uri { uri: lossy(text), source };
+        let invalid = |source| OptionsError::Uri { uri: without_password(text), source };
         let uri = Uri::parse(text).map_err(invalid)?;
         let c = |part: Vec<u8>| CString::new(part).map_err(|_| invalid(UriError::Encoding));
         let server = match uri.server {
@@ -241,6 +241,17 @@ fn c_value(key: &str, value: Vec<u8>) -> Result<CString, OptionsError> {
     })
 }
 
+/// A URI for a message. The driver ignores a user and a password, but they may be valid elsewhere.
+fn without_password(uri: &[u8]) -> String {
+    let uri = lossy(uri);
+    let hidden = uri.split_once("//").and_then(|(scheme, rest)| {
+        let (credentials, rest) = rest.rsplit_once('@')?;
+        let (user, _) = credentials.split_once(':')?;
+        Some(format!("{scheme}//{user}:...@{rest}"))
+    });
+    hidden.unwrap_or(uri)
+}
+
 /// Converts a value to text for a message.
 fn lossy(value: &[u8]) -> String {
     String::from_utf8_lossy(value).into_owned()
@@ -262,6 +273,12 @@ mod tests {
 
     fn inet(host: &str, port: u16) -> Server {
         Server::Inet { host: CString::new(host).unwrap(), port }
+    }
+
+    #[test]
+    fn invalid_uri_is_shown_without_its_password() {
+        let error = Options::from_uri(b"gluster://me:SEC@RET@h/v", 0, None).unwrap_err();
+        assert!(error.to_string().starts_with("invalid URI gluster://me:...@h/v: "), "{error}");
     }
 
     #[test]

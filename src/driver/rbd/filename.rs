@@ -87,7 +87,7 @@ impl FileName {
         let mut rest = rest;
         while let Some(text) = rest {
             let (key, value) =
-                split(text, b'=').ok_or_else(|| FileNameError::NoValue(lossy(&unescape(text))))?;
+                split(text, b'=').ok_or_else(|| FileNameError::NoValue(shown_setting(&unescape(text))))?;
             let (value, next) = split_or_all(value, b':');
             name.set(unescape(key), unescape(value));
             rest = next;
@@ -137,9 +137,22 @@ pub(super) fn shown(text: &[u8]) -> String {
     let prefix = if text.starts_with(PREFIX) { PREFIX.len() } else { 0 };
     let (_, settings) = split_or_all(text.get(prefix..).unwrap_or_default(), b':');
     match settings.and_then(|settings| text.strip_suffix(settings)) {
-        Some(name) => format!("{}...", lossy(name)),
-        None => lossy(text),
+        Some(name) => shown_name(&[name, b"..."].concat()),
+        None => shown_name(text),
     }
+}
+
+/// A name as messages show it. A wrong separator in a file name makes the settings a part of a name, so it ends before the value of a key.
+pub(super) fn shown_name(name: &[u8]) -> String {
+    let name = lossy(name);
+    name.split_once("key=").map_or_else(|| name.clone(), |(before, _)| format!("{before}key=..."))
+}
+
+/// The name of a setting as messages show it. A key that lacks its `key=` passes for such a name, but begins with a capital letter. Ceph's
+/// settings have none.
+pub(super) fn shown_setting(name: &[u8]) -> String {
+    let name = lossy(name);
+    name.split_once(char::is_uppercase).map_or_else(|| name.clone(), |(before, _)| format!("{before}..."))
 }
 
 /// Splits at the first `end` that has no backslash in front of it; `end` belongs to neither half.

@@ -124,6 +124,9 @@ pub enum OptionsError {
         /// What was given.
         value: String,
     },
+    /// A malformed list of settings. Its text is never shown: it may have a key.
+    #[error("parameter '{0}' expects a JSON list of strings, keys and values by turns")]
+    Pairs(String),
     /// A valid value that is not supported here.
     #[error("'{value}' of parameter '{key}' is not supported here")]
     Unsupported {
@@ -155,6 +158,7 @@ impl ToErrno for OptionsError {
             | Self::Unexpected(_)
             | Self::Conflict(..)
             | Self::Value { .. }
+            | Self::Pairs(_)
             | Self::Snapshot(_) => Errno::EINVAL,
             Self::Unsupported { .. } => Errno::ENOTSUP,
             Self::Size(_) => Errno::EFBIG,
@@ -262,11 +266,7 @@ impl FileName {
 /// The settings of a file name, from their list.
 fn parse_pairs(source: &mut OptionMap, key: &str) -> Result<Vec<(CString, CString)>, OptionsError> {
     let Some(value) = source.take(key) else { return Ok(Vec::new()) };
-    let invalid = || OptionsError::Value {
-        key: key.to_owned(),
-        expected: "a JSON list of strings, keys and values by turns",
-        value: lossy(&value),
-    };
+    let invalid = || OptionsError::Pairs(key.to_owned());
     let list: Vec<String> = serde_json::from_slice(&value).map_err(|_| invalid())?;
     let pairs = list.chunks(2).map(|pair| match pair {
         [name, value] => Ok((CString::new(name.as_str()).ok(), CString::new(value.as_str()).ok())),

@@ -186,10 +186,11 @@ fn pairs_that_are_no_such_list_are_refused() {
     for text in
         ["", "x", "{}", "[1, 2]", r#"["a"]"#, r#"["a", "b", "c"]"#, r#"["a", ["b"]]"#, r#"["a", "\u0000"]"#]
     {
-        let mut source = map("pool=p,image=i");
-        source.insert(PAIRS.into(), text.into());
-        let error = Options::parse(&mut source).unwrap_err();
-        assert!(matches!(error, OptionsError::Value { ref key, .. } if key == PAIRS), "{text}");
+        for option in [PAIRS, SECRET_PAIRS] {
+            let mut source = map("pool=p,image=i");
+            source.insert(option.into(), text.into());
+            assert_eq!(Options::parse(&mut source), Err(OptionsError::Pairs(option.into())), "{text}");
+        }
     }
 }
 

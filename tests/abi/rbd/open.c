@@ -406,6 +406,29 @@ TEST(rbd_unknown_setting_is_a_wrong_argument)
     options_free(options);
 }
 
+TEST(rbd_mistyped_file_name_does_not_print_its_key)
+{
+    static const char *const names[] = {
+        "rbd:rbd/a,key=AQSECRET==", "rbd:rbd:key=AQSECRET/x==", "rbd:rbd/a:key=AQSECRET==:conf=/a@b", "rbd:rbd/a:key:AQSECRET==",
+        "rbd:rbd/a:AQSECRET==", "rbd:rbd/a:AQSECRET", "rbd:rbd/a,key=AQSECRET:x", "rbd:rbd/a:id=vm,key=AQSECRET==",
+    };
+
+    for (unsigned i = 0; i < sizeof(names) / sizeof(names[0]); i++) {
+        BlockDriverState bs = { .name = "node" };
+        struct options *options = options_new("");
+        Error *error = NULL;
+
+        ceph_fail(CEPH_CONNECT, strstr(names[i], "id=") ? EACCES : 0);
+        rbd.parse_filename(names[i], as_qdict(options), &error);
+        CHECK(error || rbd.open(&bs, as_qdict(options), 0, &error) < 0);
+        CHECK_CONTAINS(error->message, "...");
+        CHECK(!strstr(error->message, "SECRET"));
+        error_free(error);
+        options_free(options);
+        ceph_wait_for_no_client();
+    }
+}
+
 TEST(rbd_many_nodes_have_many_connections_and_leave_none)
 {
     enum { COUNT = 8 };

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use crate::backend::rados::{Cluster, PoolHandle};
 use crate::driver::rbd::error::{ignore, Error};
+use crate::driver::rbd::filename::{shown_name, shown_setting};
 use crate::driver::rbd::options::Options;
 use crate::errno::Errno;
 use crate::host::qemu;
@@ -124,7 +125,7 @@ fn configure(options: &Options, key: Option<&CString>) -> Result<Cluster, Error>
         cluster.set(current_name(&cluster, name), value).map_err(|errno| {
             // As in the C driver a key/value pair that can't be set is a wrong argument, whatever the library says.
             let errno = if errno == Errno::ENOENT { Errno::EINVAL } else { errno };
-            Error::Setting { key: text(name), errno }
+            Error::Setting { key: shown_setting(name.to_bytes()), errno }
         })?;
     }
     Ok(cluster)
@@ -161,10 +162,10 @@ pub(crate) fn pool_named(cluster: &Arc<Cluster>, name: &CStr) -> Result<PoolHand
 
 /// The full name of the Ceph user, for messages.
 fn user_name(user: Option<&CStr>) -> String {
-    user.map_or_else(|| "client.admin".to_owned(), |user| format!("client.{}", user.to_string_lossy()))
+    user.map_or_else(|| "client.admin".to_owned(), |user| format!("client.{}", text(user)))
 }
 
 /// A name as text, for messages.
 pub(crate) fn text(name: &CStr) -> String {
-    name.to_string_lossy().into_owned()
+    shown_name(name.to_bytes())
 }
