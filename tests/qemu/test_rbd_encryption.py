@@ -9,7 +9,7 @@ from lib.ceph import quick_keys
 from lib.harness import Skip, cases, check, check_equal, test
 from lib.model import Model, compare, overlap
 from lib.nbd import Client
-from lib.rbd import MIB, POOL, Served, c_cell, exported, info, listing, make, node, plain, some_bytes, spec
+from lib.rbd import MIB, POOL, Served, both_fail, c_cell, exported, info, listing, make, node, plain, some_bytes, spec
 from lib.qmp import Daemon
 
 PASSPHRASE, OTHER = "correct horse", "battery staple"
@@ -215,6 +215,30 @@ cases("rbd_encryption", [
     ("clone has a key of its own over an encrypted parent", layered, "luks", "luks2"),
     ("clone has a shorter header than its parent", layered, "luks2", "luks"),
 ])
+
+
+def older_snapshot(t, is_migrated):
+    if t.cell.servers == "bookworm":
+        raise Skip("librbd 16 has no clones with keys of their own")
+    make(t, "parent", SIZE)
+    name = "source" if is_migrated else "a"
+    clone(t, "parent", name)
+    encrypt(t, name, "luks")
+    plain(t).rbd("snap", "create", "--no-progress", f"{spec(t, name)}@old")
+    if is_migrated:
+        plain(t).rbd("migration", "prepare", "--rbd-default-clone-format", "2", "--flatten", spec(t, name), spec(t))
+    with Served(t, daemon_args=("--object", f"secret,id=k,data={PASSPHRASE}"), encrypt={"format": "luks", "key-secret": "k"}) as client:
+        client.write(0, b"x" * 4096)
+        plain(t).rbd(*(("migration", "execute") if is_migrated else ("flatten",)), "--no-progress", spec(t))
+    if is_migrated:
+        plain(t).rbd("migration", "commit", "--no-progress", spec(t))
+    io(t, t.cell, "a", [("luks", PASSPHRASE)], f"read -P {ord('x')} 0 4k")
+    objects, image = options(t, "a", [("luks", PASSPHRASE)])
+    both_fail(t, "info", *objects, "--image-opts", f"{image},snapshot=old", names=["the snapshot is older than the flatten"])
+
+
+cases("rbd_encryption", [("snapshot from before a flatten is refused by both, and ours says why", older_snapshot, False),
+                         ("snapshot from before a migration that flattens is refused by both, and ours says why", older_snapshot, True)])
 
 
 SEED = int(os.environ.get("QBR_SEED", "20261221"))

@@ -38,6 +38,11 @@ pub enum EncryptionError {
         "its header is that of a clone, which it is not any more: it was flattened without its passphrase"
     )]
     Flattened,
+    /// The snapshot has the header of a clone and no parent, but its image was flattened with its passphrase.
+    #[error(
+        "the snapshot is older than the flatten of its image, and still has the header of a clone; librbd refuses it, too"
+    )]
+    DetachedSnapshot,
     /// The data offset is not at the start of an object set or is beyond the image, or a sector is larger than the stripe unit.
     #[error("its header doesn't fit to its size or its striping pattern")]
     Layout,
@@ -53,9 +58,12 @@ impl ToErrno for EncryptionError {
     fn errno(&self) -> Errno {
         match self {
             Self::Crypto(error) => error.errno(),
-            Self::Plain | Self::Format { .. } | Self::Layers { .. } | Self::Flattened | Self::Layout => {
-                Errno::EINVAL
-            }
+            Self::Plain
+            | Self::Format { .. }
+            | Self::Layers { .. }
+            | Self::Flattened
+            | Self::DetachedSnapshot
+            | Self::Layout => Errno::EINVAL,
             Self::Journal | Self::Format1 => Errno::ENOTSUP,
         }
     }

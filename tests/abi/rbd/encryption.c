@@ -605,6 +605,23 @@ TEST(rbd_clone_with_a_key_of_its_own_is_not_flattened_without_the_key)
     rbd_close(&bs);
 }
 
+TEST(rbd_header_of_a_clone_without_a_parent_is_refused_with_its_cause)
+{
+    BlockDriverState bs = { 0 };
+
+    encrypted_clone(&bs, 1, CEPH_EXCLUSIVE_LOCK | CEPH_DEEP_FLATTEN);
+    CHECK_INT(rbd_snapshot(&bs, "old"), 0);
+    CHECK_INT(order_run(order_flatten()), 0);
+    rbd_close(&bs);
+    rbd_open_fails(IMAGE_OPTIONS ",snapshot=old," LUKS_OPTIONS, 0, EINVAL, "the snapshot is older than the flatten");
+    ceph_image("b", SIZE, ORDER, CEPH_LAYERING);
+    luks_format("b", 1, OBJECT, true, OBJECTS * OBJECT);
+    ceph_snapshot("b", "new");
+    rbd_open_fails("pool=rbd,image=b," LUKS_OPTIONS, 0, EINVAL, "flattened without its passphrase");
+    rbd_open_fails("pool=rbd,image=b,snapshot=new," LUKS_OPTIONS, 0, EINVAL, "flattened without its passphrase");
+    secrets_forget();
+}
+
 TEST(rbd_size_in_a_request_does_not_count_the_luks_header)
 {
     BlockDriverState bs = { 0 };

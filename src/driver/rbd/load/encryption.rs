@@ -11,6 +11,7 @@ use crate::backend::crypto::{CryptoError, Luks, LuksVersion, Secret};
 use crate::driver::rbd::data::{ChainCrypto, Crypto, DataObjects};
 use crate::driver::rbd::encryption::EncryptionError;
 use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::calls::NO_SNAPSHOT;
 use crate::driver::rbd::format::encryption::{
     header_id, header_size, restore_magic, Probe, PROBE_SIZE, START_SIZE,
 };
@@ -126,11 +127,22 @@ impl<'a> RawChain<'a> {
         let mut header = read_start(self.rq, self.walk(), depth, size).await?;
         if probe.is_layer {
             if self.get(depth.saturating_add(1)).is_none() {
-                return Err(EncryptionError::Flattened);
+                return Err(self.refusal_without_parent(depth).await?);
             }
             restore_magic(&mut header);
         }
         Ok(Some((probe, header)))
+    }
+
+    /// Why an image is refused that has the header of a clone and no parent. A flatten with the passphrase changes the header of the image,
+    /// but not that of its snapshots.
+    async fn refusal_without_parent(self, depth: usize) -> Result<EncryptionError, Errno> {
+        let head = self.get(depth).ok_or(Errno::EINVAL)?.0.at_snapshot(NO_SNAPSHOT)?;
+        let start = read_start(self.rq, Walk::new(&head, 0, None), 0, PROBE_SIZE).await?;
+        Ok(match start.first_chunk().and_then(Probe::new) {
+            Some(probe) if !probe.is_layer => EncryptionError::DetachedSnapshot,
+            _ => EncryptionError::Flattened,
+        })
     }
 
     /// Reads the key slots that are in use, and opens one of them.
