@@ -103,7 +103,7 @@ impl Request {
     /// Whether the request runs in a coroutine, so that other coroutines run while it sleeps.
     #[must_use]
     pub fn is_coroutine(&self) -> bool {
-        matches!(self.parent().unwrap_or(self).owner, Owner::Coroutine { .. })
+        self.parent().map_or(matches!(self.owner, Owner::Coroutine { .. }), Self::is_coroutine)
     }
 
     /// Whether the request has an operation in flight.
@@ -196,4 +196,20 @@ pub fn block_on<T>(start: impl AsyncFnOnce(&Request) -> T) -> Result<T, Panicked
         }
     }
     result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sub_request_of_any_depth_runs_where_its_request_runs() {
+        let owner = Owner::Coroutine { co: AtomicPtr::default(), ctx: AtomicPtr::default() };
+        for (request, is_coroutine) in [(Request { owner, ..Request::new() }, true), (Request::new(), false)]
+        {
+            let child = request.sub_request();
+            let grandchild = child.sub_request();
+            assert_eq!([&request, &child, &grandchild].map(Request::is_coroutine), [is_coroutine; 3]);
+        }
+    }
 }
