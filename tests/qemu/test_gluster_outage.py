@@ -4,11 +4,12 @@
 import os
 import signal
 import time
+from pathlib import Path
 
-from lib.harness import check, check_equal, test, wait_for
+from lib.harness import cases, check, check_equal, test, wait_for
 from lib.model import compare
-from lib.nbd import Client
-from lib.qmp import Daemon
+from lib.nbd import Client, NbdError
+from lib.qmp import Daemon, QmpError
 from lib.virtio import FLUSH, READ, WRITE, Disk, Mix, QueueGuest, Request, run
 
 SHARD, UNIT, UNITS = 64 << 20, 16384, 24
@@ -121,3 +122,54 @@ def paused_machine_goes_on_after_two_of_three_bricks_were_killed(t):
         with Client(t.work, daemon.export(writable=False)) as client:
             for unit, data in mix.data.items():
                 compare(data, client.read(place(unit), UNIT), f"unit {unit}, as the C driver reads it")
+
+
+def fails(request, *arguments):
+    try:
+        request(*arguments)
+    except NbdError as error:
+        return error
+    return None
+
+
+def power_cut(t, kind, request):
+    """The bricks lose a write that was not flushed, and no fsync falls into the outage."""
+    name = f"cut-{kind}-{request}"
+    t.gluster.volume(name, kind)
+    # Requests reach the bricks before they are answered.
+    t.gluster.volume_set(name, "performance.strict-o-direct", "on")
+    t.img("create", "-q", "-f", "raw", t.url(volume=name), "1M")
+    # Two of three bricks are enough for an outage.
+    files = [t.brick(volume=name, index=index) for index in range(min(2, len(t.gluster.bricks(name))))]
+
+    def is_connected():
+        try:
+            return daemon.add(t.node(volume=name, node="probe", **{"read-only": True})) or True
+        except QmpError:
+            return False
+
+    with Daemon(t.cell, t.work) as daemon:
+        daemon.add(t.node(volume=name, cache={"direct": True}))
+        with Client(t.work, daemon.export()) as client:
+            client.write(0, os.urandom(65536))
+            client.flush()
+            old = [Path(file).read_bytes() for file in files]
+            client.write(0, os.urandom(65536))
+            check(Path(files[0]).read_bytes() != old[0], "the write has not reached the brick")
+            for index in range(len(files)):
+                t.gluster.kill_brick(name, index)
+            for file, data in zip(files, old):
+                Path(file).write_bytes(data)
+            error = fails(client.write, 1 << 19, b"c" * 4096) if request == "write" else fails(client.read, 1 << 19, 4096)
+            check(error, f"a {request} succeeds without bricks")
+            t.gluster.restart_bricks(name)
+            wait_for(is_connected, 60, "a new connection")
+            check(fails(client.flush), "the flush succeeds, and the write is lost")
+            check(fails(client.read, 0, 4096), "the node reads the old data")
+            losses = [line for line in daemon.output().splitlines() if "may be lost" in line]
+            check(losses, daemon.output())
+            t.note(losses[0])
+
+
+cases("gluster_outage", [(f"no flush succeeds after a power cut of a {kind} volume that a {request} has noticed", power_cut, kind, request)
+                         for kind in ("plain", "shard", "replica3", "disperse") for request in ("write", "read")], alone=True)

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Which changes of an open file are durable, and what a failed fsync or close means for the others.
+//! Which changes of an open file are durable, and what a failed fsync, a failed close or a lost connection means for the others.
 //!
 //! Only a successful fsync makes a change durable. `O_DIRECT` doesn't: a brick that loses power forgets the blocks that it has just
 //! allocated, and the cache of its disk. `O_SYNC` and `O_DSYNC` don't either: Gluster applies them to the first shard of a file only.
@@ -35,7 +35,7 @@ struct Counts {
     acknowledged: Sequence,
     /// The last change that was complete when a successful fsync began.
     synced: Sequence,
-    /// How many fsyncs and closes have failed while all acknowledged changes were durable.
+    /// How many failures there were while all acknowledged changes were durable.
     failures: u64,
     /// The error of the last such failure.
     last_failure: Option<Errno>,
@@ -74,7 +74,7 @@ impl Durability {
         Change { failures: self.lock().failures }
     }
 
-    /// Fails if the client may have dropped the change: an fsync or a close has failed since the change began.
+    /// Fails if the client may have dropped the change: there was a failure since the change began.
     pub(super) fn check(&self, change: &Change) -> Result<(), Errno> {
         self.lock().check(change)
     }
@@ -120,7 +120,8 @@ impl Durability {
         self.lock().is_at_risk()
     }
 
-    /// Records that an fsync or a close of the same image has failed, through whichever descriptor of the client.
+    /// Records that an fsync or a close of the same image has failed, or a call has found its connection lost, through whichever
+    /// descriptor of the client.
     // DIVERGES: a failed fsync ends a node only if acknowledged changes were not durable yet. The C driver ends the node in any case.
     pub(super) fn fail(&self, errno: Errno) {
         let mut counts = self.lock();

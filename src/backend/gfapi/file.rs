@@ -159,7 +159,7 @@ impl File {
     /// Ends a change whose calls have succeeded. The change is at risk until the next fsync.
     ///
     /// # Errors
-    /// The error of an fsync or a close that has failed since the change began: the client may have dropped the change.
+    /// The error of an fsync, a close or a connection that has failed since the change began: the client may have dropped the change.
     pub fn acknowledge(&self, change: &Change) -> Result<(), Errno> {
         self.state.durability.acknowledge(change)
     }
@@ -259,7 +259,7 @@ impl File {
         let fd = seeker.lock().unwrap_or_else(PoisonError::into_inner);
         // SAFETY: the descriptor is valid (type invariant). No other thread moves its position while the mutex is held.
         let ret = unsafe { glfs_lseek(fd.as_ptr(), offset, whence) };
-        let result = Error::check(LSEEK, ret);
+        let result = self.check(LSEEK, ret);
         drop(fd);
         result
     }
@@ -298,7 +298,7 @@ impl File {
         let mut stat = MaybeUninit::<libc::stat>::zeroed();
         // SAFETY: `fd` is valid (type invariant), and `stat` is a writable struct stat.
         let ret = unsafe { glfs_fstat(self.fd.as_ptr(), stat.as_mut_ptr()) };
-        Error::check("glfs_fstat", ret.into())?;
+        self.check("glfs_fstat", ret.into())?;
         // SAFETY: zeroed is a valid struct stat, and the call filled it.
         let stat = unsafe { stat.assume_init() };
         self.known_length.store(stat.st_size, Ordering::Relaxed);
@@ -319,7 +319,7 @@ impl File {
         // SAFETY: `fd` is valid (type invariant), and the buffer has room for `bytes` bytes.
         let ret =
             unsafe { glfs_pread(self.fd.as_ptr(), buffer.as_mut_ptr().cast(), bytes, 0, 0, ptr::null_mut()) };
-        Error::check(OP, i64::try_from(ret).unwrap_or(-1)).map(drop)
+        self.check(OP, i64::try_from(ret).unwrap_or(-1)).map(drop)
     }
 
     /// Registers a call that changes the file but is not a write. The call counts as in flight until the guard is dropped.
@@ -337,7 +337,7 @@ impl File {
         self.known_length.fetch_min(length, Ordering::Relaxed);
         // SAFETY: `fd` is valid (type invariant); the attributes are not wanted.
         let ret = unsafe { glfs_ftruncate(self.fd.as_ptr(), length, ptr::null_mut(), ptr::null_mut()) };
-        Error::check("glfs_ftruncate", ret.into()).map(drop)
+        self.check("glfs_ftruncate", ret.into()).map(drop)
     }
 
     /// Reserves space for a range, and grows the file to its end.
@@ -348,7 +348,7 @@ impl File {
         let _call = self.begin_changing_call();
         // SAFETY: `fd` is valid (type invariant).
         let ret = unsafe { glfs_fallocate(self.fd.as_ptr(), 0, range.offset(), range.len()) };
-        Error::check("glfs_fallocate", ret.into()).map(drop)
+        self.check("glfs_fallocate", ret.into()).map(drop)
     }
 
     /// Writes zeroes to a range. Blocks.
@@ -359,7 +359,7 @@ impl File {
         let _call = self.begin_changing_call();
         // SAFETY: `fd` is valid (type invariant).
         let ret = unsafe { glfs_zerofill(self.fd.as_ptr(), range.offset(), range.bytes()) };
-        Error::check("glfs_zerofill", ret.into()).map(drop)
+        self.check("glfs_zerofill", ret.into()).map(drop)
     }
 
     /// Drops this reference, and blocks until the last reference is gone and the file is closed. Closing writes what the client held
@@ -412,7 +412,7 @@ impl File {
             // the operation: `block_on` waits for it.
             unsafe { glfs_preadv_async(fd, elements, count, offset, 0, COMPLETED, data) }
         });
-        Errno::check(read.await?)
+        self.completed(read).await
     }
 
     /// Writes `iov`, without its first `skip` bytes, to `range`, which is not empty. Returns the number of bytes written.
@@ -433,7 +433,7 @@ impl File {
             // SAFETY: as in `preadv`; the library copies the data before it returns.
             unsafe { glfs_pwritev_async(fd, elements, count, range.offset(), 0, COMPLETED, data) }
         });
-        Errno::check(written.await?)
+        self.completed(written).await
     }
 
     /// Makes everything durable that was acknowledged.
@@ -496,7 +496,7 @@ impl File {
             // SAFETY: `fd` is valid (type invariant).
             unsafe { glfs_discard_async(fd, range.offset(), range.len(), COMPLETED, data) }
         });
-        Errno::check(discarded.await?).map(drop)
+        self.completed(discarded).await.map(drop)
     }
 
     /// Writes zeroes to a range.
@@ -509,7 +509,17 @@ impl File {
             // SAFETY: `fd` is valid (type invariant).
             unsafe { glfs_zerofill_async(fd, range.offset(), range.bytes(), COMPLETED, data) }
         });
-        Errno::check(zeroed.await?).map(drop)
+        self.completed(zeroed).await.map(drop)
+    }
+
+    /// Checks the result of a synchronous call; must directly follow the call.
+    fn check(&self, op: &'static str, ret: i64) -> Result<i64, Error> {
+        self.state.noticed(Error::check(op, ret))
+    }
+
+    /// Waits for an asynchronous call other than fsync, and checks its result.
+    async fn completed(&self, call: Completion) -> Result<i64, Errno> {
+        self.state.noticed(call.await.and_then(Errno::check))
     }
 
     /// Submits a call that takes an array of `iovec`: `iov` without its first `skip` bytes.

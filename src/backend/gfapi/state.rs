@@ -9,14 +9,18 @@
 
 use std::ffi::{CStr, CString};
 use std::fmt::Debug;
+use std::iter;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{mpsc, Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use super::calls::Calls;
 use super::durability::Durability;
 use super::unflushed::{Span, Unflushed};
-use crate::errno::Errno;
+use crate::errno::{Errno, ToErrno};
 use crate::host::Signal;
+
+/// The errors of a call whose bricks are unreachable, or have reconnected without the file being open there again.
+const DISCONNECTED: [i32; 2] = [libc::ENOTCONN, libc::EBADFD];
 
 /// The watchdog's two ways to unblock calls that hang. Both block, and may hang too.
 pub(super) trait Unblock: Send + Sync {
@@ -170,10 +174,7 @@ impl State {
         let Some(index) = files.syncs.iter().position(|sync| sync.id == id) else { return };
         let sync = files.syncs.swap_remove(index);
         if let Some(errno) = error {
-            sync.state.durability.fail(errno);
-            for other in sync.state.others(&files.open) {
-                other.durability.fail(errno);
-            }
+            sync.state.fail_all(&files, errno);
         }
         let waiters = std::mem::take(&mut files.waiters);
         let (waiting, done): (Vec<_>, Vec<_>) =
@@ -182,6 +183,22 @@ impl State {
         drop(files);
         // Drop the waiters outside the mutex, because waking runs the host's code.
         drop(done);
+    }
+
+    /// Passes the result of any other call on. A lost connection counts as a failed fsync: the bricks may have lost power, and the next
+    /// fsync would succeed all the same.
+    // DIVERGES: a call that fails for a lost connection counts as a failed fsync. With the C driver the next flush succeeds.
+    pub(super) fn noticed<T, E: ToErrno>(&self, result: Result<T, E>) -> Result<T, E> {
+        result.inspect_err(|error| {
+            if DISCONNECTED.contains(&error.errno().code()) {
+                self.fail_all(&files(), error.errno());
+            }
+        })
+    }
+
+    /// Records for all open files of the image that changes which were not durable may be gone.
+    fn fail_all(&self, files: &Files, errno: Errno) {
+        iter::once(self).chain(self.others(&files.open)).for_each(|state| state.durability.fail(errno));
     }
 
     /// Whether a sync call of the same image is in flight.

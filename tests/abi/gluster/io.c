@@ -299,7 +299,7 @@ TEST(each_request_passes_its_error_on)
         { OP_READ, FAKE_PREADV },       { OP_WRITE, FAKE_PWRITEV }, { OP_ZERO, FAKE_ZEROFILL_ASYNC },
         { OP_DISCARD, FAKE_DISCARD },
     };
-    static const int errors[] = { ENOSPC, ENOTSUP, EDQUOT, EIO, ENOTCONN, ETIMEDOUT };
+    static const int errors[] = { ENOSPC, ENOTSUP, EDQUOT, EIO, ETIMEDOUT };
     BlockDriverState bs = { 0 };
     QEMUIOVector *qiov = qiov_flat(512);
     unsigned i, j;

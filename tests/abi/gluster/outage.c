@@ -103,6 +103,46 @@ TEST(a_failed_flush_ends_a_node_after_any_kind_of_unflushed_change)
     }
 }
 
+/* The bricks may have lost power, and the next fsync would succeed. */
+TEST(a_request_that_finds_the_connection_lost_counts_as_a_failed_fsync)
+{
+    static const struct {
+        enum op op;
+        enum fake_call call;
+    } requests[] = { { OP_READ, FAKE_PREADV }, { OP_WRITE, FAKE_PWRITEV }, { OP_ZERO, FAKE_ZEROFILL_ASYNC }, { OP_DISCARD, FAKE_DISCARD },
+                     { OP_LENGTH, FAKE_FSTAT }, { OP_TRUNCATE, FAKE_FTRUNCATE } };
+
+    fake_image(IMAGE, 4096);
+    for (unsigned i = 0; i < sizeof(requests) / sizeof(requests[0]); i++) {
+        BlockDriverState writer = { 0 }, other = { 0 };
+
+        node_open_ok(&writer, IMAGE_URI, QBR_O_RDWR);
+        node_open_ok(&other, IMAGE_URI, QBR_O_RDWR);
+        CHECK_INT(request_run(change(&writer, OP_WRITE)), 0);
+        if (requests[i].call >= FAKE_PREADV) {
+            fake_next_error(requests[i].call, ENOTCONN);
+        } else {
+            fake_fail_some(requests[i].call, 0, 1, ENOTCONN);
+        }
+        CHECK_INT(request_run(change(&other, requests[i].op)), -ENOTCONN);
+        check_goes_on(&other);
+        check_has_ended(&writer);
+        CHECK_CONTAINS(last_error_reported(), "may be lost");
+        messages_forget();
+    }
+}
+
+TEST(a_request_that_a_brick_refuses_loses_no_earlier_write)
+{
+    BlockDriverState bs = { 0 };
+
+    node_with_image(&bs, 4096);
+    CHECK_INT(request_run(change(&bs, OP_WRITE)), 0);
+    fake_next_error(FAKE_PWRITEV, ENOSPC);
+    CHECK_INT(request_run(change(&bs, OP_WRITE)), -ENOSPC);
+    check_goes_on(&bs);
+}
+
 /* The client may have dropped the change, and would not tell the next flush. */
 TEST(a_change_in_flight_at_a_failed_flush_fails_and_the_node_survives)
 {
