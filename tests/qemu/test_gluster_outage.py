@@ -3,7 +3,6 @@
 
 import os
 import signal
-import time
 from pathlib import Path
 
 from lib.harness import cases, check, check_equal, test, wait_for
@@ -19,21 +18,8 @@ class PausingGuest(QueueGuest):
     """A guest that QEMU pauses at an error of its disk."""
 
     def resume_until(self, condition, what):
-        """As docs/gluster.md says for QEMU 7.2, where requests may stay queued after `cont`: there, `stop` and `cont` are repeated."""
         self.command("cont")
-        deadline = time.monotonic() + 3
-
-        def is_reached():
-            nonlocal deadline
-            if condition():
-                return True
-            if self.is_old and time.monotonic() > deadline:
-                self.command("stop")
-                self.command("cont")
-                deadline = time.monotonic() + 3
-            return False
-
-        wait_for(is_reached, 60, what)
+        wait_for(condition, 60, what)
 
     def is_paused(self):
         return self.command("query-status")["status"] == "io-error"
@@ -46,7 +32,10 @@ def plug(t, guest, number, name, write_cache, on_error="stop"):
     common = {"cache": {"direct": True}, "discard": "unmap"}
     file = t.node(name, "virt", f"{name}-file", debug=7, logfile=t.path("client.log"), **common)
     guest.add({"driver": "raw", "node-name": name, "file": file, **common})
-    return Disk(guest, number, name, 1, 8, (), {"write-cache": write_cache, "werror": on_error, "rerror": on_error})
+    # Unlike a real guest this one notifies its disk while the VM is paused. In QEMU 7.2 that starts the ioeventfd handler early, and `cont`
+    # restarts the failed requests only when it starts that handler itself.
+    device = {"write-cache": write_cache, "werror": on_error, "rerror": on_error, "ioeventfd": t.cell.version >= (8, 0)}
+    return Disk(guest, number, name, 1, 8, (), device)
 
 
 def finish(disk):
@@ -101,7 +90,6 @@ def paused_machine_goes_on_after_two_of_three_bricks_were_killed(t):
         wait_for(lambda: work() and guest.is_paused(), 60, "the pause")
         flushed.submit(0, [Request(WRITE, SHARD + 4096, data=b"b" * 4096)])
         # Without a quorum the machine just pauses again.
-        guest.is_old = t.cell.version < (8, 0)
         guest.resume_until(lambda: work() and guest.is_paused(), "the second pause")
         t.gluster.restart_bricks("virt")
         # As docs/gluster.md says: any earlier, Gluster may read from a brick that lacks writes.
