@@ -12,7 +12,7 @@ OBJECTS := $(patsubst $(TOP)/tests/%.c,$(OUT)/%.o,$(SOURCES))
 CFLAGS := -std=gnu11 -g -Wall -Wextra -Werror -D_GNU_SOURCE -DQBR_HOST_API= $(FLAGS) \
           -I$(TOP)/include -I$(TOP)/adapter -I$(GENERATED) $(shell pkg-config --cflags glusterfs-api)
 # What the archive asks for memory with is counted (host/memory.c), so it goes by other names there.
-COUNTED := malloc calloc realloc posix_memalign mmap mmap64 munmap
+COUNTED := malloc calloc realloc free posix_memalign mmap mmap64 munmap
 
 $(OUT)/abi-test-$(PROFILE): $(OBJECTS) $(GENERATED)/counted-$(PROFILE).a
 	@$(CC) $(FLAGS) -Wl,--wrap=pthread_create,--wrap=open64 -o $@ $^ -lpthread -ldl -lm

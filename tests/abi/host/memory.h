@@ -12,6 +12,8 @@ unsigned memory_mappings(void);
 /* Bytes that are mapped now, and the most there were. */
 size_t memory_mapped(void);
 size_t memory_peak(void);
+/* From now on the test fails if the archive has more than that on the heap and in mappings together, touched or not. */
+void memory_limit(size_t bytes);
 /* Waits until no more than that is mapped. Not in a coroutine. */
 void memory_wait_mapped(size_t bytes);
 /* From now on no mapping succeeds (ENOMEM), nor does an aligned allocation of a page: with those the archive makes room for more operations. */

@@ -22,9 +22,18 @@ static char infos[64][512];
 static unsigned info_count;
 static pthread_cond_t informed = PTHREAD_COND_INITIALIZER;
 
-void qbr_host_error_set(Error **errp, const char *message, const char *hint)
+/* Whatever a message quotes, it is one line, and controls no terminal. */
+static void check_line(const char *message)
 {
     CHECK(message && *message);
+    for (; *message; message++) {
+        CHECK((unsigned char)*message >= ' ' && *message != 0x7f);
+    }
+}
+
+void qbr_host_error_set(Error **errp, const char *message, const char *hint)
+{
+    check_line(message);
     if (!errp) {
         return;
     }
@@ -140,6 +149,7 @@ const char *last_error_reported(void)
 
 void qbr_host_error_report(const char *message)
 {
+    check_line(message);
     pthread_mutex_lock(&lock);
     errors++;
     snprintf(last, sizeof(last), "%s", message);
@@ -148,7 +158,7 @@ void qbr_host_error_report(const char *message)
 
 void qbr_host_warn_report(const char *message)
 {
-    CHECK(message && *message);
+    check_line(message);
     pthread_mutex_lock(&lock);
     warnings++;
     snprintf(last_warning, sizeof(last_warning), "%s", message);
@@ -158,6 +168,7 @@ void qbr_host_warn_report(const char *message)
 
 void qbr_host_info_report(const char *message)
 {
+    check_line(message);
     pthread_mutex_lock(&lock);
     snprintf(infos[info_count++ % 64], sizeof(infos[0]), "%s", message);
     pthread_cond_broadcast(&informed);

@@ -311,6 +311,28 @@ const unsigned char *ceph_observed_snapshot(uint64_t id);
 /* Nothing that a client sends behind that many further changes has an effect; -1: no limit. Whether the last limit was reached. */
 bool ceph_kill_after(int changes);
 
+/* --- Another client that forges objects ----------------------------------------------------------------------------------- */
+
+/* One step of an operation on an object. */
+struct ceph_step {
+    const char *object;
+    /* The method of a class; else "read", or "other". */
+    const char *method;
+    const unsigned char *input;
+    size_t input_length;
+    /* What a read or a method that reads has answered; memory of malloc(). */
+    unsigned char *bytes;
+    size_t length;
+    /* 0, or the errno with which the step fails. */
+    int error;
+};
+
+/*
+ * From now on @forge sees each step that reads when it is done, and may change the answer. It sees a step that writes before, and may
+ * fail it. It must not call the library. What clients do to locks, maps and journals is no violation any more: they are misled.
+ */
+void ceph_forge(void (*forge)(struct ceph_step *step));
+
 /* --- Locks ---------------------------------------------------------------------------------------------------------------- */
 
 /* The other client. */

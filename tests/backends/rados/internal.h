@@ -360,6 +360,9 @@ void async_finish_later(struct op *op, int ret);
 /* What had to wait may go on. With the lock. */
 void async_look(void);
 
+/* Whether ceph_forge() was called. With the lock. */
+bool operation_is_forged(void);
+
 /* An image with an exclusive lock is written by its holder only. With the lock. */
 void lock_check(const struct op *op);
 /* What is sent to a data object a valid object map has to know before. With the lock. */

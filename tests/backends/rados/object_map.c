@@ -327,7 +327,7 @@ static bool valid_map(const struct object *data, struct map *map)
     const char *end = strrchr(data->name, '.');
     char name[MAX_NAME];
 
-    if (!header || !header->header || !(header->header->features & CEPH_OBJECT_MAP) || (header->header->flags & 1)) {
+    if (operation_is_forged() || !header || !header->header || !(header->header->features & CEPH_OBJECT_MAP) || (header->header->flags & 1)) {
         return false;
     }
     snprintf(name, sizeof(name), "rbd_object_map.%.*s", (int)(end - data->name - 9), data->name + 9);

@@ -370,6 +370,50 @@ static void note(const struct op *op, int ret)
     }
 }
 
+static void (*forger)(struct ceph_step *step);
+
+void ceph_forge(void (*forge)(struct ceph_step *step))
+{
+    ceph_acquire();
+    forger = forge;
+    ceph_release_lock();
+}
+
+bool operation_is_forged(void)
+{
+    return forger;
+}
+
+/* Shows a member and its result to the forger, who may change @reply. The new result. */
+static int forge(const struct op *op, const struct member *member, int ret, struct bytes *reply)
+{
+    struct ceph_step step = { .object = op->name, .method = member->kind == EXEC ? member->method : member->kind == READ ? "read" : "other",
+                              .input = member->input.data, .input_length = member->input.length, .bytes = reply->data,
+                              .length = reply->length, .error = ret < 0 ? -ret : 0 };
+
+    if (!forger) {
+        return ret;
+    }
+    forger(&step);
+    *reply = (struct bytes) { .data = step.bytes, .length = step.length };
+    return -step.error;
+}
+
+/* The same for a read, whose result is the number of bytes. */
+static int forge_read(const struct op *op, const struct member *member, int ret)
+{
+    struct bytes read = { .length = 0 };
+
+    bytes_put(&read, member->place, ret < 0 ? 0 : ret);
+    ret = forge(op, member, ret, &read);
+    if (!ret) {
+        ret = read.length < member->length ? read.length : member->length;
+        memcpy(member->place, read.data, ret);
+    }
+    free(read.data);
+    return ret;
+}
+
 /* How many bytes there were. */
 static int do_read(const struct member *member, const struct view *view)
 {
@@ -414,17 +458,19 @@ static int read_member(const struct op *op, const struct member *member, struct 
     switch (member->kind) {
     case READ:
         ret = do_read(member, view);
+        ret = forger ? forge_read(op, member, ret) : ret;
         if (ret >= 0 && member->reply_length) {
             *member->reply_length = ret;
         }
         return ret;
     case STAT:
-        return view->exists ? 0 : -ENOENT;
+        return forge(op, member, view->exists ? 0 : -ENOENT, &reply);
     case CHECKSUM:
         return do_checksum(member, view);
     default:
         ret = class_call(object ? object : &nothing, member->class, member->method, op->client->number, member->input, &reply,
                          false);
+        ret = forge(op, member, ret, &reply);
         if (ret >= 0 && reply.length) {
             *member->reply = (char *)reply.data;
             *member->reply_length = reply.length;
@@ -543,12 +589,15 @@ static int perform_writes(struct op *op)
     if (op->snap != NO_SNAP) {
         return -EROFS;
     }
-    lock_check(op);
+    if (!forger) {
+        lock_check(op);
+    }
     object = store_get(op->pool->id, op->namespace, op->name);
     copy = store_copy(object);
     existed = object->exists;
     for (i = 0; i < op->count && !ret; i++) {
-        ret = write_member(op, &op->member[i], copy, &changed);
+        ret = forge(op, &op->member[i], 0, &(struct bytes) { .length = 0 });
+        ret = ret ? ret : write_member(op, &op->member[i], copy, &changed);
         if (op->member[i].result) {
             *op->member[i].result = ret;
         }
@@ -558,6 +607,9 @@ static int perform_writes(struct op *op)
     }
     if (ret || !changed) {
         store_discard(copy);
+    } else if (forger) {
+        store_keep(object, copy, &op->context);
+        op->completion->version = object->version;
     } else {
         mirror_before_change(op, copy);
         store_keep(object, copy, &op->context);
