@@ -224,14 +224,20 @@ impl ReadOp {
 
     /// Adds a read of the object's first `max_bytes` bytes.
     #[must_use]
-    pub fn read(mut self, max_bytes: usize) -> Self {
+    pub fn read(self, max_bytes: usize) -> Self {
+        self.read_from(0, max_bytes)
+    }
+
+    /// Adds a read of up to `max_bytes` bytes from `offset` on.
+    #[must_use]
+    pub fn read_from(mut self, offset: u64, max_bytes: usize) -> Self {
         let mut output = Output::new(vec![0; max_bytes]);
         let place: *mut c_char = output.own.as_mut_ptr().cast();
         // SAFETY: as in `exec`.
         unsafe {
             rados_read_op_read(
                 self.raw.as_ptr(),
-                0,
+                offset,
                 max_bytes,
                 place,
                 &raw mut output.length,

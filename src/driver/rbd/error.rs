@@ -104,6 +104,12 @@ pub enum Error {
         /// The errno for `reason`.
         errno: Errno,
     },
+    /// A parent is its own ancestor. [`Error::Parent`] names it.
+    #[error("the chain of parents and sources of migrations leads back to it")]
+    ParentLoop,
+    /// A chain that is longer than this limit. [`Error::Parent`] names the first parent beyond it.
+    #[error("the chain has more than {0} parents")]
+    TooManyParents(usize),
     /// No such snapshot.
     #[error("image '{image}' has no snapshot '{snapshot}'")]
     NoSnapshot {
@@ -227,6 +233,7 @@ impl ToErrno for Error {
             | Self::LockRefused { errno, .. }
             | Self::Blocklist { errno, .. }
             | Self::Errno(errno) => *errno,
+            Self::ParentLoop | Self::TooManyParents(_) => Errno::from_code(libc::ELOOP),
             Self::NoSnapshot { .. } => Errno::ENOENT,
             Self::LockHeld { .. } => Errno::EBUSY,
             Self::FlattenWithoutKey => Errno::from_code(libc::EPERM),

@@ -11,8 +11,9 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::cluster::share::Connection;
-use super::format::notify::RequestId;
+use super::format::notify::{encode_response, RequestId};
 use crate::backend::rados::Ack;
+use crate::errno::Errno;
 
 /// The pause before a job is repeated that has failed.
 pub(crate) const RETRY: Duration = Duration::from_secs(1);
@@ -22,6 +23,8 @@ pub(crate) const POLL: Duration = Duration::from_secs(1);
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a notifier repeats one Quiesce at most. A repetition does not block writes for longer.
 const QUIESCE_REPEATED: Duration = Duration::from_secs(60);
+/// The most Quiesce requests without an Unquiesce, or without an acknowledgement.
+const MAX_QUIESCED: usize = 1024;
 
 /// Work without arguments. Several requests for the same job count as one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -192,15 +195,20 @@ impl JobQueue {
         self.update(|state| state.next.close = Some(closing));
     }
 
-    /// Adds [`Round::quiesce`]. Any thread; does not block.
+    /// Adds [`Round::quiesce`], or refuses a request beyond [`MAX_QUIESCED`] with `EBUSY`. Any thread; does not block.
     pub(crate) fn quiesce(&self, request: RequestId, ack: Ack) {
-        self.update(|state| {
-            state.quiesced.retain(|(_, since)| since.elapsed() < QUIESCE_REPEATED);
-            if state.quiesced.iter().all(|(known, _)| *known != request) {
-                state.quiesced.push((request, Instant::now()));
-            }
-            state.next.quiesce.push(ack);
-        });
+        let mut state = self.lock();
+        state.quiesced.retain(|(_, since)| since.elapsed() < QUIESCE_REPEATED);
+        if state.quiesced.len().max(state.next.quiesce.len()) >= MAX_QUIESCED {
+            drop(state);
+            return ack.send(encode_response(Errno::EBUSY.to_ret()));
+        }
+        if state.quiesced.iter().all(|(known, _)| *known != request) {
+            state.quiesced.push((request, Instant::now()));
+        }
+        state.next.quiesce.push(ack);
+        drop(state);
+        self.changed.notify_all();
     }
 
     /// Ends a Quiesce request. Any thread; does not block.

@@ -32,7 +32,7 @@ cluster.shutdown()
 """
 SET_OMAP = """
 with rados.WriteOpCtx() as op:
-    pool.set_omap(op, (sys.argv[3],), (bytes.fromhex(sys.argv[4]),))
+    pool.set_omap(op, tuple(sys.argv[3::2]), tuple(map(bytes.fromhex, sys.argv[4::2])))
     pool.operate_write_op(op, sys.argv[2])
 cluster.shutdown()
 """
@@ -135,7 +135,10 @@ class Ceph:
         return self._python(OMAP, pool, name, key)
 
     def set_omap(self, pool, name, key, value):
-        self._python(SET_OMAP, pool, name, key, value.hex())
+        self.update_omap(pool, name, {key: value})
+
+    def update_omap(self, pool, name, values):
+        self._python(SET_OMAP, pool, name, *(word for key, value in values.items() for word in (key, value.hex())))
 
     def object_sizes(self, pool, prefix):
         """The names of a pool's objects that begin with `prefix`, and their sizes."""

@@ -132,8 +132,22 @@ impl Header {
         read_only: bool,
         overrides: Option<&mut Pairs>,
     ) -> Result<(State, Vec<Snapshot>), Error> {
-        let state = self.lookup(rq).state(&self.kind, &self.object, identity, read_only, overrides).await;
+        let state =
+            self.lookup(rq).state(&self.kind, &self.object, identity, read_only, overrides, |_| true).await;
         state.map_err(|error| self.check_error(error))
+    }
+
+    /// As [`Self::state`], for a reader of the snapshot `id`, who needs no other one.
+    pub(crate) async fn state_at(
+        &self,
+        rq: &Request,
+        identity: &Identity,
+        id: u64,
+    ) -> Result<(State, Option<Snapshot>), Error> {
+        let state =
+            self.lookup(rq).state(&self.kind, &self.object, identity, true, None, |other| other == id).await;
+        let (state, snapshots) = state.map_err(|error| self.check_error(error))?;
+        Ok((state, snapshots.into_iter().find(|snapshot| snapshot.info.id == id)))
     }
 
     /// The op features of an image with these features.

@@ -8,6 +8,7 @@ use std::ffi::{CStr, CString};
 use super::connect::{text, HEADER_SIZE};
 use crate::backend::rados::{PoolHandle, ReadOp, Replies, WriteOp};
 use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::allowance::Allowance;
 use crate::driver::rbd::format::calls::{self, Call, SnapContext, Version};
 use crate::driver::rbd::format::directory;
 use crate::driver::rbd::format::encoding::Time;
@@ -86,7 +87,9 @@ impl Lookup<'_> {
     /// Whether the pool, given in its default namespace, has a namespace of that name.
     pub(crate) async fn has_namespace(&self, name: &CStr) -> Result<bool, Error> {
         const AT_A_TIME: u64 = 64;
-        let mut after = Vec::new();
+        // The list is sorted, so it begins shortly before the name.
+        let mut after = name.to_bytes().split_last().map_or(Vec::new(), |(_, start)| start.to_vec());
+        let mut allowance = Allowance::new("namespaces with a similar name");
         loop {
             let call = [directory::namespace_list(&after, AT_A_TIME)];
             let replies = match self.ask(names::NAMESPACES, &call).await {
@@ -97,6 +100,7 @@ impl Lookup<'_> {
             if found.contains(&name.to_bytes()) {
                 return Ok(true);
             }
+            allowance.take(found.len(), replies.bytes(0).len())?;
             match found.last() {
                 Some(last) if u64::try_from(found.len()).unwrap_or(0) >= AT_A_TIME => after = last.to_vec(),
                 _ => return Ok(false),
@@ -176,7 +180,7 @@ impl Lookup<'_> {
         })?)
     }
 
-    /// Reads the mutable metadata: size, features, snapshots.
+    /// Reads the mutable metadata: size, features, and at least the snapshots whose ids `is_wanted` accepts.
     /// If `overrides` is given, the same operation reads the image's settings into it.
     pub(crate) async fn state(
         &self,
@@ -185,6 +189,7 @@ impl Lookup<'_> {
         identity: &Identity,
         read_only: bool,
         mut overrides: Option<&mut Pairs>,
+        is_wanted: impl Fn(u64) -> bool,
     ) -> Result<(State, Vec<Snapshot>), Error> {
         let Kind::Format2(_) = kind else {
             let header = self.header1(header).await?;
@@ -209,7 +214,7 @@ impl Lookup<'_> {
             if state.features.contains(Features::MIGRATING) {
                 state.migration = self.migration(header).await?;
             }
-            match self.snapshots(header, &state.snap_context).await {
+            match self.snapshots(header, &state.snap_context, &is_wanted).await {
                 // A snapshot was removed meanwhile. So the header has changed, and is read again.
                 Err(Error::Errno(errno)) if errno == Errno::ENOENT && tries < MAX_TRIES => {
                     tries = tries.saturating_add(1);
@@ -287,26 +292,39 @@ impl Lookup<'_> {
     /// The settings in the metadata of an object, without their prefix. `first` is the reply with the first page.
     async fn overrides(&self, object: &CStr, first: &[u8]) -> Result<Pairs, Error> {
         let (mut page, mut overrides) = (replies::metadata(first)?, Pairs::new());
+        let mut allowance = Allowance::new("settings in the metadata");
         loop {
             let is_full = as_u64(page.len()) >= OVERRIDES_AT_A_TIME;
             let next = page.last().filter(|(key, _)| is_full && key.starts_with(OVERRIDE));
             let next = next.map(|(key, _)| list_overrides(key));
-            let strip = |(key, value): (Vec<u8>, _)| Some((key.strip_prefix(OVERRIDE)?.to_vec(), value));
-            overrides.extend(page.into_iter().filter_map(strip));
+            let strip =
+                |(key, value): (Vec<u8>, Vec<u8>)| Some((key.strip_prefix(OVERRIDE)?.to_vec(), value));
+            for (key, value) in page.into_iter().filter_map(strip) {
+                allowance.take(1, key.len().saturating_add(value.len()))?;
+                overrides.push((key, value));
+            }
             let Some(next) = next.filter(|_| overrides.len() < MAX_OVERRIDES) else { return Ok(overrides) };
             page = replies::metadata(self.ask(object, &[next]).await?.last())?;
         }
     }
 
-    /// All snapshots of a format 2 image, the oldest first.
-    async fn snapshots(&self, header: &CStr, context: &SnapContext) -> Result<Vec<Snapshot>, Error> {
-        let mut snapshots = Vec::new();
-        for ids in context.ids().chunks(SNAPSHOTS_AT_A_TIME) {
+    /// The snapshots of a format 2 image whose ids `is_wanted` accepts, the oldest first.
+    async fn snapshots(
+        &self,
+        header: &CStr,
+        context: &SnapContext,
+        is_wanted: impl Fn(u64) -> bool,
+    ) -> Result<Vec<Snapshot>, Error> {
+        let (mut snapshots, mut allowance) = (Vec::new(), Allowance::new("snapshots of the image"));
+        allowance.take(context.ids().len(), 0)?;
+        let wanted: Vec<u64> = context.ids().iter().copied().filter(|id| is_wanted(*id)).collect();
+        for ids in wanted.chunks(SNAPSHOTS_AT_A_TIME) {
             let calls: Vec<Call> = ids.iter().flat_map(|id| Snapshot::calls(*id)).collect();
             let replies = self.ask(header, &calls).await?;
             for (index, id) in ids.iter().enumerate() {
                 let first = index.saturating_mul(4);
                 let member = |number| replies.bytes(first.saturating_add(number));
+                allowance.take(0, member(0).len())?;
                 snapshots.push(Snapshot::decode(*id, [member(0), member(1), member(2), member(3)])?);
             }
         }

@@ -57,6 +57,23 @@ impl<'a> Resolver<'a> {
         self.find(key, parse).map_or(default, |found| found.value)
     }
 
+    /// As [`Resolver::get`], for a setting that decides on time or memory of the host. Pool and image can't raise it above `most`.
+    pub(super) fn get_at_most(
+        &mut self,
+        key: &'static CStr,
+        parse: impl Fn(&str) -> Option<u64>,
+        default: u64,
+        most: u64,
+    ) -> u64 {
+        match self.find(key, parse) {
+            Some(found) if found.value > most && found.level != Level::Client => {
+                self.refuse(&found, &format!("only the client's configuration can raise it above {most}"));
+                most
+            }
+            found => found.map_or(default, |found| found.value),
+        }
+    }
+
     /// The strongest value of a setting that `parse` accepts. Each stronger one gives a warning.
     pub(super) fn find<T>(
         &mut self,

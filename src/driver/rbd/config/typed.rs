@@ -136,7 +136,12 @@ impl Config {
             blocklist_expire_seconds: u32::try_from(resolver.get(c"rbd_blocklist_expire_seconds", uint, 0))
                 .unwrap_or(u32::MAX),
             concurrent_management_ops: as_len(resolver.get(c"rbd_concurrent_management_ops", positive, 10)),
-            quiesce_notification_attempts: resolver.get(c"rbd_quiesce_notification_attempts", positive, 10),
+            quiesce_notification_attempts: resolver.get_at_most(
+                c"rbd_quiesce_notification_attempts",
+                positive,
+                10,
+                60,
+            ),
             stall_threshold: resolver
                 .get(c"osd_op_complaint_time", seconds, Duration::from_secs(30))
                 .max(MIN_STALL),
@@ -190,7 +195,7 @@ impl CacheConfig {
         let is_allowed = is_cache_allowed(resolver, is_cached);
         let policies = [("writethrough", false), ("writeback", true), ("writearound", true)];
         let is_write_back = resolver.get(c"rbd_cache_policy", one_of(&policies), true);
-        let max_dirty = resolver.get(c"rbd_cache_max_dirty", size, 24 << 20);
+        let max_dirty = resolver.get_at_most(c"rbd_cache_max_dirty", size, 24 << 20, 1 << 30);
         let max_dirty = max_dirty.min(resolver.get(c"rbd_cache_size", size, 32 << 20));
         Self {
             max_dirty: if is_allowed && is_write_back { as_len(max_dirty) } else { 0 },

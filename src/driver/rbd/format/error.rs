@@ -22,6 +22,26 @@ pub enum FormatError {
     /// What the cluster sent can be read, but contradicts itself.
     #[error("the header describes {0}")]
     Inconsistent(&'static str),
+    /// A list with too many entries.
+    #[error("there are at least {entries} {what}, and the limit is {limit}")]
+    TooMany {
+        /// What the entries are.
+        what: &'static str,
+        /// How many were counted.
+        entries: usize,
+        /// How many there may be.
+        limit: usize,
+    },
+    /// A list with too many bytes.
+    #[error("the {what} have at least {bytes} bytes, and the limit is {limit}")]
+    TooLarge {
+        /// What the entries are.
+        what: &'static str,
+        /// How many were counted.
+        bytes: usize,
+        /// How many there may be.
+        limit: usize,
+    },
     /// A format 1 header that can't be used.
     #[error(transparent)]
     Header(#[from] HeaderError),
@@ -39,6 +59,7 @@ impl ToErrno for FormatError {
             Self::Name(error) => error.errno(),
             Self::Decode(error) => error.errno(),
             Self::Inconsistent(_) => Errno::EIO,
+            Self::TooMany { .. } | Self::TooLarge { .. } => Errno::EFBIG,
             Self::Header(error) => error.errno(),
             Self::Layout(error) => error.errno(),
             Self::ConfiguredFeature(error) => error.errno(),

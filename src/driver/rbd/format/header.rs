@@ -70,7 +70,7 @@ impl Identity {
             } else {
                 None
             };
-        Ok(Self { layout, names, data_pool })
+        Ok(Self { layout: layout.for_open()?, names, data_pool })
     }
 
     /// From the header of a format 1 image.
@@ -79,7 +79,7 @@ impl Identity {
     /// If the header has an invalid value.
     pub fn format1(header: &format1::Header) -> Result<Self, FormatError> {
         let names = DataNames::format1(&header.prefix)?;
-        Ok(Self { layout: Layout::plain(header.order)?, names, data_pool: None })
+        Ok(Self { layout: Layout::plain(header.order)?.for_open()?, names, data_pool: None })
     }
 }
 

@@ -5,9 +5,11 @@
 
 use std::sync::Arc;
 
+use super::allowance::MAX_ENTRIES;
 use super::calls::{Call, NO_SNAPSHOT};
 use super::encoding::{DecodeError, Decoder, Encoder, Reason};
 use super::records::ParentSpec;
+use crate::range::as_u64;
 
 /// How far a migration has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,6 +67,9 @@ impl Migration {
             let mut snapshots =
                 d.list("snap_seqs", 16, |d| Ok((d.u64("source id")?, d.u64("target id")?)))?;
             snapshots.retain(|(id, _)| *id != NO_SNAPSHOT);
+            if snapshots.len() > MAX_ENTRIES {
+                return Err(d.error("count of snap_seqs", Reason::Value(as_u64(snapshots.len()))));
+            }
             if !snapshots.is_sorted_by(|older, newer| older.0 < newer.0 && older.1 < newer.1) {
                 return Err(d.error("snap_seqs", Reason::Text("the ids do not ascend")));
             }
@@ -113,7 +118,8 @@ impl Source {
     /// The id that a snapshot of the target has in the source; `None` for one that was made after `rbd migration prepare`.
     #[must_use]
     pub fn original_of(&self, snapshot: u64) -> Option<u64> {
-        self.snapshots.iter().find(|(_, target)| *target == snapshot).map(|(source, _)| *source)
+        let index = self.snapshots.binary_search_by_key(&snapshot, |(_, target)| *target).ok()?;
+        self.snapshots.get(index).map(|(source, _)| *source)
     }
 
     /// The id that the source's newest snapshot has in the target.

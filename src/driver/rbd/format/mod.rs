@@ -3,6 +3,7 @@
 
 //! The RBD format: names, encodings, headers, striping and notifications. Safe code without I/O.
 
+pub mod allowance;
 pub mod calls;
 pub mod clones;
 pub mod directory;

@@ -156,7 +156,8 @@ impl ObjectMap {
             return false;
         }
         let first = self.count;
-        self.data.resize(size, 0b0101_0101u8.wrapping_mul(state.bits()));
+        let old = std::mem::replace(&mut self.data, vec![0b0101_0101u8.wrapping_mul(state.bits()); size]);
+        self.data.iter_mut().zip(old).for_each(|(new, old)| *new = old);
         self.count = count;
         // The previous last byte may have room for some of the added objects.
         for object in first..count.min(first.next_multiple_of(PER_BYTE)) {

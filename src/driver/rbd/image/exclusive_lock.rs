@@ -175,7 +175,17 @@ impl ExclusiveLock {
         if self.state.header().readiness.has(Reason::WatchLost) {
             self.state.require_refresh();
         }
-        self.refresh.refresh_if_required(rq, context).await.inspect_err(|error| self.report(error))?;
+        self.refresh.refresh_if_required(rq, context).await.inspect_err(|error| match *error {
+            // That is how an OSD answers for a header that it can't decode.
+            Error::Errno(errno) if errno == Errno::EIO => {
+                self.report(&Error::Open {
+                    image: self.state.header().text(),
+                    what: "reading its header again",
+                    errno,
+                });
+            }
+            _ => self.report(error),
+        })?;
         let check_replayed = || match self.state.needs_replay() && purpose != Purpose::Replay {
             true => Err(Error::ReplayDue),
             false => Ok(()),

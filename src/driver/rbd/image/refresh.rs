@@ -149,6 +149,10 @@ impl Refresh {
         }
         let op_features = state.header().op_features(rq, header.features).await?;
         context.update(data, &header, op_features)?;
+        if context.map.as_ref().is_some_and(|map| map.states().len() < state.object_count()) {
+            // Another client has grown the image without the lock. The next acquisition replaces the map.
+            state.owner().transition(Event::Doubt);
+        }
         if context.journal.is_none() {
             state.header().readiness.set(Reason::NeedsReplay, header.features.contains(Features::JOURNALING));
         }

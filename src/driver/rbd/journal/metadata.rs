@@ -3,24 +3,28 @@
 
 //! The header of a journal: who reads the journal and how far, which sets of objects exist, and whether the image is primary.
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::backend::rados::PoolHandle;
+use crate::backend::rados::{Operation, PoolHandle};
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::{Kind, Lookup};
 use crate::driver::rbd::cluster::window::for_each;
 use crate::driver::rbd::error::{ignore, unless_gone, Error};
+use crate::driver::rbd::format::allowance::Allowance;
 use crate::driver::rbd::format::calls::Call;
 use crate::driver::rbd::format::journal::header::{self, Client, Layout, Position, PAGE};
 use crate::driver::rbd::format::names::ImageId;
 use crate::driver::rbd::refusal::FeatureError;
 use crate::errno::Errno;
 use crate::host::{qemu, Request};
+use crate::range::as_u64;
 
 /// How long the readers of the journal have to acknowledge a notification, in milliseconds. They get it also if they are slower.
 const NOTIFY_TIMEOUT: u64 = 1000;
+/// How many objects are removed at a time; those of several sets, however wide these are.
+const REMOVED_AT_A_TIME: u64 = 1024;
 
 /// The handle of a journal's header.
 #[derive(Debug)]
@@ -84,11 +88,16 @@ impl JournalHeader {
     async fn read_all(&self, rq: &Request) -> Result<Metadata, Error> {
         let calls: Vec<Call> = header::get_all().into_iter().chain([header::client_list(b"")]).collect();
         let replies = self.lookup(rq).ask(&self.object, &calls).await?;
-        let mut clients = header::clients(replies.last())?;
+        let mut allowance = Allowance::new("clients of the journal");
+        let mut decode = |page: &[u8]| {
+            let clients = header::clients(page)?;
+            allowance.take(clients.len(), page.len()).map(|()| clients)
+        };
+        let mut clients = decode(replies.last())?;
         let mut listed = clients.len();
         while let Some(last) = clients.last().filter(|_| listed >= PAGE) {
-            let page = self.lookup(rq).ask(&self.object, &[header::client_list(&last.id)]).await?;
-            let page = header::clients(page.last())?;
+            let page =
+                decode(self.lookup(rq).ask(&self.object, &[header::client_list(&last.id)]).await?.last())?;
             listed = page.len();
             clients.extend(page);
         }
@@ -110,17 +119,14 @@ impl JournalHeader {
     /// # Errors
     /// [`FeatureError::NonPrimary`]; the cluster's.
     pub(crate) async fn check_primary(&self, rq: &Request, metadata: &Metadata) -> Result<(), Error> {
-        let mut newest = None;
-        loop {
-            let call = header::tag_list(newest.map_or(0, |(id, _)| id), metadata.tag_class);
-            let tags = header::tags(self.lookup(rq).ask(&self.object, &[call]).await?.last());
-            let tags = tags.map_err(|error| self.damaged(error))?;
-            newest = tags.last().copied().or(newest);
-            match newest {
-                _ if tags.len() >= PAGE => {}
-                Some((_, true)) => return Ok(()),
-                Some((_, false)) => return Err(FeatureError::NonPrimary.into()),
-                None => return Err(self.damaged("it has no tag")),
+        // The ids of tags are consecutive, so the last page has the newest one.
+        let call = header::tag_list(metadata.next_tag.saturating_sub(as_u64(PAGE)), metadata.tag_class);
+        let tags = header::tags(self.lookup(rq).ask(&self.object, &[call]).await?.last());
+        match tags.map_err(|error| self.damaged(error))?.last() {
+            Some((_, true)) => Ok(()),
+            Some((_, false)) => Err(FeatureError::NonPrimary.into()),
+            None => {
+                Err(self.damaged(format_args!("it has no tag before the next one, {}", metadata.next_tag)))
             }
         }
     }
@@ -185,29 +191,54 @@ impl JournalHeader {
                 needed = needed.min(sets().min().unwrap_or(minimum_set));
             }
         }
-        if needed > minimum_set {
-            self.remove_sets(rq, layout, minimum_set..needed).await?;
-            match self.call(rq, &header::set_minimum_set(needed)).await {
+        let mut first = minimum_set;
+        while first < needed {
+            let end = needed.min(first.saturating_add(batch_of(layout)));
+            let has_removed = self.remove_sets(rq, layout, first..end).await?;
+            match self.call(rq, &header::set_minimum_set(end)).await {
                 // A mirror trims, too.
                 Err(errno) if errno.code() != libc::ESTALE => return Err(errno.into()),
-                _ => {}
+                // The header may name any number of sets that don't exist. The next trim goes on.
+                _ if !has_removed => break,
+                _ => first = end,
             }
         }
         self.notify(rq).await;
         Ok(())
     }
 
-    async fn remove_sets(&self, rq: &Request, layout: Layout, sets: Range<u64>) -> Result<(), Error> {
+    /// Removes the objects of some sets. Returns whether there was any.
+    async fn remove_sets(&self, rq: &Request, layout: Layout, sets: Range<u64>) -> Result<bool, Error> {
         let pool = self.data_pool(layout)?.also_when_full();
-        let remove = |number: &u64| Ok(pool.remove(rq, &self.data_object(*number)));
-        let objects = layout.object(sets.start, 0)..layout.object(sets.end, 0);
-        Ok(for_each(rq, objects, remove, |_, ret| unless_gone(Errno::check(ret)).map(drop)).await?)
+        Ok(self.is_any_found(rq, layout, sets, |name| pool.remove(rq, name)).await?)
     }
 
-    /// Removes the entries, and then the header.
+    /// Runs an operation on each object of some sets. Returns whether any of them has found its object.
+    pub(super) async fn is_any_found(
+        &self,
+        rq: &Request,
+        layout: Layout,
+        sets: Range<u64>,
+        start: impl Fn(&CStr) -> Operation,
+    ) -> Result<bool, Errno> {
+        let (objects, mut is_found) = (layout.object(sets.start, 0)..layout.object(sets.end, 0), false);
+        let completed =
+            |_: &u64, ret| unless_gone(Errno::check(ret)).map(|found| is_found |= found.is_some());
+        for_each(rq, objects, |number| Ok(start(&self.data_object(*number))), completed).await?;
+        Ok(is_found)
+    }
+
+    /// Removes the entries, the newest first and as far as there are any, and then the header.
     pub(super) async fn remove(&self, rq: &Request) -> Result<(), Error> {
         let Metadata { layout, minimum_set, active_set, .. } = self.read(rq).await?;
-        self.remove_sets(rq, layout, minimum_set..active_set.saturating_add(1)).await?;
+        let mut end = active_set.saturating_add(1);
+        while end > minimum_set {
+            let first = minimum_set.max(end.saturating_sub(batch_of(layout)));
+            if !self.remove_sets(rq, layout, first..end).await? {
+                break;
+            }
+            end = first;
+        }
         unless_gone(self.pool.remove(rq, &self.object).await.and_then(Errno::check))?;
         Ok(())
     }
@@ -219,6 +250,11 @@ impl JournalHeader {
     pub(crate) async fn settle(&self, rq: &Request) -> Result<(), Errno> {
         unless_gone(self.pool.exists_in_order(rq, &self.object)?.await.and_then(Errno::check)).map(drop)
     }
+}
+
+/// How many sets are removed at a time.
+fn batch_of(layout: Layout) -> u64 {
+    layout.set_of(REMOVED_AT_A_TIME)
 }
 
 /// Refuses an image whose journal says that it is not primary. Any other trouble with the journal shows at its replay.

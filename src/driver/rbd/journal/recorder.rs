@@ -93,7 +93,7 @@ impl Journal {
     /// set. The caller owns the exclusive lock. Blocks on a monitor if the journal's pool isn't known.
     ///
     /// # Errors
-    /// The cluster's; [`Error::Again`] if another tag has begun since `metadata` was read.
+    /// The cluster's; [`Error::Again`] if another tag has begun since `metadata` was read; [`Error::Journal`].
     pub(crate) async fn start(
         rq: &Request,
         owner: &Arc<Owner>,
@@ -104,7 +104,12 @@ impl Journal {
         let (header, Metadata { layout, active_set, next_tag, tag_class, .. }) =
             (JournalHeader::of(&owner.header)?, metadata);
         match header.call(rq, &header::tag_create(*next_tag, *tag_class, position.last())).await {
-            Err(errno) if errno == Errno::EEXIST || errno.code() == libc::ESTALE => return Err(Error::Again),
+            Err(errno) if errno == Errno::EEXIST || errno.code() == libc::ESTALE => {
+                if header.read(rq).await?.next_tag == *next_tag {
+                    return Err(header.damaged(format_args!("its next tag, {next_tag}, can't be created")));
+                }
+                return Err(Error::Again);
+            }
             created => created?,
         }
         let queue = Queue::new(*layout, *next_tag, *active_set, sizes, position.clone());

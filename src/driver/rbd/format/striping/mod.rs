@@ -44,6 +44,14 @@ pub enum LayoutError {
     /// Objects or a stripe unit that a new image can't have.
     #[error("a new image needs objects of at least 2^{MIN_NEW_ORDER} bytes and a stripe unit of at least {MIN_NEW_STRIPE_UNIT}")]
     TooSmall,
+    /// Objects or stripe units that librbd never makes. A request would need time and memory for each of them.
+    #[error("the image has objects of 2^{order} bytes and a stripe unit of {unit}, which is too small")]
+    Tiny {
+        /// The stripe unit in bytes.
+        unit: u64,
+        /// The size of the objects.
+        order: u8,
+    },
     /// A size that no image can have.
     #[error("the image size {0} is too large")]
     Size(u64),
@@ -52,7 +60,7 @@ pub enum LayoutError {
 impl ToErrno for LayoutError {
     fn errno(&self) -> Errno {
         match self {
-            Self::Order(_) | Self::Stripes { .. } | Self::TooSmall => Errno::EINVAL,
+            Self::Order(_) | Self::Stripes { .. } | Self::TooSmall | Self::Tiny { .. } => Errno::EINVAL,
             Self::Size(_) => Errno::EFBIG,
         }
     }
@@ -121,6 +129,19 @@ impl Layout {
             return Err(LayoutError::TooSmall);
         }
         Ok(layout)
+    }
+
+    /// Checks the layout of an image that exists. Old versions of librbd took a stripe unit below [`MIN_NEW_STRIPE_UNIT`], so only the number
+    /// of units in an object is limited, to the most that a new image can have.
+    ///
+    /// # Errors
+    /// If the objects or the units are too small.
+    pub fn for_open(self) -> Result<Self, LayoutError> {
+        const MAX_UNITS: u64 = (1 << MAX_ORDER) / MIN_NEW_STRIPE_UNIT;
+        if self.order < MIN_NEW_ORDER || self.object_size() >> self.unit_shift > MAX_UNITS {
+            return Err(LayoutError::Tiny { unit: self.stripe_unit(), order: self.order });
+        }
+        Ok(self)
     }
 
     /// The size of an object as a power of two.

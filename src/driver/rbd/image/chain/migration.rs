@@ -7,7 +7,7 @@
 //! has the data of an old snapshot in place of the newer ones. So an object of the target only counts once its copy is complete; until then
 //! the source has the right data.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -34,7 +34,30 @@ pub(crate) struct MigrationTarget {
     /// The objects at the snapshot that is read, if the source lacks that snapshot.
     later: Option<DataObjects>,
     /// The objects whose deep copy is known to be complete. That is final.
-    copied: RwLock<BTreeSet<u64>>,
+    copied: RwLock<Runs>,
+}
+
+/// A set of objects: the first and the last one of each run. `rbd migration execute` adds all objects of an image, which may be billions.
+#[derive(Debug, Default)]
+struct Runs(BTreeMap<u64, u64>);
+
+impl Runs {
+    /// The first object of the run that has `object`.
+    fn start_of(&self, object: u64) -> Option<u64> {
+        self.0.range(..=object).next_back().filter(|(_, last)| **last >= object).map(|(first, _)| *first)
+    }
+
+    fn contains(&self, object: u64) -> bool {
+        self.start_of(object).is_some()
+    }
+
+    fn insert(&mut self, object: u64) {
+        if !self.contains(object) {
+            let first = object.checked_sub(1).and_then(|before| self.start_of(before));
+            let last = object.checked_add(1).and_then(|next| self.0.remove(&next));
+            self.0.insert(first.unwrap_or(object), last.unwrap_or(object));
+        }
+    }
 }
 
 impl MigrationTarget {
@@ -71,7 +94,7 @@ impl MigrationTarget {
 
     /// Whether the deep copy of an object is known to be complete.
     pub(crate) fn is_copied(&self, object: u64) -> bool {
-        self.copied.read().unwrap_or_else(PoisonError::into_inner).contains(&object)
+        self.copied.read().unwrap_or_else(PoisonError::into_inner).contains(object)
     }
 
     /// Records that the deep copy of an object is complete, or that there is nothing to copy.
@@ -108,21 +131,35 @@ impl MigrationTarget {
         object: u64,
     ) -> Result<bool, Errno> {
         let version = async |rq: &Request, data: &DataObjects| data.version(rq, object).await;
-        let first = rq.join_all([newest, &self.head].into_iter().chain(&self.later), version).await;
-        let first: Vec<Option<u64>> = first.into_iter().collect::<Result<_, _>>()?;
-        let then = first.first().copied().flatten();
-        if first.iter().all(|version| *version == then) {
-            return Ok(false);
+        loop {
+            let first = rq.join_all([newest, &self.head].into_iter().chain(&self.later), version).await;
+            let first: Vec<Option<u64>> = first.into_iter().collect::<Result<_, _>>()?;
+            let then = first.first().copied().flatten();
+            if first.iter().all(|version| *version == then) {
+                return Ok(false);
+            }
+            // A step of a deep copy between the answers makes them differ, too. It changes the version at `newest`, which is constant otherwise.
+            let differs = version(rq, &self.head).await? != then
+                || match &self.later {
+                    Some(later) => version(rq, later).await? != then,
+                    None => false,
+                };
+            if version(rq, newest).await? == then {
+                return Ok(differs);
+            }
         }
-        // A step of a deep copy between the answers makes them differ, too. It changes the version at `newest`, which is constant otherwise.
-        let differs = version(rq, &self.head).await? != then
-            || match &self.later {
-                Some(later) => version(rq, later).await? != then,
-                None => false,
-            };
-        if version(rq, newest).await? != then {
-            return Box::pin(self.has_changed_since(rq, newest, object)).await;
-        }
-        Ok(differs)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn adjacent_objects_make_one_run() {
+        let mut runs = Runs::default();
+        [3, 1, 7, 2, 0, 2, u64::MAX, 4].into_iter().for_each(|object| runs.insert(object));
+        assert_eq!(Vec::from_iter(runs.0.clone()), [(0, 4), (7, 7), (u64::MAX, u64::MAX)]);
+        assert_eq!(Vec::from_iter((0..9).filter(|object| runs.contains(*object))), [0, 1, 2, 3, 4, 7]);
     }
 }

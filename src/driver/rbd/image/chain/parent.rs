@@ -27,19 +27,24 @@ use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::cluster::lookup::Lookup;
 use crate::driver::rbd::data::{ChainCrypto, DataObjects};
 use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::allowance::Allowance;
 use crate::driver::rbd::format::calls::NO_SNAPSHOT;
 use crate::driver::rbd::format::header::{Snapshot, State};
 use crate::driver::rbd::format::migration::Source;
-use crate::driver::rbd::format::object_map::{ObjectMap, State as ObjectState};
+use crate::driver::rbd::format::object_map::{ObjectMap, State as ObjectState, MAX_OBJECTS};
 use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::format::striping::check_size;
+use crate::driver::rbd::format::FormatError;
 use crate::driver::rbd::owner::snapshot_maps;
 use crate::driver::rbd::refusal::{self, Access};
 use crate::errno::{Errno, ToErrno};
 use crate::host::Request;
+use crate::range::as_u64;
 
-/// The most parents of an image. A longer chain counts as a loop.
+/// The most parents of an image.
 const MAX_PARENTS: usize = 256;
+/// How often the open of a chain opens a parent at most. It opens a parent again whose own parent has gone meanwhile.
+const MAX_OPENS: usize = 4 * MAX_PARENTS;
 
 /// What a header says of the direct parent.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,6 +82,20 @@ impl ParentLink {
     pub(crate) fn to_source(source: &Arc<Source>, snapshot: Option<u64>, overlap: u64) -> Self {
         let overlap = i64::try_from(overlap).unwrap_or(i64::MAX);
         Self { spec: source.spec(snapshot), overlap, migration: Some(Arc::clone(source)) }
+    }
+
+    /// How many bytes of the link another client can choose.
+    fn footprint(&self) -> usize {
+        let names = self.spec.namespace.len().saturating_add(self.spec.image_id.len());
+        let record =
+            |source: &Arc<Source>| source.name.len().saturating_add(size_of_val(source.snapshots.as_slice()));
+        names.saturating_add(self.migration.as_ref().map_or(0, record))
+    }
+
+    /// How many objects the maps of the chain that begins here may have together. A deep copy opens a chain for each snapshot of its source.
+    fn room_for_maps(&self) -> u64 {
+        let source = self.migration.as_ref().filter(|_| self.spec.snapshot != NO_SNAPSHOT);
+        MAX_OBJECTS.checked_div(source.map_or(1, |source| as_u64(source.snapshots.len()))).unwrap_or(0)
     }
 
     /// The overlap of `child`, cut at the end of its parent.
@@ -125,7 +144,7 @@ impl Parents {
     /// names a removed snapshot has all its data.
     ///
     /// # Errors
-    /// [`Error::Parent`] for the first parent that can't be used; `ELOOP`.
+    /// [`Error::Parent`] for the first parent that can't be used.
     pub(crate) async fn open(
         rq: &Request,
         header: &Header,
@@ -135,16 +154,25 @@ impl Parents {
     ) -> Result<Self, Error> {
         let (cluster, revalidation) = (header.pool.cluster(), Revalidation::new(Instant::now()));
         let (mut chain, mut gone): (Vec<Parent>, Option<ParentSpec>) = (Vec::new(), None);
-        loop {
+        let (mut room, mut allowance) = (first.room_for_maps(), Allowance::new("records of the parents"));
+        for opens in 0_usize.. {
             let next = chain.last().map_or(Some(first), |child| child.link.as_ref());
             let Some(link) = next.filter(|next| gone.as_ref() != Some(&next.spec)).cloned() else { break };
-            if chain.len() >= MAX_PARENTS {
-                return Err(Errno::from_code(libc::ELOOP).into());
-            }
+            let links = iter::once(first).chain(chain.iter().filter_map(|child| child.link.as_ref()));
             let child = chain
                 .last()
                 .map_or((header, data, 0), |child| (&child.header, &child.data, child.generation));
-            match Parent::open(rq, child, &link, crypto).await {
+            let open = async {
+                if links.take(chain.len()).any(|earlier| earlier.spec == link.spec) {
+                    return Err(Error::ParentLoop);
+                }
+                if chain.len() >= MAX_PARENTS || opens >= MAX_OPENS {
+                    return Err(Error::TooManyParents(MAX_PARENTS));
+                }
+                allowance.take(1, link.footprint())?;
+                Parent::open(rq, child, &link, crypto, &mut room).await
+            };
+            match open.await {
                 Ok(parent) => chain.push(parent),
                 // The child is opened again, now without a source. The caller does so for the image itself.
                 Err(Error::ParentMoved) => drop(chain.pop().ok_or(Errno::ENOENT)?),
@@ -157,6 +185,16 @@ impl Parents {
             }
         }
         Ok(Self { spec: first.spec.clone(), chain, outdated: OnceLock::new(), revalidation })
+    }
+
+    /// Counts the parents and their records, for a caller that keeps several chains open.
+    ///
+    /// # Errors
+    /// As [`Allowance::take`].
+    pub(crate) fn count_in(&self, allowance: &mut Allowance) -> Result<(), FormatError> {
+        self.chain
+            .iter()
+            .try_for_each(|parent| allowance.take(1, parent.link.as_ref().map_or(0, ParentLink::footprint)))
     }
 
     /// Whether the direct parent is gone.
@@ -245,7 +283,8 @@ impl Parents {
 }
 
 impl Parent {
-    /// Opens the parent that `link` names. `child` is the header, the objects and the generation of the image with that link.
+    /// Opens the parent that `link` names. `child` is the header, the objects and the generation of the image with that link. `room` is
+    /// how many objects the maps of the chain may still have.
     ///
     /// # Errors
     /// [`Error::ParentMoved`] for a source that its target does not need any more; why the parent can't be used.
@@ -254,15 +293,18 @@ impl Parent {
         (header, data, generation): (&Header, &DataObjects, usize),
         link: &ParentLink,
         crypto: &ChainCrypto,
+        room: &mut u64,
     ) -> Result<Self, Error> {
         let cluster = header.pool.cluster();
         let Some(source) = &link.migration else {
             let generation = generation.saturating_add(1);
-            return Self::read(rq, Header::of_parent(cluster, &link.spec)?, link, generation, crypto).await;
+            return Self::read(rq, Header::of_parent(cluster, &link.spec)?, link, generation, crypto, room)
+                .await;
         };
         let target = MigrationTarget::new(header, data, source)?;
-        let opened =
-            async { Self::read(rq, Header::of_source(cluster, source)?, link, generation, crypto).await };
+        let opened = async {
+            Self::read(rq, Header::of_source(cluster, source)?, link, generation, crypto, room).await
+        };
         let opened = opened.await;
         // The object map of a source that is being removed says that its objects are holes.
         if !target.needs_source(rq).await? {
@@ -278,6 +320,7 @@ impl Parent {
         link: &ParentLink,
         generation: usize,
         crypto: &ChainCrypto,
+        room: &mut u64,
     ) -> Result<Self, Error> {
         let (id, namespace) = (link.spec.snapshot, header.pool.namespace());
         let crypto = crypto.of(generation)?;
@@ -286,23 +329,26 @@ impl Parent {
             Some(id) => PoolHandle::open_by_id(header.pool.cluster(), id)?.in_namespace(namespace)?,
             None => header.pool.in_namespace(namespace)?,
         };
-        let (state, snapshots) = header.state(rq, &identity, true, None).await?;
-        let snapshot = snapshots.iter().find(|snapshot| snapshot.info.id == id);
+        let (state, snapshot) = header.state_at(rq, &identity, id).await?;
+        let snapshot = snapshot.as_ref();
         if snapshot.is_none() && id != NO_SNAPSHOT {
             return Err(Error::NoSnapshot { image: header.text(), snapshot: id.to_string() });
         }
         refusal::check_open(Access::Read, &state)?;
         let size = snapshot.map_or(Ok(state.size), |snapshot| check_size(snapshot.info.size))?;
         let count = identity.layout.object_count(size.unsigned_abs());
+        // A parent without room has no map and remembers no holes, which only costs round trips.
         let map = match snapshot {
+            _ if count > *room => None,
             Some(snapshot) => snapshot_maps::of_parent(&header, rq, snapshot).await?,
             None => snapshot_maps::of_head(&header, rq, &state).await?,
         };
-        let map = map.filter(|map| map.len() >= count);
+        let (before, holes) = (*room, if count <= *room { count } else { 0 });
+        *room = before.saturating_sub(map.as_ref().map_or(0, ObjectMap::len).max(holes));
+        let map = map.filter(|map| (count..=before).contains(&map.len()));
         let unknown = || {
             let mut unknown = ObjectMap::default();
-            // The map stays empty if the image has too many objects; the parent remembers no holes then.
-            let _fits = unknown.resize(count, ObjectState::Exists);
+            let _fits = unknown.resize(holes, ObjectState::Exists);
             unknown
         };
         Ok(Self {

@@ -22,6 +22,10 @@ pub struct BlockStatus {
 
 /// How many windows of operations one call sends at most; the block layer asks again for the rest.
 pub(super) const MAX_WINDOWS: u32 = 1024;
+/// How many objects of a set that is larger than a window count as one window.
+const MAX_SET: u64 = 64;
+/// How many entries of an object map one call looks at.
+const MAX_ENTRIES: u64 = 1 << 20;
 
 /// The status of the beginning of a range, by asking for each object, in at most `windows` windows of operations.
 /// Calls `missing` with the number of each object that does not exist.
@@ -80,13 +84,19 @@ fn first_window(layout: Layout, range: ByteRange) -> ByteRange {
     let count = i64::try_from(layout.stripe_count()).unwrap_or(i64::MAX);
     let sets = i64::try_from(WINDOW).unwrap_or(1).checked_div(count).unwrap_or(1).max(1);
     let in_set = range.offset().checked_rem(set_size).unwrap_or(0);
-    range.truncate(set_size.saturating_mul(sets).saturating_sub(in_set))
+    at_most(layout, range.truncate(set_size.saturating_mul(sets).saturating_sub(in_set)), MAX_SET)
+}
+
+/// The beginning of a range that touches about `objects` objects at most. The header chooses the size of the image and of its object sets.
+fn at_most(layout: Layout, range: ByteRange, objects: u64) -> ByteRange {
+    let step = if layout.stripe_count() > objects { layout.stripe_unit() } else { layout.object_size() };
+    range.truncate(i64::try_from(step.saturating_mul(objects)).unwrap_or(i64::MAX))
 }
 
 /// The status of the beginning of a range by an object map.
 pub(super) fn by_map(layout: Layout, map: &ObjectMap, range: ByteRange) -> BlockStatus {
     let set_size = i64::try_from(layout.set_size()).unwrap_or(i64::MAX);
-    let count = layout.stripe_count();
+    let (count, range) = (layout.stripe_count(), at_most(layout, range, MAX_ENTRIES));
     // An object set reads as zeroes if none of its objects in the range exists.
     let is_zero = |part: ByteRange| {
         let absent = |object| map.state(object) == Some(State::Absent);

@@ -16,6 +16,7 @@ use super::new_object::trim_zeroes;
 use super::sender::Sender;
 use crate::driver::rbd::cluster::window::WINDOW;
 use crate::driver::rbd::error::{unless_gone, Error};
+use crate::driver::rbd::format::allowance::Allowance;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::migration::Source;
 use crate::driver::rbd::format::striping::ObjectRange;
@@ -185,14 +186,17 @@ impl DeepCopy {
         if let Some(snapshots) = &*snapshots {
             return Ok(snapshots.clone());
         }
-        let mut opened = Vec::new();
+        let (mut opened, mut allowance) =
+            (Vec::new(), Allowance::new("parents of all snapshots of the source"));
         for (id, _) in &record.snapshots {
             let link = ParentLink::to_source(record, Some(*id), u64::MAX);
-            opened.push(Arc::new(match self.chain.open_parents(rq, link).await {
+            let parents = match self.chain.open_parents(rq, link).await {
                 // The target does not need its source any more.
                 Err(Error::Errno(errno)) if errno == Errno::ENOENT => return Err(Error::ParentMoved),
                 parents => parents?,
-            }));
+            };
+            parents.count_in(&mut allowance)?;
+            opened.push(Arc::new(parents));
         }
         Ok(snapshots.insert(opened).clone())
     }

@@ -7,6 +7,7 @@ use super::task::Task;
 use crate::backend::rados::WriteOp;
 use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::error::{unless_gone, Error};
+use crate::driver::rbd::format::allowance::Allowance;
 use crate::driver::rbd::format::replies::Pairs;
 use crate::driver::rbd::format::{calls, mirror, replies};
 use crate::errno::Errno;
@@ -54,10 +55,12 @@ pub(super) async fn remove_image_state(task: Task<'_>, snapshot: u64) -> Result<
 }
 
 async fn metadata(task: Task<'_>) -> Result<Pairs, Error> {
-    let mut all = Pairs::new();
+    let (mut all, mut allowance) = (Pairs::new(), Allowance::new("keys in the metadata of the image"));
     loop {
         let call = calls::metadata_list(all.last().map_or(&[], |(key, _)| key), crate::range::as_u64(KEYS));
-        let pairs = replies::metadata(task.state.header().ask(task.rq, &[call]).await?.bytes(0))?;
+        let page = task.state.header().ask(task.rq, &[call]).await?;
+        let pairs = replies::metadata(page.bytes(0))?;
+        allowance.take(pairs.len(), page.bytes(0).len())?;
         let is_last = pairs.len() < KEYS;
         all.extend(pairs);
         if is_last {

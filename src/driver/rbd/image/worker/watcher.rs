@@ -17,6 +17,9 @@ use crate::driver::rbd::refusal::Access;
 use crate::errno::Errno;
 use crate::host::block_on;
 
+/// The longest request that this client serves, in bytes. It keeps the arguments of all requests that run.
+const MAX_REQUEST: usize = 1 << 20;
+
 /// Receives the notifications of an image, as long as that is open.
 pub(super) struct Notifications(Weak<Image>);
 
@@ -56,7 +59,9 @@ impl Watcher for Notifications {
                 Notification::Message(message) => message,
                 // Only the owner of the lock answers a request.
                 _ if owner.lock.state() != Lock::Locked => return,
-                Notification::Request(id, operation) if owner.lock.is_serving() => {
+                Notification::Request(id, operation)
+                    if owner.lock.is_serving() && message.len() <= MAX_REQUEST =>
+                {
                     return answer(ack, maintenance::accept(Arc::clone(&image), id, operation));
                 }
                 Notification::Malformed => return answer(ack, Err(Errno::EINVAL)),
