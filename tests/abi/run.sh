@@ -124,7 +124,9 @@ check_checker() {
 
 if [[ -n $chaos ]]; then
     mapfile -t drivers < <("$plain" --chaos)
-    [[ $# -eq 0 ]] || drivers=("$1")
+    # A seed belongs to one trial; a driver may have several.
+    [[ $# -ne 1 ]] || mapfile -t drivers < <(printf '%s\n' "${drivers[@]}" | grep "^$1" || echo "$1")
+    [[ $# -lt 2 ]] || drivers=("$1")
     pids=()
     for driver in "${drivers[@]}"; do
         "$plain" --chaos "$driver" "$chaos" "${@:2}" 2> "$QBR_LOG/chaos-$profile-$driver.log" &
