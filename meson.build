@@ -75,6 +75,10 @@ link_args = [
   '-Wl,--strip-debug',
   '-Wl,--allow-shlib-undefined',
 ]
+# `qemu-block-rs status` reads it, also from the module that a VM has loaded before an update.
+if get_option('package_version') != ''
+  link_args += ['-Xlinker', '--package-metadata={"type":"deb","name":"qemu-block-rs","version":"@0@"}'.format(get_option('package_version'))]
+endif
 stamp = static_library('module-common', files(qemu_source / 'module-common.c'), c_args: qemu_cflags, pic: true)
 
 foreach driver : drivers

@@ -3,7 +3,7 @@
 # make modules: build the drop-in modules for the QEMU that this distribution has installed.
 #
 # Variables: QBR_MODULES_DIR (where block-*.so go; default $QBR_BUILD/modules), QEMU_SOURCE (source folder of the
-# installed QEMU, where Debian's archive does not have it any more), QBR_BUILD, QBR_SRC.
+# installed QEMU, where Debian's archive does not have it any more), QBR_PACKAGE_VERSION (see meson_options.txt), QBR_BUILD, QBR_SRC.
 # Prints the folder. Try a module with: QEMU_MODULE_DIR=FOLDER qemu-img info gluster://HOST/VOLUME/IMAGE (or rbd:POOL/IMAGE)
 # For quorum and replication, and for gluster in QEMU 11.1: LD_PRELOAD=FOLDER/qbr-loader.so COMMAND
 set -euo pipefail
@@ -68,11 +68,12 @@ if [[ -z ${QBR_ARCHIVE:-} ]]; then
 fi
 
 drivers=$(IFS=, && echo "${DRIVERS[*]}")
-key=$(printf '%s\n' "$src" "$headers" "$(< "$headers/.configured")" "$QBR_ARCHIVE" "$drivers")
+key=$(printf '%s\n' "$src" "$headers" "$(< "$headers/.configured")" "$QBR_ARCHIVE" "$drivers" "${QBR_PACKAGE_VERSION:-}")
 if [[ ! -f $WORK/build/build.ninja || ! -f $WORK/key || $(< "$WORK/key") != "$key" ]]; then
     rm -rf "$WORK/build"
     run_logged modules meson setup "$WORK/build" "$QBR_TOP" -Dqemu_source="$src" -Dqemu_build="$headers" \
-        -Darchive="$QBR_ARCHIVE" -Ddrivers="$drivers" -Dmodules_only=true || die "the modules could not be configured"
+        -Darchive="$QBR_ARCHIVE" -Ddrivers="$drivers" -Dmodules_only=true -Dpackage_version="${QBR_PACKAGE_VERSION:-}" ||
+        die "the modules could not be configured"
     printf '%s\n' "$key" > "$WORK/key"
 fi
 run_logged modules ninja -C "$WORK/build" || die "the modules could not be built"

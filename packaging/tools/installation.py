@@ -20,9 +20,11 @@ LAST_REBUILD = f"{RUN}/rebuild.json"
 DRIVERS = ("gluster", "quorum", "rbd", "replication")
 # Part of a message in qbr-host.c, and so of each of our modules, wherever it was copied to.
 OUR_MARK = b"qemu-block-rs ABI"
+# In the ELF note that meson.build gives the modules of a package.
+OUR_VERSION = re.compile(rb'"name":"qemu-block-rs","version":"([0-9A-Za-z.+~:-]{1,100})"')
 
-# A program or module of QEMU: the stamp of its build or None, and whether it is one of our modules.
-Binary = collections.namedtuple("Binary", "stamp is_ours")
+# A program or module of QEMU: the stamp of its build or None, whether it is one of our modules, and the version of our package or None.
+Binary = collections.namedtuple("Binary", "stamp is_ours version")
 
 
 class WrongSetting(Exception):
@@ -40,8 +42,8 @@ def read(path):
 
 def describe(data):
     """The Binary that has these bytes."""
-    stamp = re.search(rb"qemu_stamp_([0-9a-f]{40})", data)
-    return Binary(stamp and stamp[1].decode(), OUR_MARK in data)
+    stamp, version = re.search(rb"qemu_stamp_([0-9a-f]{40})", data), OUR_VERSION.search(data)
+    return Binary(stamp and stamp[1].decode(), OUR_MARK in data, version and version[1].decode())
 
 
 def binary_at(path):
@@ -66,8 +68,10 @@ def installed_stamp():
 
 def package_version(package, field="Version"):
     """A version field of an installed package, or None."""
-    done = subprocess.run(["dpkg-query", "-W", "-f", f"${{{field}}}", package], capture_output=True, text=True, check=False)
-    return done.stdout or None
+    done = subprocess.run(["dpkg-query", "-W", "-f", f"${{db:Status-Status}} ${{{field}}}", package], capture_output=True, text=True, check=False)
+    status, _, version = done.stdout.partition(" ")
+    # dpkg remembers the version of a package that was removed but not purged.
+    return version if version and status != "config-files" else None
 
 
 def module_for(stamp, driver):

@@ -44,6 +44,13 @@ def other_stamp(stamp):
 def rebuild(package, target, old, new, suffix):
     with tempfile.TemporaryDirectory(dir=target) as folder:
         subprocess.run(["dpkg-deb", "-R", package, folder], check=True)
+        control = os.path.join(folder, "DEBIAN", "control")
+        with open(control, encoding="utf-8") as stream:
+            text = stream.read()
+        version = re.search(r"^Version: (.*)$", text, re.M)[1]
+        # Our modules name the version in a note, which has to keep its length.
+        note = f'"type":"deb","name":"qemu-block-rs","version":"{version}"'
+        new_note = f'"name":"qemu-block-rs","version":"{version}{suffix}"'.ljust(len(note))
         for path, _, names in os.walk(folder, topdown=False):
             for name in names:
                 file = os.path.join(path, name)
@@ -51,15 +58,12 @@ def rebuild(package, target, old, new, suffix):
                     continue
                 with open(file, "rb") as stream:
                     data = stream.read()
-                if old.encode() in data:
+                changed = data.replace(old.encode(), new.encode()).replace(note.encode(), new_note.encode())
+                if changed != data:
                     with open(file, "wb") as stream:
-                        stream.write(data.replace(old.encode(), new.encode()))
+                        stream.write(changed)
             if old in os.path.basename(path):
                 os.rename(path, path.replace(old, new))
-        control = os.path.join(folder, "DEBIAN", "control")
-        with open(control, encoding="utf-8") as stream:
-            text = stream.read()
-        version = re.search(r"^Version: (.*)$", text, re.M)[1]
         with open(control, "w", encoding="utf-8") as stream:
             # Its own version also stands in its dependencies.
             stream.write(text.replace(version, version + suffix))

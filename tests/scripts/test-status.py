@@ -45,12 +45,10 @@ class Bench:
                 text = text.replace(f'= "/{top}', f'= "{self.folder}/{top}')
             self.write(f"{TOOLS}/{name}", text.replace("file=/etc", f"file={self.folder}/etc"))
             os.chmod(self.path(f"{TOOLS}/{name}"), 0o755)
-        self.write("bin/dpkg-query", "#!/bin/sh\nprintf 1.0\n")
-        os.chmod(self.path("bin/dpkg-query"), 0o755)
+        self.install_package("1.0")
         os.mkdir(self.path("proc"))
         self.install_qemu(OLD)
-        for driver in ("gluster", "quorum", "rbd", "replication"):
-            self.write(f"{OURS}/{OLD}/block-{driver}.so", f"qemu_stamp_{OLD} qemu-block-rs ABI")
+        self.add_modules(OLD, "1.0")
         self.select(f"../qemu-block-rs/{OLD}/block-{{}}.so")
 
     def path(self, name):
@@ -67,6 +65,17 @@ class Bench:
         assert old in text, old
         self.write(f"{TOOLS}/{tool}", text.replace(old, new))
 
+    def install_package(self, version):
+        self.write("bin/dpkg-query", f"#!/bin/sh\nprintf 'installed {version}'\n")
+        os.chmod(self.path("bin/dpkg-query"), 0o755)
+
+    def add_modules(self, folder, version):
+        """New files, as dpkg and the rebuild make them; `folder` ends with the stamp."""
+        shutil.rmtree(self.path(f"{OURS}/{folder}"), ignore_errors=True)
+        note = f'{{"type":"deb","name":"qemu-block-rs","version":"{version}"}}' if version else ""
+        for driver in ("gluster", "quorum", "rbd", "replication"):
+            self.write(f"{OURS}/{folder}/block-{driver}.so", f"{note} qemu_stamp_{folder[-40:]} qemu-block-rs ABI")
+
     def install_qemu(self, stamp):
         for driver in ("gluster", "rbd"):
             self.write(f"{QEMU}/block-{driver}.so.distrib", f"qemu_stamp_{stamp}")
@@ -80,7 +89,7 @@ class Bench:
         self.install_qemu(NEW)
         self.select()
         self.write(f"{TOOLS}/rebuild", "")
-        self.write("run/qemu-block-rs/rebuild.json", json.dumps({"stamp": NEW, "pid": 99, **state}))
+        self.write("run/qemu-block-rs/rebuild.json", json.dumps({"stamp": NEW, "version": "1.0", "pid": 99, **state}))
 
     def start(self, pid, words, module, shown=None):
         """A process that has mapped the file `module`, which its maps name as `shown`."""
@@ -166,6 +175,40 @@ def killed_rebuild_is_told_from_a_running_one(bench):
     assert bench.status(1)["drivers"]["rbd"]["reason"].endswith("was killed while compiling")
     os.mkdir(bench.path("proc/99"))
     assert bench.status(1)["drivers"]["rbd"]["reason"].endswith("is compiling")
+
+
+def selected_module_of_an_earlier_version_is_a_warning(bench):
+    bench.update_with_rebuild(result="failed", reason="no network", version="2.0")
+    bench.select(f"../qemu-block-rs/rebuilt/{NEW}/block-{{}}.so")
+    bench.install_package("2.0")
+    for version in ("1.0", None):
+        bench.add_modules(f"rebuilt/{NEW}", version)
+        for entry in bench.status(1)["drivers"].values():
+            assert (entry["state"], entry["version"]) == ("warning", version) and entry["reason"].endswith("has failed: no network"), entry
+    bench.add_modules(f"rebuilt/{NEW}", "2.0")
+    bench.status(0)
+
+
+def failure_of_an_earlier_version_is_not_reported(bench):
+    bench.update_with_rebuild(result="refused", reason="needs a newer version", version="0.9")
+    assert bench.status(1)["drivers"]["rbd"]["reason"].endswith("will build it")
+
+
+def running_vm_with_an_earlier_version_is_a_warning(bench):
+    module = f"{OURS}/{OLD}/block-rbd.so"
+    bench.start(7, ["kvm", "-name", "old"], module, shown=f"{module} (deleted)")
+    bench.install_package("2.0")
+    bench.add_modules(OLD, "2.0")
+    bench.start(8, ["kvm", "-name", "new"], module)
+    found = [(entry["state"], entry["drivers"]["rbd"]["version"]) for entry in bench.status(1)["running"]]
+    assert found == [("warning", "1.0"), ("ok", "2.0")], found
+    assert "kvm (old): rbd: qemu-block-rs 1.0 (outdated)\n" in bench.run().stdout
+
+
+def module_that_was_built_by_hand_has_no_version_to_compare(bench):
+    bench.write("opt/block-rbd.so", f"qemu_stamp_{OLD} qemu-block-rs ABI")
+    bench.start(7, ["kvm"], "opt/block-rbd.so")
+    assert bench.status(0)["running"][0]["drivers"]["rbd"]["provider"] == "qemu-block-rs"
 
 
 def module_of_another_build_is_critical(bench):
@@ -269,6 +312,8 @@ def exception_is_the_state_unknown(bench):
 
 TESTS = [selected_modules_are_ok, driver_that_is_not_wanted_is_ok, wrong_setting_is_a_warning, gluster_is_on_request_where_qemu_has_none,
          build_without_modules_is_a_warning, failed_rebuild_gives_its_reason, killed_rebuild_is_told_from_a_running_one,
+         selected_module_of_an_earlier_version_is_a_warning, failure_of_an_earlier_version_is_not_reported,
+         running_vm_with_an_earlier_version_is_a_warning, module_that_was_built_by_hand_has_no_version_to_compare,
          module_of_another_build_is_critical, running_machine_is_listed_with_its_name_and_driver,
          running_machine_with_the_driver_of_qemu_is_a_warning, unknown_option_is_the_state_unknown,
          huge_mapped_file_is_not_read, fifo_in_the_place_of_a_mapped_file_is_not_opened, link_in_the_place_of_a_mapped_file_is_not_followed,
