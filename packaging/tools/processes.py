@@ -16,6 +16,7 @@ import time
 import installation as machine
 
 PROC = "/proc"
+PROGRAM_DIRECTORY = "/usr/bin"
 PROGRAMS = re.compile(r"qemu-(system-.*|img|io|nbd|storage-da(emon)?|kvm)|kvm")
 MAPPED_MODULE = re.compile(rf"0*(\w+)-0*(\w+)(?: \S+){{4}} +(/.*/block-({'|'.join(machine.DRIVERS)})\.so[^ /]*)( \(deleted\))?")
 # Bytes.
@@ -26,9 +27,12 @@ MAX_TEXT = 256
 PROCESS_DEADLINE, DEADLINE = 5, 25
 
 # `modules`: driver -> LoadedModule, or None if the process can't be inspected. `program` is None too if not even that is known.
-Process = collections.namedtuple("Process", "pid program name modules")
+# `replaced_stamp`: the stamp of its binary, if an update has replaced that since.
+Process = collections.namedtuple("Process", "pid program name modules replaced_stamp", defaults=(None,) * 4)
 # `binary` is None if the file is not trusted, or can't be read.
 LoadedModule = collections.namedtuple("LoadedModule", "path binary")
+# The files that have been read. Hundreds of VMs share a few.
+BINARIES = {}
 
 
 def read_text(pid, name, limit):
@@ -45,8 +49,11 @@ def trusted_binary(link):
         found = os.fstat(handle)
         if not stat.S_ISREG(found.st_mode) or found.st_uid not in (0, os.geteuid()) or found.st_mode & 0o022 or found.st_size > MAX_BINARY:
             return None
-        with open(f"/proc/self/fd/{handle}", "rb") as file:
-            return machine.describe(file.read(found.st_size))
+        key = (found.st_dev, found.st_ino, found.st_ctime_ns)
+        if key not in BINARIES:
+            with open(f"/proc/self/fd/{handle}", "rb") as file:
+                BINARIES[key] = machine.describe(file.read(found.st_size))
+        return BINARIES[key]
     finally:
         os.close(handle)
 
@@ -72,6 +79,13 @@ def loaded_modules(pid):
     return modules
 
 
+def replaced_stamp(pid):
+    """Raises OSError."""
+    link = f"{PROC}/{pid}/exe"
+    binary = re.fullmatch(rf"{PROGRAM_DIRECTORY}/[^/]* \(deleted\)", os.readlink(link)) and trusted_binary(link)
+    return binary and binary.stamp
+
+
 def program_of(pid):
     """Raises OSError."""
     try:
@@ -91,9 +105,9 @@ def inspect(pid):
     except OSError:
         return None
     names = [value.split(",")[0].removeprefix("guest=") for word, value in zip(words, words[1:]) if word in ("-name", "--name")]
-    process = Process(pid, program[:MAX_TEXT], names[-1][:MAX_TEXT] if names else None, None)
+    process = Process(pid, program[:MAX_TEXT], names[-1][:MAX_TEXT] if names else None)
     try:
-        return process._replace(modules=loaded_modules(pid))
+        return process._replace(modules=loaded_modules(pid), replaced_stamp=replaced_stamp(pid))
     except OSError:
         return process if os.path.exists(f"{PROC}/{pid}") else None
 
@@ -128,7 +142,7 @@ def running():
                 found.append(results.recv())
                 pending.popleft()
         except (EOFError, TimeoutError):
-            found.append(Process(pending.popleft(), None, None, None))
+            found.append(Process(pending.popleft()))
         finally:
             os.kill(child, signal.SIGKILL)
             results.close()

@@ -229,6 +229,23 @@ def running_machine_with_the_driver_of_qemu_is_a_warning(bench):
     assert bench.status(1)["running"][0]["drivers"]["rbd"]["provider"] == "qemu"
 
 
+def vm_of_a_replaced_qemu_is_marked_with_the_drivers_that_it_cannot_load(bench):
+    bench.write("opt/block-iscsi.so", "")
+    bench.write("usr/bin/kvm (deleted)", f"qemu_stamp_{OLD}")
+    bench.start(7, [bench.path("usr/bin/kvm (deleted)")], "opt/block-iscsi.so")
+    bench.start(8, [bench.path("usr/bin/kvm (deleted)")], f"{OURS}/{OLD}/block-rbd.so")
+
+    def marks(exit_status):
+        return [(entry["state"], entry["cannot_load"]) for entry in bench.status(exit_status)["running"]]
+    assert marks(0) == [("ok", []), ("ok", [])], "the same build was installed again"
+    bench.update_with_rebuild(result="running", reason="compiling")
+    assert marks(1) == [("warning", ["gluster", "rbd"]), ("warning", ["gluster"])]
+    assert "; QEMU was updated, so hot-plug no gluster or rbd disk\n" in bench.run().stdout
+    bench.add_modules(f"rebuilt/{NEW}", "1.0")
+    bench.select(f"../qemu-block-rs/rebuilt/{NEW}/block-{{}}.so")
+    assert marks(0) == [("ok", ["gluster", "rbd"]), ("ok", ["gluster"])]
+
+
 def unknown_option_is_the_state_unknown(bench):
     assert bench.run("--yaml").returncode == 3
 
@@ -315,7 +332,8 @@ TESTS = [selected_modules_are_ok, driver_that_is_not_wanted_is_ok, wrong_setting
          selected_module_of_an_earlier_version_is_a_warning, failure_of_an_earlier_version_is_not_reported,
          running_vm_with_an_earlier_version_is_a_warning, module_that_was_built_by_hand_has_no_version_to_compare,
          module_of_another_build_is_critical, running_machine_is_listed_with_its_name_and_driver,
-         running_machine_with_the_driver_of_qemu_is_a_warning, unknown_option_is_the_state_unknown,
+         running_machine_with_the_driver_of_qemu_is_a_warning,
+         vm_of_a_replaced_qemu_is_marked_with_the_drivers_that_it_cannot_load, unknown_option_is_the_state_unknown,
          huge_mapped_file_is_not_read, fifo_in_the_place_of_a_mapped_file_is_not_opened, link_in_the_place_of_a_mapped_file_is_not_followed,
          mapped_device_is_not_opened, module_that_other_users_can_write_is_not_believed, names_are_escaped_and_short,
          endless_files_of_a_process_are_read_with_a_limit, process_that_blocks_a_read_hides_no_other,
