@@ -2,10 +2,12 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """packaging/tools/select: which module QEMU finds after which change. On folders of its own, with files in the place of modules."""
 
+import fcntl
 import os
 import subprocess
 import sys
 import tempfile
+import time
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 OLD, NEW = "a" * 40, "b" * 40
@@ -24,12 +26,13 @@ class Bench:
         os.symlink(DISTRIBUTION, os.path.join(self.modules, "block-rbd.so"))
         os.makedirs(os.path.join(self.ours, OLD))
         self.write(os.path.join(self.ours, OLD, "block-rbd.so"), "ours")
-        for name in ("select", "setting"):
+        self.dpkg_lock = os.path.join(folder, "lock-frontend")
+        for name in ("select", "setting", "updates.py", "installation.py"):
             with open(os.path.join(TOP, "packaging", "tools", name), encoding="utf-8") as file:
                 text = file.read()
             for path, here in (("/usr/lib/x86_64-linux-gnu/qemu-block-rs", self.ours), ("/usr/lib/x86_64-linux-gnu/qemu", self.modules),
                                ("/etc/default/qemu-block-rs", self.settings), ("/run/qemu-block-rs", os.path.join(folder, "run")),
-                               ("/usr/lib/qemu-block-rs", folder)):
+                               ("/usr/lib/qemu-block-rs", folder), ("/var/lib/dpkg", folder)):
                 text = text.replace(path, here)
             assert "=/usr" not in text and "=/etc" not in text and "=/run" not in text, f"{name} has another path"
             self.write(os.path.join(folder, name), text)
@@ -89,12 +92,19 @@ def lock_that_cannot_be_made_stops_nothing(bench):
     assert bench.chosen() != DISTRIBUTION
 
 
-def own_module_of_qemu_is_chosen_before_qemu_is_replaced(bench):
+def own_module_of_qemu_is_chosen_until_apt_has_ended(bench):
+    """Here apt ends without running dpkg."""
     bench.select()
-    bench.select("--before-install", packages="/var/cache/apt/archives/qemu-utils_1_amd64.deb\n")
-    assert bench.chosen() != DISTRIBUTION, "a package without modules matters"
-    bench.select("--before-install", packages="/a/tar_1_amd64.deb\n/a/qemu-block-extra_1%3a10_amd64.deb\n")
-    assert bench.chosen() == DISTRIBUTION
+    with open(bench.dpkg_lock, "wb") as lock:
+        fcntl.lockf(lock, fcntl.LOCK_EX)
+        bench.select("--before-install", packages="/var/cache/apt/archives/qemu-utils_1_amd64.deb\n")
+        assert bench.chosen() != DISTRIBUTION, "a package without modules matters"
+        bench.select("--before-install", packages="/a/tar_1_amd64.deb\n/a/qemu-block-extra_1%3a10_amd64.deb\n")
+        assert bench.chosen() == DISTRIBUTION
+    end = time.monotonic() + 60
+    while bench.chosen() == DISTRIBUTION:
+        assert time.monotonic() < end, "ours stays deselected"
+        time.sleep(0.05)
 
 
 def own_module_of_qemu_is_chosen_for_a_driver_that_is_not_wanted(bench):
@@ -144,7 +154,7 @@ def file_that_is_no_link_stays(bench):
 
 TESTS = [our_module_of_the_same_build_is_chosen, own_module_of_qemu_is_chosen_for_another_build,
          rebuilt_module_is_chosen_for_another_build, module_that_qemu_has_dropped_is_deselected_silently,
-         lock_that_cannot_be_made_stops_nothing, own_module_of_qemu_is_chosen_before_qemu_is_replaced,
+         lock_that_cannot_be_made_stops_nothing, own_module_of_qemu_is_chosen_until_apt_has_ended,
          own_module_of_qemu_is_chosen_for_a_driver_that_is_not_wanted, settings_have_the_spellings_of_the_shell,
          wrong_settings_are_refused_and_change_nothing, module_of_another_build_is_deselected_despite_wrong_settings,
          file_that_is_no_link_stays]
