@@ -16,25 +16,31 @@ DPKG_LOCKS = ("/var/lib/dpkg/lock-frontend", "/var/lib/dpkg/lock")
 
 
 @contextlib.contextmanager
-def lock(name):
-    os.makedirs(machine.RUN, 0o755, exist_ok=True)
-    descriptor = os.open(f"{machine.RUN}/{name}.lock", os.O_WRONLY | os.O_CREAT, 0o600)
+def lock(path, acquire):
+    """`acquire`: fcntl.flock for a lock that shell scripts take too, fcntl.lockf for one whose holder can be found."""
+    os.makedirs(os.path.dirname(path), 0o755, exist_ok=True)
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        acquire(descriptor, fcntl.LOCK_EX)
         yield
     finally:
         os.close(descriptor)
 
 
+def lock_holder(path):
+    """The id of the process that has locked a file with fcntl.lockf, 0 if that is in another PID namespace; or None."""
+    layout = "hhqqi"
+    with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
+        answer = fcntl.fcntl(file, fcntl.F_GETLK, struct.pack(layout, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0) + bytes(4))
+        kind, *_, pid = struct.unpack_from(layout, answer)
+        if kind != fcntl.F_UNLCK:
+            return max(pid, 0)
+    return None
+
+
 def dpkg_is_busy():
     """Whether apt or dpkg holds its lock. Taking the lock instead could make an update fail."""
-    layout = "hhqqi"
-    for path in DPKG_LOCKS:
-        with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
-            answer = fcntl.fcntl(file, fcntl.F_GETLK, struct.pack(layout, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0) + bytes(4))
-            if struct.unpack_from(layout, answer)[0] != fcntl.F_UNLCK:
-                return True
-    return False
+    return any(lock_holder(path) is not None for path in DPKG_LOCKS)
 
 
 def wait_for_dpkg():
@@ -47,7 +53,7 @@ def between_updates():
     """Hold the lock of `select` while no update runs. An update that begins meanwhile deselects our modules afterwards."""
     while True:
         wait_for_dpkg()
-        with lock("select"):
+        with lock(f"{machine.RUN}/select.lock", fcntl.flock):
             if not dpkg_is_busy():
                 yield
                 return
