@@ -89,7 +89,8 @@ def setting(name):
 
 
 def last_rebuild():
-    """What `rebuild` did last since the boot: stamp, version (ours), result (running, done, failed, refused), reason, pid. Or {}."""
+    """What `rebuild` did last since the boot: stamp, version (ours), result (running, done, failed, refused), reason, pid,
+    attempts, time. Or {}."""
     try:
         return json.loads(read(LAST_REBUILD) or "{}")
     except ValueError:
