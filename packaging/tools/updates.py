@@ -12,6 +12,7 @@ import time
 
 import installation as machine
 
+SELECT_LOCK = f"{machine.RUN}/select.lock"
 DPKG_LOCKS = ("/var/lib/dpkg/lock-frontend", "/var/lib/dpkg/lock")
 
 
@@ -53,16 +54,20 @@ def between_updates():
     """Hold the lock of `select` while no update runs. An update that begins meanwhile deselects our modules afterwards."""
     while True:
         wait_for_dpkg()
-        with lock(f"{machine.RUN}/select.lock", fcntl.flock):
+        with lock(SELECT_LOCK, fcntl.flock):
             if not dpkg_is_busy():
                 yield
                 return
 
 
+def select_locked():
+    """Run `select` for a caller that holds its lock; whether it has succeeded."""
+    return subprocess.run([f"{machine.TOOLS}/select", "--locked"], check=False).returncode == 0
+
+
 def select_after_update():
-    """Whether `select` has succeeded."""
     with between_updates():
-        return subprocess.run([f"{machine.TOOLS}/select", "--locked"], check=False).returncode == 0
+        return select_locked()
 
 
 if __name__ == "__main__":
