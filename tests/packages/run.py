@@ -24,7 +24,7 @@ sys.dont_write_bytecode = True
 from lib.ceph import Ceph  # noqa: E402
 from lib.cell import BUILD, Cell, Tree, kill_all  # noqa: E402
 from lib.gluster import Gluster  # noqa: E402
-from lib.harness import Failure, Skip, check  # noqa: E402
+from lib.harness import Failure, Skip, check, check_equal, wait_for  # noqa: E402
 from lib.qmp import Daemon, Machine, QmpError  # noqa: E402
 import virt  # noqa: E402
 
@@ -175,6 +175,22 @@ class Life:
         self.expect("ours")
         check(self.tree.shell("dpkg", "--verify", "qemu-utils", "qemu-block-extra") == "", "dpkg --verify")
 
+    def package_has_its_version_and_its_manuals(self):
+        version = self.tree.shell("dpkg-query", "-W", "-f", "${Version}", "qemu-block-rs")
+        check_equal(self.tree.shell("qemu-block-rs", "--version"), f"qemu-block-rs {version}\n")
+        check_equal({entry["version"] for entry in json.loads(self.tree.run("qemu-block-rs", "status", "--json", cwd="/").out)["drivers"].values()}, {version})
+        self.tree.shell("test", "-s", "/usr/share/doc/qemu-block-rs/docs/rbd-troubleshooting.md")
+
+    def interrupted_apt_leaves_ours_selected(self):
+        hook = self.tree.path("/etc/apt/apt.conf.d/99refuse")
+        with open(hook, "w", encoding="utf-8") as file:
+            file.write(f'DPkg::Pre-Install-Pkgs {{ "readlink {MODULES}/block-rbd.so; false"; }};\n')
+        done = self.tree.run("apt-get", "-q", "-y", "install", "--reinstall", "qemu-block-extra", cwd="/", timeout=1800)
+        os.remove(hook)
+        check(done.status != 0 and "block-rbd.so.distrib" in done.out, done)
+        wait_for(lambda: "qemu-block-rs" in os.readlink(self.tree.path(f"{MODULES}/block-rbd.so")), 120, "the selection")
+        self.expect("ours")
+
     def modules_and_archive_do_not_tell_where_they_were_built(self):
         files = [*glob.glob(self.tree.path(f"{MODULES}-block-rs/*/*.so")), self.tree.path("/usr/lib/x86_64-linux-gnu/libqemu_block_rs.a")]
         check(len(files) == 5, files)
@@ -228,9 +244,15 @@ class Life:
         check("read 1048576" in self.vm.io("disk", "read -P 7 0 1M"), self.vm.output())
 
     def rebuilt_package_is_used_at_once(self):
+        """The settings were edited, which dpkg must not ask about, whatever the new package has in their place."""
+        settings = "DRIVERS='rbd gluster' # both\n"
+        with open(self.tree.path("/etc/default/qemu-block-rs"), "w", encoding="utf-8") as file:
+            file.write(settings)
         self.publish(self.next_ours)
         self.tree.apt("upgrade", *LOCAL)
         self.expect("ours")
+        check_equal(self.tree.shell("cat", "/etc/default/qemu-block-rs"), settings)
+        check("/etc/default" not in self.tree.shell("dpkg-query", "-W", "-f", "${Conffiles}", "qemu-block-rs"), "the settings are a conffile")
 
     def running_qemu_survives_the_new_modules(self):
         """It may not load them, as they are not of its build."""
@@ -275,7 +297,8 @@ class Life:
             providers = {driver: loaded["provider"] for driver, loaded in drivers.items()}
             check(providers == dict.fromkeys(("quorum", "rbd", "replication"), "qemu-block-rs"), drivers)
 
-    STEPS = (installed_package_is_used_and_changes_no_file_of_qemu, modules_and_archive_do_not_tell_where_they_were_built,
+    STEPS = (installed_package_is_used_and_changes_no_file_of_qemu, package_has_its_version_and_its_manuals,
+             interrupted_apt_leaves_ours_selected, modules_and_archive_do_not_tell_where_they_were_built,
              example_compiles_against_the_installed_archive, installed_script_puts_the_drivers_into_a_qemu_tree,
              update_of_qemu_is_not_held_back, images_can_be_opened_in_the_middle_of_the_update, drivers_of_qemu_are_used_after_it,
              running_qemu_goes_on_after_it, rebuilt_package_is_used_at_once, running_qemu_survives_the_new_modules,

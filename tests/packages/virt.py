@@ -21,7 +21,7 @@ remember_owner = 0
 stdio_handler = "file"
 """
 DOMAIN = """<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'>
-  <name>vm</name><memory unit='MiB'>64</memory><vcpu>1</vcpu>
+  <name>{name}</name><memory unit='MiB'>64</memory><vcpu>1</vcpu>
   <os><type arch='x86_64'>hvm</type></os>
   <devices><emulator>/usr/bin/qemu-system-x86_64</emulator><controller type='scsi' model='virtio-scsi'/>{disks}</devices>
   <qemu:commandline>{commandline}</qemu:commandline>
@@ -77,10 +77,13 @@ class Domain:
                 with open(self.log.name, encoding="utf-8", errors="replace") as log:
                     raise Skip(f"libvirtd does not run here: {log.read().strip().rsplit(chr(10), 1)[-1]}")
             time.sleep(0.2)
+        self.add_secret()
+        return self
+
+    def add_secret(self):
         self.virsh("secret-define", self.write("/repo/secret.xml", f"<secret ephemeral='no' private='yes'><uuid>{SECRET}</uuid>"
                                                "<usage type='ceph'><name>vm</name></usage></secret>"))
         self.virsh("secret-set-value", SECRET, "--base64", self.ceph.key("vm"))
-        return self
 
     def __exit__(self, *_):
         if self.pid():
@@ -100,7 +103,7 @@ class Domain:
 
     def start(self, commandline="", **disks):
         """Define and start it; each disk is TARGET=(PROTOCOL, NAME)."""
-        text = DOMAIN.format(commandline=commandline, disks="".join(self.disk(*source, target) for target, source in disks.items()))
+        text = DOMAIN.format(name="vm", commandline=commandline, disks="".join(self.disk(*source, target) for target, source in disks.items()))
         self.virsh("define", self.write("/repo/vm.xml", text))
         self.virsh("start", "vm")
 
