@@ -2,11 +2,12 @@
 """A pool that is full: requests wait for space, or fail as the options say; nothing that was acknowledged is lost."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor, wait
 
 from lib.harness import Skip, check, test, wait_for
 from lib.model import compare
 from lib.nbd import WRITE, Client, NbdError
-from lib.qmp import Daemon, QmpError
+from lib.qmp import Daemon
 from lib.rbd import FEATURES, MIB, exported, info, make, node, snapshots, some_bytes
 
 
@@ -97,31 +98,24 @@ def write_into_a_full_pool_fails_in_time_with_rados_osd_op_timeout(t):
 
 
 @test(alone=True)
-def growth_and_snapshot_in_a_full_pool_fail_and_leave_the_object_map_as_it_is(t):
+def growth_and_snapshot_in_a_full_pool_wait_for_space(t):
     if FEATURES is not None and "object-map" not in FEATURES:
         raise Skip("images have no object map here")
     ceph = pool_with_data(t, "quota-map")
     changes = [("block_resize", {"node-name": "r", "size": 64 << 30}), ("blockdev-snapshot-internal-sync", {"device": "r", "name": "s"})]
-    with Daemon(t.cell, t.work) as daemon:
+    with Daemon(t.cell, t.work) as daemon, ThreadPoolExecutor(1) as monitor:
         daemon.add(node(t, pool="quota-map", ceph=ceph))
         with Client(t.work, daemon.export("r"), "r") as client:
             # The lock, and with it the map.
             client.write(0, some_bytes(MIB))
         # An export does not let anybody resize its node.
         daemon.unexport("r")
-        make_full(ceph, "quota-map")
         for command, arguments in changes:
-            try:
-                daemon.raw(command, arguments)
-            except QmpError as error:
-                check("quota" in str(error), error)
-            else:
-                check(False, f"{command} has found space")
-        found = info(t, pool="quota-map", ceph=ceph)
-        check(found["flags"] == [] and found["size"] == 16 * MIB and found["snapshot_count"] == 0, found)
-        more_space(ceph, "quota-map")
-        for command, arguments in changes:
-            daemon.raw(command, arguments)
+            make_full(ceph, "quota-map")
+            answer = monitor.submit(daemon.raw, command, arguments)
+            check(not wait([answer], timeout=2).done, f"{command} has not waited")
+            more_space(ceph, "quota-map")
+            answer.result()
         with Client(t.work, daemon.export("r"), "r") as client:
             client.write(8 * MIB, b"w" * 65536)
         check(daemon.quit() == 0, daemon.output())

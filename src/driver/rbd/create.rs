@@ -182,7 +182,7 @@ async fn create_in(
     }
     let in_namespace = !options.location.namespace.is_empty();
     let Some(encryption) = encryption else { return creator.create2(&new, journal, in_namespace, 0).await };
-    // As in every other step, a full pool is an error at once.
+    // DIVERGES: a create in a full pool fails at once, in this step as in every other, and leaves nothing behind.
     let data = data.unwrap_or(pool).in_namespace(&options.location.namespace)?.also_when_full();
     let names = new.names()?;
     encryption.write(rq, &data, &names).await.map_err(creator.failed("writing its encryption header"))?;

@@ -307,6 +307,11 @@ fn as_user(user: &str, errno: Errno) -> String {
 /// Drops the result of a best-effort step, whose failure changes nothing for the caller.
 pub(super) fn ignore(_: Result<(), Errno>) {}
 
+/// Whether an error says that the pool is full or over its quota. The operation has changed nothing then.
+pub(super) fn is_full(errno: Errno) -> bool {
+    [libc::ENOSPC, libc::EDQUOT].contains(&errno.code())
+}
+
 /// Whether the cluster has refused a change, so that it was surely not made.
 pub(super) fn is_refusal(errno: Errno) -> bool {
     const REFUSALS: [i32; 9] = [

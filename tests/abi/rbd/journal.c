@@ -568,21 +568,41 @@ TEST(rbd_journal_has_a_shrink_that_has_cut_data_before_it_was_refused)
     BlockDriverState bs = { 0 };
 
     journaled_node(&bs);
-    ceph_fail_object("rbd_header.", CEPH_WRITE_OP, 0, 1, EDQUOT);
-    CHECK_INT(rbd_truncate(&bs, OBJECT), -EDQUOT);
+    ceph_fail_object("rbd_header.", CEPH_WRITE_OP, 0, 1, EPERM);
+    CHECK_INT(rbd_truncate(&bs, OBJECT), -EPERM);
     CHECK_INT(write_at(&bs, 0, BLOCK, 7), 0);
     close_and_compare(&bs);
 }
 
-TEST(rbd_journal_replay_does_not_leave_out_a_shrink_for_lack_of_space)
+/* After a failure the replay would carry the growth out, and a mirror would stop at the snapshot. */
+TEST(rbd_journal_with_space_has_a_growth_and_a_snapshot_wait_for_space_in_the_pool_of_the_image)
 {
     BlockDriverState bs = { 0 };
 
     journaled_node(&bs);
-    ceph_fail_object("rbd_header.", CEPH_WRITE_OP, 0, 2, EDQUOT);
-    CHECK_INT(rbd_truncate(&bs, OBJECT), -EDQUOT);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 7), -EDQUOT);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 7), 0);
+    ceph_journals_have_space();
+    ceph_full_until_awaited(EDQUOT);
+    CHECK_INT(rbd_truncate(&bs, 2 * SIZE), 0);
+    CHECK(!ceph_is_full());
+    ceph_full_until_awaited(EDQUOT);
+    CHECK_INT(rbd_snapshot(&bs, "one"), 0);
+    CHECK(!ceph_is_full());
+    CHECK_INT(write_at(&bs, SIZE, BLOCK, 7), 0);
+    close_and_compare(&bs);
+}
+
+TEST(rbd_journal_replay_of_a_growth_waits_for_space)
+{
+    BlockDriverState bs = { 0 };
+
+    journaled_image();
+    append_resize(2 * SIZE);
+    ceph_journals_have_space();
+    ceph_full_until_awaited(EDQUOT);
+    open_and_replay(&bs);
+    CHECK(!ceph_is_full());
+    CHECK_INT(ceph_image_size(IMAGE), 2 * SIZE);
+    messages_forget();
     close_and_compare(&bs);
 }
 

@@ -96,7 +96,7 @@ TEST(rbd_map_that_cannot_be_made_anew_is_done_without)
     ceph_map_damage(IMAGE);
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     /* The first one is the lock's. */
-    ceph_fail_object(MAP, CEPH_WRITE_OP, 1, 1, ENOSPC);
+    ceph_fail_object(MAP, CEPH_WRITE_OP, 1, 1, EIO);
     CHECK_INT(write_object(&bs, 0), 0);
     check_map_is_invalid(&bs);
     rbd_close(&bs);
@@ -168,7 +168,7 @@ TEST(rbd_map_with_a_wrong_checksum_is_damaged)
 
 /* --- The map can't be told ------------------------------------------------------------------------------------------------- */
 
-static const int errors[] = { EIO, ENOSPC, EINVAL, ERANGE, ENOENT, EPERM, ETIMEDOUT, EDQUOT, EAGAIN };
+static const int errors[] = { EIO, EINVAL, ERANGE, ENOENT, EPERM, ETIMEDOUT, EAGAIN };
 
 TEST(rbd_map_that_cannot_be_told_of_a_write_is_marked_as_wrong)
 {
@@ -222,7 +222,7 @@ TEST(rbd_write_fails_if_the_map_can_neither_be_told_nor_marked)
     size_t length;
 
     mapped_node(&bs);
-    ceph_fail_object(MAP, CEPH_WRITE_OP, 0, 1, ENOSPC);
+    ceph_fail_object(MAP, CEPH_WRITE_OP, 0, 1, EIO);
     ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 1, EIO);
     CHECK_INT(write_object(&bs, 5), -EIO);
     CHECK(!ceph_bytes(ceph_data(IMAGE, 5), &length));
@@ -236,14 +236,14 @@ TEST(rbd_removal_fails_if_the_map_can_neither_be_told_nor_marked)
     BlockDriverState bs = { 0 };
 
     mapped_node(&bs);
-    ceph_fail_object(MAP, CEPH_WRITE_OP, 0, 1, ENOSPC);
+    ceph_fail_object(MAP, CEPH_WRITE_OP, 0, 1, EIO);
     ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 1, EIO);
     CHECK_INT(rbd_discard(&bs, 0, OBJECT), -EIO);
     check_image(&bs, 0, 512, 0);
     /* Afterwards: it is gone, and the map says that it may be there. The lock is taken again before. */
     ceph_pass_objects();
     CHECK_INT(write_object(&bs, 1), 0);
-    ceph_fail_object(MAP, CEPH_WRITE_OP, 1, 1, ENOSPC);
+    ceph_fail_object(MAP, CEPH_WRITE_OP, 1, 1, EIO);
     ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 1, EIO);
     CHECK_INT(rbd_discard(&bs, 0, OBJECT), -EIO);
     check_map_state(0, CEPH_PENDING);
@@ -256,7 +256,7 @@ TEST(rbd_map_that_could_not_be_marked_is_not_relied_on)
     BlockDriverState bs = { 0 };
 
     mapped_node(&bs);
-    ceph_fail_object(MAP, CEPH_WRITE_OP, 0, 1, ENOSPC);
+    ceph_fail_object(MAP, CEPH_WRITE_OP, 0, 1, EIO);
     ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 1, EIO);
     CHECK_INT(write_object(&bs, 5), -EIO);
     ceph_log_clear();

@@ -137,27 +137,20 @@ TEST(rbd_image_grows_with_a_map_that_does_not)
     rbd_close(&bs);
 }
 
-TEST(rbd_image_does_not_grow_if_there_is_no_space_for_the_map)
+TEST(rbd_growth_waits_for_space_for_the_map)
 {
-    static const int errors[] = { ENOSPC, EDQUOT };
     BlockDriverState bs = { 0 };
-    unsigned i;
 
     mapped_node(&bs);
-    for (i = 0; i < 2; i++) {
-        ceph_fail_object(MAP, CEPH_WRITE_OP, 0, 1, errors[i]);
-        CHECK_INT(rbd_truncate(&bs, 20 * OBJECT), -errors[i]);
-        ceph_fail_object(MAP, CEPH_WRITE_OP, 0, 1, errors[i]);
-        /* For which QEMU pauses the machine. */
-        CHECK_INT(write_object(&bs, 19), -ENOSPC);
-        CHECK_INT(ceph_image_size(IMAGE), OBJECTS * OBJECT);
-        CHECK_INT(ceph_flags(IMAGE), 0);
-        CHECK_INT(write_object(&bs, 5), 0);
-    }
+    ceph_full_until_awaited(EDQUOT);
     CHECK_INT(rbd_truncate(&bs, 20 * OBJECT), 0);
+    CHECK(!ceph_is_full());
     CHECK_INT(ceph_map_count(IMAGE), 20);
-    CHECK_INT(write_object(&bs, 19), 0);
-    check_map_state(19, CEPH_EXISTS);
+    ceph_full_until_awaited(ENOSPC);
+    CHECK_INT(write_object(&bs, 39), 0);
+    CHECK_INT(ceph_map_count(IMAGE), 40);
+    check_map_state(39, CEPH_EXISTS);
+    CHECK_INT(ceph_flags(IMAGE), 0);
     rbd_close(&bs);
 }
 
@@ -191,19 +184,19 @@ TEST(rbd_map_that_has_grown_without_the_image_is_right)
     rbd_close(&bs);
 }
 
-/* Nothing is wrong with a map that is too long. */
-TEST(rbd_image_shrinks_if_there_is_no_space_for_another_map)
+TEST(rbd_shrink_does_not_wait_for_space)
 {
     BlockDriverState bs = { 0 };
 
-    mapped_node(&bs);
-    ceph_fail_object(MAP, CEPH_WRITE_OP, 0, 1, ENOSPC);
-    CHECK_INT(rbd_truncate(&bs, 15 * OBJECT), 0);
-    CHECK_INT(ceph_image_size(IMAGE), 15 * OBJECT);
-    CHECK_INT(ceph_map_count(IMAGE), OBJECTS);
+    mapped_image();
+    fill_image();
+    mapped_open(&bs);
+    ceph_full_until_awaited(ENOSPC);
+    CHECK_INT(rbd_truncate(&bs, 8 * OBJECT), 0);
+    CHECK(ceph_is_full());
+    CHECK_INT(ceph_image_size(IMAGE), 8 * OBJECT);
+    CHECK_INT(ceph_map_count(IMAGE), 8);
     CHECK_INT(ceph_flags(IMAGE), 0);
-    CHECK_INT(rbd_truncate(&bs, 14 * OBJECT), 0);
-    CHECK_INT(ceph_map_count(IMAGE), 14);
     rbd_close(&bs);
 }
 

@@ -91,31 +91,18 @@ TEST(rbd_snapshot_whose_map_cannot_be_kept_is_made_and_marked)
     rbd_close(&bs);
 }
 
-/* Whoever compares snapshots gets them right then, also when there is space again. */
-TEST(rbd_snapshot_is_not_made_if_there_is_no_space_for_its_map)
+TEST(rbd_snapshot_waits_for_space_for_its_map)
 {
-    static const int errors[] = { ENOSPC, EDQUOT };
-    unsigned i;
+    BlockDriverState bs = { 0 };
 
-    for (i = 0; i < 2; i++) {
-        BlockDriverState bs = { 0 };
-        size_t length;
-
-        mapped_node(&bs);
-        ceph_fail_object("rbd_object_map.a.", CEPH_WRITE_OP, 0, 1, errors[i]);
-        CHECK_INT(rbd_snapshot(&bs, "one"), -errors[i]);
-        CHECK_INT(ceph_image_snapshots(IMAGE), 0);
-        CHECK_INT(ceph_log_count("snapshot_add"), 0);
-        CHECK_INT(ceph_flags(IMAGE), 0);
-        check_map_state(0, CEPH_EXISTS);
-        ceph_pass_objects();
-        CHECK_INT(rbd_snapshot(&bs, "one"), 0);
-        check_map_state(0, CEPH_CLEAN);
-        CHECK_INT(ceph_flags(IMAGE), 0);
-        CHECK_INT(delete(&bs, "one"), 0);
-        CHECK(!ceph_bytes(ceph_map_at(IMAGE, 1), &length));
-        rbd_close(&bs);
-    }
+    mapped_node(&bs);
+    ceph_full_until_awaited(EDQUOT);
+    CHECK_INT(rbd_snapshot(&bs, "one"), 0);
+    CHECK(!ceph_is_full());
+    check_map_state(0, CEPH_CLEAN);
+    CHECK_INT(ceph_map_state_at(IMAGE, 1, 0), CEPH_EXISTS);
+    CHECK_INT(ceph_flags(IMAGE) | ceph_flags_at(IMAGE, 1), 0);
+    rbd_close(&bs);
 }
 
 TEST(rbd_snapshot_that_is_refused_leaves_no_map)
@@ -125,8 +112,9 @@ TEST(rbd_snapshot_that_is_refused_leaves_no_map)
 
     mapped_node(&bs);
     objects = ceph_objects();
-    ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 1, EDQUOT);
+    ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, CEPH_FOR_EVER, EDQUOT);
     CHECK_INT(rbd_snapshot(&bs, "one"), -EDQUOT);
+    ceph_pass_objects();
     CHECK_INT(ceph_objects(), objects);
     CHECK_INT(ceph_flags(IMAGE), 0);
     rbd_close(&bs);

@@ -522,7 +522,8 @@ TEST(rbd_snapshot_that_the_cluster_refuses_gives_its_number_back)
     BlockDriverState bs = { 0 };
 
     rbd_node(&bs);
-    ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 1, EDQUOT);
+    /* The limit of snapshots. The first answer could also be that of a full pool. */
+    ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 2, EDQUOT);
     CHECK_INT(rbd_snapshot(&bs, "one"), -EDQUOT);
     CHECK_INT(ceph_count(CEPH_SNAP_REMOVE), 1);
     ceph_fail(CEPH_SNAP_CREATE, 0);

@@ -120,6 +120,23 @@ TEST(rbd_stalled_flush_that_librados_holds_back_waits_for_space)
     qiov_free(qiov);
 }
 
+TEST(rbd_stalled_write_that_grows_the_image_waits_for_space_for_the_map)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(BLOCK, 0);
+    struct rbd_request *write;
+
+    open_impatient(&bs, CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP);
+    CHECK_INT(rbd_write(&bs, 0, qiov), 0);
+    ceph_full(EDQUOT);
+    write = rbd_start_write(&bs, 2 * OBJECTS * OBJECT, qiov);
+    CHECK_CONTAINS(line_about(ceph_map(IMAGE)), " s for space to write the object ");
+    ceph_full(0);
+    go_on(write);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
 TEST(rbd_stalled_write_names_the_owner_of_the_lock)
 {
     BlockDriverState bs = { 0 };

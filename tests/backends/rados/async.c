@@ -206,7 +206,7 @@ static struct work *take(void)
     unsigned choices = 0;
 
     for (; *place && (below || !chosen); place = &(*place)->next) {
-        if (!below || (may_be_next(*place) && !below(++choices))) {
+        if (below ? may_be_next(*place) && !below(++choices) : (*place)->performed || !operation_waits((*place)->op)) {
             chosen = place;
         }
     }

@@ -116,10 +116,14 @@ struct ceph_fate {
 /* Decides on that for each operation for which there is no other fault. Must be quick. */
 void ceph_fates(struct ceph_fate (*choose)(void));
 /*
- * The pools are full: what would take space fails with that error if it is to be tried, and waits otherwise, which only a random cluster
- * can do. 0: there is space again.
+ * The pools are full: what would take space fails with that error if it is to be tried, and waits otherwise. 0: there is space again.
  */
 void ceph_full(int error);
+/* The same, until the first operation has to wait. */
+void ceph_full_until_awaited(int error);
+bool ceph_is_full(void);
+/* The entries of journals are in a pool that is never full. */
+void ceph_journals_have_space(void);
 
 /* Waits until @count operations wait for their release; their number. */
 unsigned ceph_wait_for_held(unsigned count);

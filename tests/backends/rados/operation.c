@@ -251,6 +251,7 @@ void ceph_most(size_t bytes)
 static struct ceph_fate (*choose_fate)(void);
 /* Why there is no space. */
 static int full;
+static bool space_comes_when_awaited, journals_have_space;
 
 void ceph_fates(struct ceph_fate (*choose)(void))
 {
@@ -259,12 +260,45 @@ void ceph_fates(struct ceph_fate (*choose)(void))
     ceph_release_lock();
 }
 
-void ceph_full(int error)
+static void set_full(int error, bool until_awaited)
 {
     ceph_acquire();
     full = error;
+    space_comes_when_awaited = until_awaited;
     async_look();
     ceph_release_lock();
+}
+
+void ceph_full(int error)
+{
+    set_full(error, false);
+}
+
+void ceph_full_until_awaited(int error)
+{
+    set_full(error, true);
+}
+
+bool ceph_is_full(void)
+{
+    bool is_full;
+
+    ceph_acquire();
+    is_full = full;
+    ceph_release_lock();
+    return is_full;
+}
+
+void ceph_journals_have_space(void)
+{
+    ceph_acquire();
+    journals_have_space = true;
+    ceph_release_lock();
+}
+
+static bool lacks_space(const struct op *op)
+{
+    return full && !(journals_have_space && strstr(op->name, "journal_data."));
 }
 
 bool operation_changes(const struct op *op)
@@ -274,7 +308,13 @@ bool operation_changes(const struct op *op)
 
 bool operation_waits(const struct op *op)
 {
-    return full && operation_changes(op) && !op->full_try;
+    bool waits = lacks_space(op) && operation_changes(op) && !op->full_try;
+
+    if (waits && space_comes_when_awaited) {
+        full = 0;
+        return false;
+    }
+    return waits;
 }
 
 /* What the test decides for this operation; NULL if nothing goes wrong. */
@@ -602,7 +642,7 @@ static int perform_writes(struct op *op)
             *op->member[i].result = ret;
         }
     }
-    if (!ret && full && (copy->exists > existed || copy->length > object->length)) {
+    if (!ret && lacks_space(op) && (copy->exists > existed || copy->length > object->length)) {
         ret = -full;
     }
     if (ret || !changed) {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::lookup::{Kind, Lookup};
 use super::readiness::{Readiness, Reason};
 use crate::backend::rados::{Answers, Cluster, PoolHandle, Replies, WriteOp};
-use crate::driver::rbd::error::Error;
+use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::format::calls::Call;
 use crate::driver::rbd::format::features::{Features, OpFeatures};
 use crate::driver::rbd::format::header::{Identity, Snapshot, State};
@@ -102,18 +102,32 @@ impl Header {
 
     /// As [`Self::call`], on another metadata object of the image.
     pub(crate) async fn call_object(&self, rq: &Request, object: &CStr, call: &Call) -> Result<(), Errno> {
-        let op = WriteOp::new()?.exec(call.class, call.method, &call.input);
-        self.change_object(rq, object, op).await
+        self.change_object(rq, object, |op| op.exec(call.class, call.method, &call.input)).await
     }
 
-    /// Changes the header.
-    pub(crate) async fn change(&self, rq: &Request, op: WriteOp) -> Result<(), Errno> {
-        self.change_object(rq, &self.object, op).await
+    /// Changes the header. See [`Self::change_object`].
+    pub(crate) async fn change(&self, rq: &Request, steps: impl Fn(WriteOp) -> WriteOp) -> Result<(), Errno> {
+        self.change_object(rq, &self.object, steps).await
     }
 
-    /// Changes another object with metadata of the image.
-    pub(crate) async fn change_object(&self, rq: &Request, object: &CStr, op: WriteOp) -> Result<(), Errno> {
-        let changed = self.pool.change(rq, object, op).await.and_then(Errno::check);
+    /// Changes another object with metadata of the image; `steps` adds the changes to an empty operation.
+    ///
+    /// In a full pool a change that needs no space is made at once, so that a discard can free space. Any other change waits for space, as a
+    /// write does. It must not fail: a journal may have the event of its operation already.
+    pub(crate) async fn change_object(
+        &self,
+        rq: &Request,
+        object: &CStr,
+        steps: impl Fn(WriteOp) -> WriteOp,
+    ) -> Result<(), Errno> {
+        let send = async |pool: &PoolHandle| {
+            pool.change(rq, object, steps(WriteOp::new()?)).await.and_then(Errno::check)
+        };
+        let changed = match send(&self.pool).await {
+            // A new handle waits for space.
+            Err(errno) if is_full(errno) => send(&self.pool.in_namespace(self.pool.namespace())?).await,
+            changed => changed,
+        };
         changed.map(drop).map_err(|errno| self.check(errno))
     }
 

@@ -225,11 +225,7 @@ impl Image {
             return Err(Errno::EINVAL.into());
         }
         let grow = Operation::Grow(size.saturating_sub(self.state.data().data_offset()).unsigned_abs());
-        match self.execute(rq, &grow, None).await {
-            // DIVERGES: QEMU pauses the virtual machine for this one alone.
-            Err(Error::Errno(errno)) if errno == Errno::EDQUOT => Err(Errno::ENOSPC.into()),
-            result => result.map(drop),
-        }
+        self.execute(rq, &grow, None).await.map(drop)
     }
 
     /// See [`Rbd::flush`](crate::driver::rbd::Rbd::flush).

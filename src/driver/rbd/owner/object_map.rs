@@ -306,8 +306,8 @@ impl LockedMap {
         rq: &Request,
         call: &calls::Call,
     ) -> Result<Result<(), Errno>, Error> {
-        let op = while_locked()?.exec(call.class, call.method, &call.input);
-        match owner.header.change_object(rq, &self.object, op).await {
+        let steps = |op| while_locked(op).exec(call.class, call.method, &call.input);
+        match owner.header.change_object(rq, &self.object, steps).await {
             Err(errno) if errno == Errno::EBUSY => {
                 owner.lose_lock();
                 Err(Error::LockLost)
@@ -317,18 +317,12 @@ impl LockedMap {
         }
     }
 
-    /// Changes the number of objects in the map. Objects that are cut off have to be absent; added objects start as absent. In a full pool
-    /// the map stays as it is, and the error satisfies [`is_full`].
+    /// Changes the number of objects in the map. Objects that are cut off have to be absent; added objects start as absent.
     pub(crate) async fn resize(&self, owner: &Owner, rq: &Request, count: u64) -> Result<(), Error> {
         if count == self.states().len() {
             return Ok(());
         }
-        match self.locked(owner, rq, &object_map::resize(count, State::Absent)).await? {
-            Ok(()) => {}
-            // DIVERGES: no space for a larger object map is an error at once; the C driver waits for space.
-            Err(errno) if is_full(errno) => return Err(errno.into()),
-            Err(_) => self.invalidate(owner, rq).await?,
-        }
+        self.guarded(owner, rq, &object_map::resize(count, State::Absent)).await?;
         if self.states_mut().resize(count, State::Absent) {
             Ok(())
         } else {
@@ -357,11 +351,6 @@ pub(crate) async fn load_unlocked(
         Err(errno) if errno.code() == libc::ESHUTDOWN => Err(errno.into()),
         Err(_) => Ok(None),
     }
-}
-
-/// Whether an error says that the pool is full or over its quota. The operation has changed nothing then.
-pub(crate) fn is_full(errno: Errno) -> bool {
-    [libc::ENOSPC, libc::EDQUOT].contains(&errno.code())
 }
 
 /// Whether an update changes an object's state. As in the OSD, a `current` of `Exists` also matches `Clean`.
@@ -416,9 +405,9 @@ async fn lock_map(header: &Header, rq: &Request, object: &CStr) -> Result<(), Er
 
 /// The beginning of each change of the map. An OSD may execute a change that has timed out after the next owner has taken over; that owner
 /// breaks the map's lock first, so the change fails.
-fn while_locked() -> Result<WriteOp, Errno> {
+fn while_locked(op: WriteOp) -> WriteOp {
     let assert = lock::assert_locked(b"", b"");
-    Ok(WriteOp::new()?.exec(assert.class, assert.method, &assert.input))
+    op.exec(assert.class, assert.method, &assert.input)
 }
 
 /// Locks the map of an image, and gives it a new content; without one, removes it. For the owner of the exclusive lock.
@@ -432,11 +421,11 @@ pub(crate) async fn replace(
     map: Option<&ObjectMap>,
 ) -> Result<(), Errno> {
     lock_map(header, rq, object).await?;
-    let op = match map {
-        Some(map) => while_locked()?.write_full(&map.encode()),
-        None => while_locked()?.remove(),
+    let steps = |op| match map {
+        Some(map) => while_locked(op).write_full(&map.encode()),
+        None => while_locked(op).remove(),
     };
-    header.change_object(rq, object, op).await
+    header.change_object(rq, object, steps).await
 }
 
 /// Recreates an unusable map, with every object marked as existing.
@@ -447,12 +436,12 @@ async fn recreate(
     count: u64,
     is_damaged: bool,
 ) -> Result<ObjectMap, Errno> {
-    let mut op = while_locked()?;
-    if is_damaged {
-        op = op.truncate(0);
-    }
     let call = object_map::resize(count, State::Exists);
-    header.change_object(rq, object, op.exec(call.class, call.method, &call.input)).await?;
+    let steps = |op| {
+        let op = if is_damaged { while_locked(op).truncate(0) } else { while_locked(op) };
+        op.exec(call.class, call.method, &call.input)
+    };
+    header.change_object(rq, object, steps).await?;
     let mut map = ObjectMap::default();
     if map.resize(count, State::Exists) {
         Ok(map)

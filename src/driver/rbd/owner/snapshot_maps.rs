@@ -8,7 +8,6 @@ use std::ffi::CStr;
 
 use super::object_map::{load_unlocked, LockedMap, INVALID};
 use super::Owner;
-use crate::backend::rados::WriteOp;
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::cluster::window::{join_each, WINDOW};
@@ -24,8 +23,7 @@ use crate::host::Request;
 impl LockedMap {
     /// Copies the map for a new snapshot.
     pub(crate) async fn copy(&self, owner: &Owner, rq: &Request, copy: &CStr) -> Result<(), Errno> {
-        let op = WriteOp::new()?.write_full(&self.states().encode());
-        owner.header.change_object(rq, copy, op).await
+        owner.header.change_object(rq, copy, |op| op.write_full(&self.states().encode())).await
     }
 
     /// Updates the maps after the snapshot `id` was created. With `fast_diff` the head's objects become clean. Unless the map was `copied`,

@@ -8,7 +8,6 @@
 use std::iter;
 
 use super::task::Task;
-use crate::backend::rados::WriteOp;
 use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::error::{unless_gone, Error};
 use crate::driver::rbd::format::features::{Features, Flags};
@@ -113,7 +112,7 @@ async fn replace_maps(
         match snapshot {
             None => object_map::replace(state.header(), rq, &object, create.then_some(&map)).await?,
             Some(_) if create => {
-                state.header().change_object(rq, &object, WriteOp::new()?.write_full(&map.encode())).await?;
+                state.header().change_object(rq, &object, |op| op.write_full(&map.encode())).await?;
             }
             Some(_) => drop(unless_gone(state.header().remove_object(rq, &object).await)?),
         }

@@ -4,7 +4,6 @@
 //! The objects with the image's state that go with a mirror snapshot. Source: RBD format document, section 22.3.
 
 use super::task::Task;
-use crate::backend::rados::WriteOp;
 use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::error::{unless_gone, Error};
 use crate::driver::rbd::format::allowance::Allowance;
@@ -31,11 +30,7 @@ pub(super) async fn write_image_state(task: Task<'_>, snapshot: u64) -> Result<(
     // A reader begins with the first object, so that is written last.
     for (index, bytes) in state.encode().iter().enumerate().rev() {
         header
-            .change_object(
-                rq,
-                &mirror::state_object(image, snapshot, index),
-                WriteOp::new()?.write_full(bytes),
-            )
+            .change_object(rq, &mirror::state_object(image, snapshot, index), |op| op.write_full(bytes))
             .await?;
     }
     Ok(header.call(rq, &mirror::set_complete(snapshot)).await?)

@@ -4,7 +4,6 @@
 //! Renaming an image. Source: RBD format document, section 9.4.
 
 use super::task::Task;
-use crate::backend::rados::WriteOp;
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::error::{ignore, is_refusal, unless_gone, Error};
@@ -31,11 +30,7 @@ async fn rename(rq: &Request, header: &Header, new: &[u8]) -> Result<(), Error> 
     let old = header.lookup(rq).name_of(id).await?;
     let call = directory::set_id(id);
     header
-        .change_object(
-            rq,
-            &object,
-            WriteOp::new()?.create_exclusive().exec(call.class, call.method, &call.input),
-        )
+        .change_object(rq, &object, |op| op.create_exclusive().exec(call.class, call.method, &call.input))
         .await?;
     if let Err(errno) =
         header.call_object(rq, names::DIRECTORY, &directory::dir_rename_image(&old, new, id)).await

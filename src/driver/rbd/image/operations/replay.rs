@@ -29,7 +29,6 @@ use crate::driver::rbd::image::refresh::Refresh;
 use crate::driver::rbd::image::state::{ImageState, Purpose};
 use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::journal::{self, Journal, JournalHeader, Player};
-use crate::driver::rbd::owner::object_map::is_full;
 use crate::driver::rbd::refusal::Access;
 use crate::errno::{Errno, ToErrno};
 use crate::host::{qemu, spawn_blocking, RangeLock, Request};
@@ -115,7 +114,7 @@ impl Replay {
     /// Returns how the read's attempt ends: with [`Error::Again`], unless the cluster has failed.
     pub(crate) async fn run_for_read(self: &Arc<Self>, rq: &Request) -> Error {
         match self.run(rq, || self.is_due_for_read()).await {
-            Err(Error::Errno(errno)) if !is_full(errno) && self.is_due_for_read() => return errno.into(),
+            Err(Error::Errno(errno)) if self.is_due_for_read() => return errno.into(),
             Err(_) => self.set_waived(true),
             Ok(()) => {}
         }
@@ -316,11 +315,13 @@ async fn execute(task: Task<'_>, operation: &Operation) -> Result<(), Error> {
     task.refresh.notify_header_update(task.rq).await;
     let Err(error) = result else { return Ok(()) };
     let errno = error.errno();
-    let is_final =
-        is_refusal(errno) || [libc::EBUSY, libc::EFBIG, libc::ERANGE, libc::ENOSYS].contains(&errno.code());
-    // For a new snapshot `EDQUOT` is also the limit of snapshots, which nobody can raise before the replay.
-    let needs_space = is_full(errno) && !matches!(operation, Operation::SnapCreate(..));
-    if !is_final || needs_space {
+    let is_final = if errno == Errno::EDQUOT {
+        // The limit of snapshots, which nobody can raise before the replay.
+        matches!(operation, Operation::SnapCreate(..))
+    } else {
+        is_refusal(errno) || [libc::EBUSY, libc::EFBIG, libc::ERANGE, libc::ENOSYS].contains(&errno.code())
+    };
+    if !is_final {
         return Err(error);
     }
     if ![Errno::EEXIST, Errno::ENOENT, Errno::EINVAL].contains(&errno) {

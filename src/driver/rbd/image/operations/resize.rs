@@ -22,7 +22,6 @@ use crate::driver::rbd::format::striping::{check_size, Layout, ObjectRange};
 use crate::driver::rbd::format::{calls, format1};
 use crate::driver::rbd::image::state::{ImageState, WriteContext};
 use crate::driver::rbd::journal::OpRecord;
-use crate::driver::rbd::owner::object_map::is_full;
 use crate::errno::{Errno, ToErrno};
 use crate::range::ByteRange;
 
@@ -185,13 +184,11 @@ async fn commit(task: Task<'_>, context: &WriteContext, size: u64, source_size: 
         task.discard(context).create_empty(shown).await?;
     }
     if new != old {
-        let op = match &state.header().kind {
-            Kind::Format1 { .. } => {
-                WriteOp::new()?.assert_exists().write(&size.to_le_bytes(), format1::SIZE_OFFSET)
-            }
-            Kind::Format2(_) => set_size(WriteOp::new()?, size),
+        let steps = |op: WriteOp| match &state.header().kind {
+            Kind::Format1 { .. } => op.assert_exists().write(&size.to_le_bytes(), format1::SIZE_OFFSET),
+            Kind::Format2(_) => set_size(op, size),
         };
-        state.header().change(rq, op).await?;
+        state.header().change(rq, steps).await?;
         state.set_size(new);
         task.chain.limit_overlap(new);
         task.chain.restore_migration_overlap(new);
@@ -205,11 +202,7 @@ async fn commit(task: Task<'_>, context: &WriteContext, size: u64, source_size: 
     }
     // Also if an earlier attempt has set the size: the kernel's client refuses a map that is too long.
     let Some(map) = &context.map else { return Ok(()) };
-    match map.resize(state.owner(), rq, count).await {
-        // For all other clients such a map is valid.
-        Err(Error::Errno(errno)) if is_full(errno) => Ok(()),
-        result => result,
-    }
+    map.resize(state.owner(), rq, count).await
 }
 
 /// A shrink from the raw size `old` to `size`.
@@ -256,10 +249,7 @@ impl Shrink {
     async fn lower_overlap(&self, task: Task<'_>, context: &WriteContext) -> Result<(), Error> {
         if task.chain.overlap() > self.size {
             // Setting a smaller size for a moment lowers the overlap for good.
-            task.state
-                .header()
-                .change(task.rq, set_size(set_size(WriteOp::new()?, self.size), self.old))
-                .await?;
+            task.state.header().change(task.rq, |op| set_size(set_size(op, self.size), self.old)).await?;
             if !context.is_migrating {
                 task.chain.limit_overlap(check_size(self.size)?);
             }

@@ -15,7 +15,7 @@ use crate::driver::rbd::format::records::{ParentSpec, SnapshotKind};
 use crate::driver::rbd::format::replies::{self, Protection};
 use crate::driver::rbd::format::{calls, format1};
 use crate::driver::rbd::image::state::{ImageState, WriteContext};
-use crate::driver::rbd::owner::object_map::{is_full, load_unlocked};
+use crate::driver::rbd::owner::object_map::load_unlocked;
 use crate::driver::rbd::owner::snapshot_maps;
 use crate::errno::Errno;
 use crate::range::as_u64;
@@ -65,17 +65,13 @@ async fn add(
     let (id, has_map) = loop {
         // Ids belong to the data pool.
         let id = state.data().pool.create_snapshot_id(rq).await?;
-        // The map is copied before any client knows the snapshot, so that a full pool can refuse the whole operation.
+        // The map is copied before any client knows the snapshot, so that no snapshot lacks its map while the copy waits for space.
         let copied = match (&context.map, &state.header().kind) {
             (Some(map), Kind::Format2(image)) => {
                 map.copy(state.owner(), rq, &image.object_map(Some(id))).await
             }
             _ => Ok(()),
         };
-        if let Some(errno) = copied.err().filter(|errno| is_full(*errno)) {
-            release_id(task, context, id).await;
-            return Err(errno.into());
-        }
         let call = match &state.header().kind {
             Kind::Format1 { .. } => format1::snap_add(&name.name, id),
             Kind::Format2(_) => calls::snapshot_add(&name.name, id, &name.kind),

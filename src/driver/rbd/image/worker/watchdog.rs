@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use crate::backend::rados::{Effect, Unanswered};
 use crate::driver::rbd::cluster::connect::text;
+use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::data::DataObjects;
@@ -98,9 +99,7 @@ impl Watchdog {
         };
         let is_wanted = |name: &CStr| {
             images().any(|(header, data)| {
-                let is_map =
-                    |id| matches!(&header.kind, Kind::Format2(own) if own.object_map(None).as_c_str() == id);
-                is_data(data, name) || name == header.object.as_c_str() || is_map(name)
+                is_data(data, name) || name == header.object.as_c_str() || is_map(header, name)
             })
         };
         state.header().pool.cluster().oldest_unanswered(now, is_wanted)
@@ -108,10 +107,12 @@ impl Watchdog {
 
     /// Whether a probe has shown that librados has not sent an operation. Sends the probe if there is none for it.
     fn is_held_back(&mut self, now: Instant, operation: Unanswered) -> bool {
-        let data = self.image.state.data();
-        if operation.effect != Effect::Change || !is_data(data, &operation.object) {
-            return false;
-        }
+        let (header, data) = (self.image.state.header(), self.image.state.data());
+        let pool = match operation.effect {
+            Effect::Change if is_data(data, &operation.object) => &data.pool,
+            Effect::Change if is_map(header, &operation.object) => &*header.pool,
+            _ => return false,
+        };
         if let Some(probe) = &self.probe {
             let is_for_it =
                 probe.object == operation.object && now.saturating_duration_since(probe.sent) < operation.age;
@@ -127,7 +128,7 @@ impl Watchdog {
             answer.get_or_init(|| result.is_ok() || result == Err(Errno::ENOENT));
             drop(in_use);
         };
-        let sent = data.pool.exists_in_order_detached(&operation.object, ended);
+        let sent = pool.exists_in_order_detached(&operation.object, ended);
         self.probe = sent.ok().map(|()| Probe { object: operation.object, sent: now, is_answered });
         false
     }
@@ -143,4 +144,8 @@ impl Drop for Watchdog {
 
 fn is_data(data: &DataObjects, name: &CStr) -> bool {
     data.identity.names.contains(name.to_bytes())
+}
+
+fn is_map(header: &Header, name: &CStr) -> bool {
+    matches!(&header.kind, Kind::Format2(id) if id.object_map(None).as_c_str() == name)
 }
