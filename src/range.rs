@@ -43,11 +43,19 @@ impl ByteRange {
         Self { offset, bytes: end.max(offset).saturating_sub(offset) }
     }
 
-    /// The smallest range that contains all `ranges`; empty without any.
+    /// Sorts ranges, and merges those that are at most `gap` bytes apart.
     #[must_use]
-    pub fn hull(ranges: impl Iterator<Item = Self>) -> Self {
-        let join = |a: Self, b: Self| Self::between(a.offset.min(b.offset), a.end().max(b.end()));
-        ranges.reduce(join).unwrap_or(Self::EMPTY)
+    pub fn merge(ranges: impl Iterator<Item = Self>, gap: u64) -> Vec<Self> {
+        let mut ranges: Vec<Self> = ranges.collect();
+        ranges.sort_unstable_by_key(|range| range.offset);
+        ranges.dedup_by(|next, last| {
+            let is_near = next.offset <= last.end().saturating_add_unsigned(gap);
+            if is_near {
+                *last = Self::between(last.offset, last.end().max(next.end()));
+            }
+            is_near
+        });
+        ranges
     }
 
     /// First byte.

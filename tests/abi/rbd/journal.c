@@ -549,6 +549,29 @@ TEST(rbd_journal_discard_that_a_full_pool_refuses_hides_the_parent_as_the_mirror
     close_and_compare(&bs);
 }
 
+TEST(rbd_journal_with_space_lets_a_discard_pass_between_writes_that_wait_for_space)
+{
+    BlockDriverState bs = { 0 };
+    struct rbd_request flush = { .op = R_FLUSH, .bs = &bs }, *started;
+
+    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    journaled_image();
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(rbd_run(flush), 0);
+    CHECK_INT(write_at(&bs, 0, BLOCK, 7), 0);
+    CHECK_INT(write_at(&bs, 2 * OBJECT, BLOCK, 7), 0);
+    ceph_journals_have_space();
+    ceph_full(EDQUOT);
+    ceph_log_clear();
+    started = rbd_start(loop_default(), flush);
+    ceph_wait_for_log("append " ENTRIES, 1);
+    CHECK_INT(rbd_discard(&bs, OBJECT, OBJECT), 0);
+    check_map_state(1, CEPH_ABSENT);
+    ceph_full(0);
+    CHECK_INT(rbd_finish(started), 0);
+    close_and_compare(&bs);
+}
+
 /* The header can't be read again, with an error that would be a refusal of the snapshot itself. */
 TEST(rbd_journal_has_a_snapshot_that_exists_although_a_later_step_has_failed)
 {

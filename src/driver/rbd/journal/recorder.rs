@@ -135,19 +135,23 @@ impl Journal {
         data.saturating_sub(data.checked_rem(sector).unwrap_or(0)).max(SECTOR)
     }
 
-    /// Appends the events of a change of the image's data within `range`, and calls `apply` when they are safe. The caller has a guard.
+    /// Appends the events of a change of the image's data within `ranges`, and calls `apply` when they are safe. The ranges are in
+    /// ascending order, and don't overlap. The caller has a guard.
     ///
     /// # Errors
     /// The cluster's; those of `apply`; [`Error::ReplayDue`].
     pub(crate) async fn record<'e>(
         &self,
         rq: &Request,
-        range: ByteRange,
+        ranges: &[ByteRange],
         events: impl Iterator<Item = Event<'e>>,
         apply: impl AsyncFn() -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let _range_guard =
-            self.ranges.lock(rq, range.offset().unsigned_abs()..range.end().unsigned_abs()).await?;
+        let mut range_guards = Vec::with_capacity(ranges.len());
+        for range in ranges {
+            range_guards
+                .push(self.ranges.lock(rq, range.offset().unsigned_abs()..range.end().unsigned_abs()).await?);
+        }
         let applied = async {
             let Some(first) = self.append(rq, |_| events).await? else { return apply().await };
             // Another request has changed the object map meanwhile. A second attempt spares a replay.

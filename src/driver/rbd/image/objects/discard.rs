@@ -55,21 +55,12 @@ impl Discard<'_> {
         };
         let Some(journal) = &self.context.journal else { return self.unmap(purpose, blocks).await };
         // The events have the exact ranges, so a mirror zeroes the same bytes whatever its version and its settings are.
-        let mut exact: Vec<ByteRange> = blocks()
-            .flat_map(|block| layout.image_ranges(block.object, block.offset, block.length))
-            .collect();
-        exact.sort_unstable_by_key(|range| range.offset());
-        exact.dedup_by(|next, last| {
-            let continues = last.end() == next.offset();
-            if continues {
-                *last = ByteRange::between(last.offset(), next.end());
-            }
-            continues
-        });
+        let exact = blocks().flat_map(|block| layout.image_ranges(block.object, block.offset, block.length));
+        let exact = ByteRange::merge(exact, 0);
         let events = exact.into_iter().map(|range| Event::Discard(range, 0));
         // A mirror has zeroes there, so the image needs them also in a full pool.
         let apply = async || self.unmap(Purpose::Write, blocks).await;
-        Box::pin(journal.record(self.rq, range, events, apply)).await
+        Box::pin(journal.record(self.rq, &[range], events, apply)).await
     }
 
     /// Frees ranges of objects for an operation, which has its own event in a journal. They read as zeroes afterwards. `ranges`

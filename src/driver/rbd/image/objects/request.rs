@@ -373,7 +373,10 @@ impl Objects {
             false => write(rq, objects).await,
         };
         let events = writes.iter().map(|(range, bytes)| Event::Write(*range, bytes));
-        journal.record(rq, ByteRange::hull(writes.iter().map(|(range, _)| *range)), events, apply).await
+        // The objects in between stay unlocked: in a full pool these writes wait until discards have freed space there.
+        let ranges =
+            ByteRange::merge(writes.iter().map(|(range, _)| *range), layout.object_size().saturating_sub(1));
+        journal.record(rq, &ranges, events, apply).await
     }
 
     /// Gives each object the change that `change` makes of its generations of extents.
