@@ -51,6 +51,11 @@ typedef struct QemuOpts QemuOpts;
 #define QBR_O_NO_FLUSH 512
 
 /*
+ `BDRV_O_INACTIVE`: another process may own the image, as before an incoming migration.
+ */
+#define QBR_O_INACTIVE 2048
+
+/*
  `PREALLOC_MODE_OFF`: no preallocation.
  */
 #define QBR_PREALLOC_OFF 0

@@ -17,6 +17,8 @@ pub const QBR_O_RDWR: i32 = 0x0002;
 pub const QBR_O_NOCACHE: i32 = 0x0020;
 /// `BDRV_O_NO_FLUSH`: nothing has to be made durable (`cache.no-flush=on`).
 pub const QBR_O_NO_FLUSH: i32 = 0x0200;
+/// `BDRV_O_INACTIVE`: another process may own the image, as before an incoming migration.
+pub const QBR_O_INACTIVE: i32 = 0x0800;
 
 /// `PREALLOC_MODE_OFF`: no preallocation.
 pub const QBR_PREALLOC_OFF: u32 = 0;

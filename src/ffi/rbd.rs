@@ -11,7 +11,7 @@ use super::guard::{self, Explain};
 use super::out;
 use super::reopen;
 use crate::abi::{
-    QBR_O_NOCACHE, QBR_O_RDWR, QBR_PREALLOC_FALLOC, QBR_PREALLOC_FULL, QBR_PREALLOC_METADATA,
+    QBR_O_INACTIVE, QBR_O_NOCACHE, QBR_O_RDWR, QBR_PREALLOC_FALLOC, QBR_PREALLOC_FULL, QBR_PREALLOC_METADATA,
     QBR_PREALLOC_OFF, QBR_REQ_FUA, QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK, QBR_REQ_ZERO_WRITE, QBR_WANT_ZERO,
 };
 use crate::driver::rbd::create_options::CreateOptions;
@@ -130,6 +130,9 @@ pub unsafe extern "C" fn qbr_rbd_open(
             map.extend(name);
         }
         let state = rbd::open(map, mode(flags), secret, |reason| bs.apply_auto_read_only(reason))?;
+        if flags & QBR_O_INACTIVE != 0 {
+            state.begin_inactive();
+        }
         if state.is_decrypted() {
             bs.set_encrypted();
         }

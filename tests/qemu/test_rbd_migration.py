@@ -8,11 +8,12 @@ than a guest, which stops before its disk becomes inactive.
 import contextlib
 import time
 
+from lib.guest import Guest
 from lib.harness import Skip, check, check_equal, test, wait_for
 from lib.model import compare
 from lib.nbd import Client
 from lib.qmp import Machine, has_machine
-from lib.rbd import MIB, exported, make, node, snapshots
+from lib.rbd import MIB, Served, exported, make, node, plain, snapshots, spec
 from lib.rbd_lock import EPERM, WATCH, Party, Scene, free_place
 from lib.virtio import Mix, QueueGuest, storm
 
@@ -235,6 +236,18 @@ def guest_moves_with_requests_in_its_queues(t):
         for machine in (here, there):
             machine.unmap()
             check(machine.quit() == 0 and "rbd" not in machine.output(), machine.output())
+
+
+@test()
+def target_with_a_journal_leaves_the_lock_to_the_source(t):
+    """QEMU reads the first sector of a disk that is attached. A target with the lock would stall the source if it were killed."""
+    make(t, "a", 8 * MIB, wanted=("layering", "exclusive-lock", "journaling"))
+    with Served(t) as source, Guest(t.cell, t.work, "-incoming", "defer") as target:
+        source.write(0, b"w" * 4096)
+        owner = plain(t).rbd_json("lock", "ls", spec(t))
+        target.add(node(t))
+        target.raw("device_add", {"driver": "virtio-blk-pci", "drive": "r"})
+        check_equal(plain(t).rbd_json("lock", "ls", spec(t)), owner)
 
 
 # --- the source is killed ---

@@ -304,6 +304,12 @@ impl Rbd {
         rolled_back.map(drop).map_err(|error| snapshot_error("go to", name, error))
     }
 
+    /// Records that the node was opened inactive, as on the target of a migration. Its reads leave the exclusive lock to the source.
+    // DIVERGES: an inactive node takes no lock, also if the image has a journal.
+    pub fn begin_inactive(&self) {
+        self.image.begin_inactive();
+    }
+
     /// Releases the exclusive lock before another process takes over the image. Main loop; blocks for some seconds at most.
     ///
     /// # Errors

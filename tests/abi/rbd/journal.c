@@ -445,6 +445,28 @@ TEST(rbd_journal_is_not_replayed_for_another_client_after_the_lock_has_gone)
     rbd_close(&bs);
 }
 
+/* QEMU reads the first sector when a disk is attached, while the source of the migration still runs. */
+TEST(rbd_journal_is_not_replayed_before_a_node_that_was_opened_inactive_becomes_active)
+{
+    BlockDriverState bs = { 0 };
+    BDRVReopenState reopen = { .bs = &bs, .flags = WRITE_THROUGH | QBR_O_INACTIVE };
+
+    journaled_image();
+    append_write(0, 7);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, reopen.flags);
+    check_image(&bs, 0, BLOCK, 0);
+    /* The same with a new connection. */
+    ceph_block(ceph_last_client());
+    CHECK_INT(rbd.reopen_prepare(&reopen, NULL, NULL), 0);
+    rbd.reopen_commit(&reopen);
+    check_image(&bs, 0, BLOCK, 0);
+    CHECK_INT(ceph_log_count(" lock ["), 0);
+    CHECK_INT(rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &bs }), 0);
+    check_image(&bs, 0, BLOCK, 7);
+    messages_forget();
+    close_and_compare(&bs);
+}
+
 /* The target of the machine's migration may have the lock by then. */
 TEST(rbd_journal_read_in_flight_does_not_take_the_lock_of_a_node_that_has_become_inactive)
 {

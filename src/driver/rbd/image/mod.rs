@@ -172,10 +172,16 @@ impl Image {
         }
     }
 
+    /// See [`Rbd::begin_inactive`](crate::driver::rbd::Rbd::begin_inactive).
+    pub(crate) fn begin_inactive(&self) {
+        self.operations.replay().set_inactive(true);
+    }
+
     /// Takes over what QEMU knows of the image `old`, which this one replaces.
     pub(crate) fn take_over(&self, old: &Self) {
         self.node.reported_size.fetch_max(old.node.reported_size.load(Ordering::Acquire), Ordering::AcqRel);
         self.node.was_active.fetch_or(old.node.was_active.load(Ordering::Acquire), Ordering::AcqRel);
+        self.operations.replay().set_inactive(old.operations.replay().is_inactive());
     }
 
     /// Whether the connection can serve further nodes: this client is not blocklisted, and the next owner of the lock need not blocklist it.

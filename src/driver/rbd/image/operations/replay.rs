@@ -86,7 +86,12 @@ impl Replay {
         self.state.needs_replay()
             && self.state.access() == Access::Write
             && !self.is_waived.load(Ordering::Acquire)
-            && !self.is_inactive.load(Ordering::Acquire)
+            && !self.is_inactive()
+    }
+
+    /// Whether the node is inactive.
+    pub(crate) fn is_inactive(&self) -> bool {
+        self.is_inactive.load(Ordering::Acquire)
     }
 
     /// Sets whether the node is inactive. Its reads do not acquire the lock then.
