@@ -851,7 +851,7 @@ int qbr_rbd_inactivate(BlockDriverState *bs);
 
 /*
  `.bdrv_co_invalidate_cache`. Refreshes the image, which another process has owned until now. Coroutine, but waits for the
- cluster without yielding, for some seconds at most. On failure @errp is set.
+ cluster without yielding: for a second, or as long as the length is in doubt. On failure @errp is set.
 
  # Safety
  Pointers as the block layer passes them.

@@ -11,6 +11,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::cluster::share::Connection;
+use super::error::Error;
 use super::format::notify::{encode_response, RequestId};
 use crate::backend::rados::Ack;
 use crate::errno::Errno;
@@ -95,6 +96,8 @@ pub(crate) struct Round {
     pub(crate) quiesce: Vec<Ack>,
     /// Release the exclusive lock for a migration. The sender is dropped when that is done, or has to wait.
     pub(crate) inactivate: Option<Sender<()>>,
+    /// Gets the result of the round's [`Job::Refresh`].
+    pub(crate) refreshed: Option<Sender<Result<(), Error>>>,
     /// Close the image, and end the thread.
     pub(crate) close: Option<Closing>,
 }
@@ -139,12 +142,6 @@ struct State {
     timers: [Option<Instant>; Job::ALL.len()],
     /// The Quiesce requests without an Unquiesce, and when each came first.
     quiesced: Vec<(RequestId, Instant)>,
-    /// The number of the last refresh that the worker has begun.
-    begun_refresh: u64,
-    /// The number of the last refresh that has ended.
-    ended_refresh: u64,
-    /// The number of the last refresh that has succeeded.
-    good_refresh: u64,
 }
 
 impl State {
@@ -190,6 +187,14 @@ impl JobQueue {
         self.update(|state| state.next.inactivate = Some(done));
     }
 
+    /// Adds [`Job::Refresh`] and [`Round::refreshed`].
+    pub(crate) fn refresh(&self, done: Sender<Result<(), Error>>) {
+        self.update(|state| {
+            state.next.jobs |= Job::Refresh.bit();
+            state.next.refreshed = Some(done);
+        });
+    }
+
     /// Adds [`Round::close`].
     pub(crate) fn close(&self, closing: Closing) {
         self.update(|state| state.next.close = Some(closing));
@@ -232,10 +237,6 @@ impl JobQueue {
     /// Blocks until there is work, and takes it. Only for the worker, which has finished the round before.
     pub(crate) fn take(&self) -> Round {
         let mut state = self.lock();
-        if state.ended_refresh != state.begun_refresh {
-            state.ended_refresh = state.begun_refresh;
-            self.changed.notify_all();
-        }
         loop {
             let next_timer = state.run_timers();
             if state.next.jobs != 0 || state.next.is_awaited() {
@@ -248,25 +249,7 @@ impl JobQueue {
                 }
             };
         }
-        let round = mem::take(&mut state.next);
-        state.begun_refresh = state.begun_refresh.saturating_add(u64::from(round.has(Job::Refresh)));
-        round
-    }
-
-    /// Records that the refresh of this round has succeeded. Only for the worker.
-    pub(crate) fn refresh_succeeded(&self) {
-        let mut state = self.lock();
-        state.good_refresh = state.begun_refresh;
-    }
-
-    /// Adds [`Job::Refresh`], and blocks until a refresh has ended that began after this call. False after an error or `timeout`.
-    pub(crate) fn refresh(&self, timeout: Duration) -> bool {
-        let mut state = self.lock();
-        state.next.jobs |= Job::Refresh.bit();
-        self.changed.notify_all();
-        let next = state.begun_refresh.saturating_add(1);
-        let waited = self.changed.wait_timeout_while(state, timeout, |state| state.ended_refresh < next);
-        waited.unwrap_or_else(PoisonError::into_inner).0.good_refresh >= next
+        mem::take(&mut state.next)
     }
 }
 
@@ -291,28 +274,5 @@ mod tests {
         queue.add_after(Job::ReleaseStale, RETRY);
         assert!(queue.take().has(Job::ReleaseStale));
         assert!(begin.elapsed() >= RETRY);
-    }
-
-    #[test]
-    fn refresh_is_waited_for_until_the_thread_comes_back() {
-        let queue = JobQueue::default();
-        assert!(!queue.refresh(Duration::ZERO));
-        assert!(queue.take().has(Job::Refresh));
-        std::thread::scope(|scope| {
-            for is_read in [true, false, true] {
-                let waiting = scope.spawn(|| queue.refresh(Duration::from_secs(60)));
-                while !queue.lock().next.has(Job::Refresh) {
-                    std::thread::yield_now();
-                }
-                assert!(queue.take().has(Job::Refresh));
-                if is_read {
-                    queue.refresh_succeeded();
-                }
-                // A later refresh does not change the result.
-                queue.add(Job::Refresh);
-                assert!(queue.take().has(Job::Refresh));
-                assert_eq!(waiting.join().ok(), Some(is_read));
-            }
-        });
     }
 }

@@ -318,10 +318,10 @@ impl Rbd {
         self.image.inactivate()
     }
 
-    /// Reads the header again, as after a migration. Blocks for some seconds at most.
+    /// Reads the header again, as after a migration. Blocks on the network if another client may have changed the length.
     ///
     /// # Errors
-    /// `ETIMEDOUT` if the header can't be read; another attempt may succeed.
+    /// Why the header can't be read; another attempt may succeed.
     pub fn invalidate_cache(&self) -> Result<(), Error> {
         self.image.invalidate_cache()
     }

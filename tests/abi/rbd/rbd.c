@@ -3,6 +3,9 @@
 
 #include "rbd.h"
 
+#include <pthread.h>
+#include <unistd.h>
+
 /* Version 7, compatible with 1, 4 bytes, kind 3. */
 const unsigned char header_update[HEADER_UPDATE_SIZE] = { 7, 1, 4, 0, 0, 0, 3, 0, 0, 0 };
 
@@ -267,4 +270,25 @@ void fill_objects(const char *image, unsigned first, unsigned last, uint64_t shi
         ceph_put(ceph_data(image, i), bytes, OBJECT);
     }
     free(bytes);
+}
+
+static void *end_outage(void *seconds)
+{
+    enum ceph_call call;
+
+    sleep((uintptr_t)seconds);
+    for (call = 0; call < CEPH_CALLS; call++) {
+        ceph_open_gate(call);
+    }
+    ceph_mode(CEPH_ANY, CEPH_ON_THREAD);
+    ceph_release_all();
+    return NULL;
+}
+
+void outage_ends_after(unsigned seconds)
+{
+    pthread_t thread;
+
+    CHECK_INT(pthread_create(&thread, NULL, end_outage, (void *)(uintptr_t)seconds), 0);
+    pthread_detach(thread);
 }

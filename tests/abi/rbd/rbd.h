@@ -99,6 +99,9 @@ void fill_image(void);
 /* Fills the objects @first to @last - 1 of any image with the bytes of their positions, @shift further. */
 void fill_objects(const char *image, unsigned first, unsigned last, uint64_t shift);
 
+/* The length of an outage: after @seconds all gates are open, and all operations that were held are released. Returns at once. */
+void outage_ends_after(unsigned seconds);
+
 /* A notification that the header has changed. */
 extern const unsigned char header_update[];
 #define HEADER_UPDATE_SIZE 10

@@ -669,23 +669,69 @@ static void check_activation(BlockDriverState *bs, const char *error_part)
     error_free(error);
 }
 
-/* QEMU asks for the length right afterwards, and reads zeroes behind it. */
-TEST(rbd_invalidate_cache_with_a_header_that_does_not_come_fails_and_can_be_repeated)
+/* Management sends cont once. */
+TEST(rbd_node_becomes_active_without_its_header_if_no_change_was_announced)
 {
     BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(512, 0);
+    struct rbd_request *write;
 
     rbd_node(&bs);
+    CHECK_INT(ceph_snapshot(IMAGE, "one"), 1);
+    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+    check_activation(&bs, NULL);
+    write = rbd_start_write(&bs, 0, qiov);
+    co_wait_parked(write->co, 1);
+    CHECK_INT(ceph_log_count("write "), 0);
+    ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(write), 0);
+    CHECK_CONTAINS(ceph_log(), "0+512 [1:1]");
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
+/* Another client grows the image and says so; the header does not come. */
+static void grow_before_an_outage(void)
+{
     ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
     ceph_resize(IMAGE, 2 * OBJECTS * OBJECT);
     CHECK_INT(ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE), 1);
     ceph_wait_for_held(1);
-    check_activation(&bs, "reading its header again");
-    check_activation(&bs, "reading its header again");
-    ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
-    ceph_release_all();
+}
+
+/* QEMU asks for the length right afterwards, and reads zeroes behind it. */
+TEST(rbd_activation_waits_for_the_header_if_a_change_was_announced)
+{
+    BlockDriverState bs = { 0 };
+
+    rbd_node(&bs);
+    grow_before_an_outage();
+    outage_ends_after(4);
     check_activation(&bs, NULL);
     CHECK_INT(rbd.getlength(&bs), 2 * OBJECTS * OBJECT);
     rbd_close(&bs);
+}
+
+TEST(rbd_activation_that_blocks_a_request_in_flight_gives_up_and_can_be_repeated)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(512);
+    struct rbd_request *read;
+
+    rbd_node(&bs);
+    grow_before_an_outage();
+    ceph_mode(CEPH_READ, CEPH_WHEN_RELEASED);
+    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = 512, .qiov = qiov });
+    ceph_wait_for_held(2);
+    check_activation(&bs, "reading its header again");
+    ceph_mode(CEPH_ANY, CEPH_ON_THREAD);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(read), 0);
+    check_activation(&bs, NULL);
+    CHECK_INT(rbd.getlength(&bs), 2 * OBJECTS * OBJECT);
+    rbd_close(&bs);
+    qiov_free(qiov);
 }
 
 TEST(rbd_invalidate_cache_with_a_header_that_cannot_be_read_fails)
@@ -715,7 +761,6 @@ TEST(rbd_node_that_was_active_becomes_so_again_and_has_writes_wait_for_its_heade
     CHECK_INT(ceph_snapshot(IMAGE, "one"), 1);
     ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
     check_activation(&bs, NULL);
-    CHECK_CONTAINS(warning_take(), "'a'");
     check_hole(&bs, 0, 512);
     write = rbd_start_write(&bs, 0, qiov);
     co_wait_parked(write->co, 1);

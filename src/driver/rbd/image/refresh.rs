@@ -7,7 +7,7 @@
 //! When another client removes the image or the snapshot that is read, a missing object is no hole. And an OSD answers a read of a removed
 //! snapshot with the newest data, unless the object was written with another snapshot since.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -46,6 +46,10 @@ pub(super) struct Refresh {
     reopening: RangeLock,
     /// How many `HeaderUpdate` notifications of this client are in flight.
     notifying: AtomicU32,
+    /// How often the header may have been changed by another client.
+    announced: AtomicU64,
+    /// How many of those changes the last successful refresh has covered.
+    applied: AtomicU64,
 }
 
 impl Refresh {
@@ -58,13 +62,23 @@ impl Refresh {
             revalidation,
             reopening: RangeLock::default(),
             notifying: AtomicU32::new(0),
+            announced: AtomicU64::new(0),
+            applied: AtomicU64::new(0),
         }
     }
 
     /// Records that another client may have changed the header, the lock and the object map. Any thread; does not block.
     pub(super) fn invalidate(&self) {
+        self.announced.fetch_add(1, Ordering::AcqRel);
         self.state.require_refresh();
         self.lock_changed();
+    }
+
+    /// Whether the header is current as far as notifications tell: the watch works, and a refresh has followed each announced change.
+    pub(super) fn is_current(&self) -> bool {
+        self.state.is_watched()
+            && !self.state.header().readiness.has(Reason::WatchLost)
+            && self.applied.load(Ordering::Acquire) == self.announced.load(Ordering::Acquire)
     }
 
     /// As [`Refresh::invalidate`], and has the worker read the header.
@@ -115,7 +129,10 @@ impl Refresh {
     pub(super) async fn refresh(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
         // The flag is cleared first: the answer may lack a change that is notified from here on.
         self.state.header().readiness.set(Reason::NeedsRefresh, false);
-        self.apply_header(rq, context).await.inspect_err(|_| self.state.require_refresh())
+        let announced = self.announced.load(Ordering::Acquire);
+        self.apply_header(rq, context).await.inspect_err(|_| self.state.require_refresh())?;
+        self.applied.store(announced, Ordering::Release);
+        Ok(())
     }
 
     /// What the header says now, and its snapshots.

@@ -76,6 +76,7 @@ impl Worker {
             self.quiesce(rq, std::mem::take(&mut round.quiesce)).await;
         }
         let (image, queue) = (&self.image, &self.image.state.owner().jobs);
+        let mut refreshed = round.refreshed.take();
         for job in round.jobs() {
             let result = match job {
                 Job::NotifyAcquired => continue,
@@ -88,7 +89,12 @@ impl Worker {
                 Job::ReleaseStale => image.lock.release_stale(rq).await,
                 Job::MakeRoom if WriteBack::make_room(&image.cache, rq).await => continue,
                 Job::MakeRoom | Job::WriteBack => self.write_back(rq).await,
-                Job::Refresh => image.refresh.block_and_refresh(rq).await.map(|()| queue.refresh_succeeded()),
+                Job::Refresh => {
+                    let result = image.refresh.block_and_refresh(rq).await;
+                    // The main loop may have stopped waiting.
+                    drop(refreshed.take().map(|done| done.send(result)));
+                    continue;
+                }
                 Job::Measure => image.usage.measure(rq).await,
                 Job::Reacquire => image.lock.reacquire(rq).await,
                 Job::Poll => {

@@ -17,7 +17,7 @@ mod watcher;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{channel, RecvTimeoutError};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::Image;
 use crate::driver::rbd::cluster::run;
@@ -35,6 +35,8 @@ use watcher::Notifications;
 
 /// How long the main loop waits for the worker. After that the worker goes on in the background.
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// How long an activation waits for a header that has not changed as far as this client knows.
+const ACTIVATION_WAIT: Duration = Duration::from_secs(1);
 
 impl Image {
     /// Starts the threads of an image. From here on it has to be closed with [`Image::close`].
@@ -142,32 +144,54 @@ impl Image {
         Err(Errno::from_code(libc::ETIMEDOUT).into())
     }
 
-    /// Refreshes before the node becomes active. QEMU asks for the length right afterwards, and takes everything behind it for zeroes, so the
-    /// length must be current. Blocks, because a request that reaches a node which is not active yet aborts QEMU.
+    /// Refreshes before the node becomes active. Blocks, because a request that reaches a node which is not active yet aborts QEMU.
     ///
-    /// A node that was active before becomes active again without a refresh, unless another client has changed the image since. After a failed
-    /// migration QEMU starts the virtual machine whatever this returns. Then writes wait for the refresh, and QEMU keeps its old length.
+    /// QEMU asks for the length right afterwards, and takes everything behind it for zeroes. So this waits for the header as long as the length
+    /// is in doubt: a change was announced, or there is no watch. Otherwise the refresh only guards against a lost notification, and the node
+    /// becomes active after [`ACTIVATION_WAIT`] without it. Writes then wait for the header, as in any other outage.
+    ///
+    /// A node that was active before always becomes active again, unless another client has changed the image since. After a failed
+    /// migration QEMU starts the virtual machine whatever this returns.
     ///
     /// # Errors
-    /// `ETIMEDOUT` if the header can't be read within [`TIMEOUT`]. The node stays inactive until another attempt succeeds.
+    /// Why the header can't be read. The node stays inactive until another attempt succeeds.
     pub(crate) fn invalidate_cache(&self) -> Result<(), Error> {
-        let image = self.state.header().text();
         self.operations.replay().set_inactive(false);
-        self.refresh.invalidate();
-        if self.state.owner().jobs.refresh(TIMEOUT) {
-            return Ok(());
-        }
+        self.state.require_refresh();
+        self.refresh.lock_changed();
+        let Err(error) = self.wait_for_length() else { return Ok(()) };
+        let image = self.state.header().text();
         if !self.node.was_active.load(Ordering::Acquire) {
-            return Err(Error::Open {
-                image,
-                what: "reading its header again",
-                errno: Errno::from_code(libc::ETIMEDOUT),
+            self.operations.replay().set_inactive(true);
+            return Err(match error {
+                Error::Errno(errno) => Error::Open { image, what: "reading its header again", errno },
+                other => other,
             });
         }
         qemu::report_warning(&format!(
             "rbd image '{image}' is active again, but its header can't be read now; nothing is written before it is"
         ));
         Ok(())
+    }
+
+    /// Has the worker refresh, and blocks until it has, or until the length is known otherwise.
+    fn wait_for_length(&self) -> Result<(), Error> {
+        let (begun, (done, refreshed)) = (Instant::now(), channel());
+        self.state.owner().jobs.refresh(done);
+        loop {
+            match refreshed.recv_timeout(ACTIVATION_WAIT) {
+                Ok(result) => return result,
+                Err(RecvTimeoutError::Disconnected) => return Err(Errno::EIO.into()),
+                Err(RecvTimeoutError::Timeout) => {}
+            }
+            if self.node.was_active.load(Ordering::Acquire) || self.refresh.is_current() {
+                return Ok(());
+            }
+            // An export may read an inactive node. The worker could be waiting for that request, which needs this thread to complete.
+            if begun.elapsed() >= TIMEOUT && self.state.requests().oldest(Instant::now()).is_some() {
+                return Err(Errno::from_code(libc::ETIMEDOUT).into());
+            }
+        }
     }
 
     /// Releases the lock, and ends the watch, and the connection unless it is shared. Once all acknowledged writes are durable this blocks for
