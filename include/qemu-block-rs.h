@@ -840,9 +840,9 @@ int qbr_rbd_snapshot_list(BlockDriverState *bs,
                           QEMUSnapshotInfo **table);
 
 /*
- `.bdrv_inactivate`. Releases the exclusive lock before another process takes the image over. Main loop. Waits for the cluster
- with a timeout, but not for requests in flight, which QEMU drains only afterwards. 0 or -errno; after a failure the node stays
- active.
+ `.bdrv_inactivate`. Releases the exclusive lock before another process takes the image over. Main loop. Drains the node and waits
+ for the cluster if acknowledged writes are not durable; waits for the release with a timeout. 0 or -errno; after a failure the node
+ stays active.
 
  # Safety
  Pointers as the block layer passes them.

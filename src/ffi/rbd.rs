@@ -573,15 +573,15 @@ pub unsafe extern "C" fn qbr_rbd_snapshot_list(
     unsafe { guard::request(c"qbr_rbd_snapshot_list", bs, body) }
 }
 
-/// `.bdrv_inactivate`. Releases the exclusive lock before another process takes the image over. Main loop. Waits for the cluster
-/// with a timeout, but not for requests in flight, which QEMU drains only afterwards. 0 or -errno; after a failure the node stays
-/// active.
+/// `.bdrv_inactivate`. Releases the exclusive lock before another process takes the image over. Main loop. Drains the node and waits
+/// for the cluster if acknowledged writes are not durable; waits for the release with a timeout. 0 or -errno; after a failure the node
+/// stays active.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_rbd_inactivate(bs: *mut BlockDriverState) -> c_int {
-    let body = |_, state: &Rbd| state.inactivate().map_or_else(|error| error.errno().to_ret(), |()| 0);
+    let body = |node, state: &Rbd| state.inactivate(node).map_or_else(|error| error.errno().to_ret(), |()| 0);
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::query(c"qbr_rbd_inactivate", bs, Errno::to_ret, body) }
 }

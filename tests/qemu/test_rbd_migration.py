@@ -158,6 +158,22 @@ def node_is_made_inactive_and_active_again_under_load(t):
             ours.wait_writes(2)
 
 
+@test()
+def node_that_becomes_inactive_writes_its_cache_back(t):
+    """QEMU does not flush for this command."""
+    if t.cell.version < (10, 0):
+        raise Skip("no node of this QEMU can be made inactive")
+    make(t, "a", MIB)
+    conf = plain(t).with_settings(t.path("lazy.conf"), rbd_cache_max_dirty_age=1000)
+    with Served(t, conf=conf, export=INACTIVE) as client:
+        client.write(0, bytes(4096))
+        client.flush()
+        client.write(0, b"w" * 4096)
+        client.daemon.raw("blockdev-set-active", {"node-name": "r", "active": False})
+        compare(b"w" * 4096, exported(t)[:4096], "the image")
+        check_equal(plain(t).rbd_json("lock", "ls", spec(t)), [])
+
+
 # --- with emulators ---
 
 def move_along(t, *are_c):

@@ -310,12 +310,13 @@ impl Rbd {
         self.image.begin_inactive();
     }
 
-    /// Releases the exclusive lock before another process takes over the image. Main loop; blocks for some seconds at most.
+    /// Releases the exclusive lock before another process takes over the image. Main loop; blocks until all acknowledged writes
+    /// are durable, and then for some seconds at most.
     ///
     /// # Errors
-    /// `ETIMEDOUT` if the node has to stay active.
-    pub fn inactivate(&self) -> Result<(), Error> {
-        self.image.inactivate()
+    /// `EIO` or `ETIMEDOUT` if the node has to stay active.
+    pub fn inactivate(&self, node: Bs) -> Result<(), Error> {
+        self.image.inactivate(node)
     }
 
     /// Reads the header again, as after a migration. Blocks on the network if another client may have changed the length.

@@ -286,15 +286,13 @@ TEST(rbd_early_write_that_cannot_be_submitted_is_cached)
     rbd_close(&bs);
 }
 
-TEST(rbd_node_stays_active_while_an_early_write_is_in_flight)
+TEST(rbd_node_becomes_inactive_when_a_slow_early_write_is_durable)
 {
     BlockDriverState bs = { 0 };
 
     cached_node(&bs, CEPH_EXCLUSIVE_LOCK);
     write_held(&bs, 0, 7);
-    CHECK_INT(rbd.inactivate(&bs), -EIO);
-    CHECK_CONTAINS(last_error_reported(), "65536 bytes of acknowledged writes can't be written now");
-    ceph_release_all();
+    outage_ends_after(4);
     CHECK_INT(rbd.inactivate(&bs), 0);
     CHECK(object_has(0, 7));
     rbd_close(&bs);
@@ -306,9 +304,10 @@ TEST(rbd_lost_bytes_are_reported_also_after_a_node_had_to_stay_active)
     QEMUIOVector *qiov = qiov_flat(4096);
 
     cached_node(&bs, CEPH_EXCLUSIVE_LOCK);
-    write_held(&bs, 0, 7);
+    ceph_fail_object("rbd_data", CEPH_WRITE_OP, 0, CEPH_FOR_EVER, EPERM);
+    CHECK_INT(rbd_write(&bs, 0, qiov), 0);
     CHECK_INT(rbd.inactivate(&bs), -EIO);
-    ceph_release_all();
+    ceph_pass_objects();
     CHECK_INT(flush(&bs), 0);
     CHECK_INT(rbd_write(&bs, OBJECT, qiov), 0);
     ceph_block(ceph_last_client());

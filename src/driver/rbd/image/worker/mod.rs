@@ -28,6 +28,7 @@ use crate::driver::rbd::journal;
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::refusal::Access;
 use crate::errno::Errno;
+use crate::host::qemu::Bs;
 use crate::host::{qemu, spawn_thread, Ticker};
 use jobs::Worker;
 use watchdog::Watchdog;
@@ -114,15 +115,21 @@ impl Image {
         self.refresh().map_err(failed("reading its header")).inspect_err(|_| self.state.set_access(before))
     }
 
-    /// Releases the lock before a migration ends: the next process must find it free, even if this one is killed the moment after. Blocks for
-    /// [`TIMEOUT`] at most. Exports of inactive nodes may have requests in flight, which QEMU drains only afterwards; then the worker releases
-    /// the lock when they have completed.
+    /// Releases the lock before a migration ends: the next process must find it free, even if this one is killed the moment after. Once all
+    /// acknowledged writes are durable this blocks for [`TIMEOUT`] at most. Exports of inactive nodes may have requests in flight,
+    /// which QEMU drains only afterwards; then the worker releases the lock when they have completed.
     ///
     /// # Errors
     /// `EIO` if acknowledged bytes can't be written. `ETIMEDOUT` if an OSD may still execute a write that has timed out, and the image has no
     /// lock for which the next process would have to wait.
     // DIVERGES: a write that has timed out must not be done after the next owner's. The C driver knows of none.
-    pub(crate) fn inactivate(&self) -> Result<(), Error> {
+    pub(crate) fn inactivate(&self, node: Bs) -> Result<(), Error> {
+        // QEMU has not flushed the node with `cache.no-flush`, nor for `blockdev-set-active`.
+        if !self.cache.is_clean() {
+            let _drained = node.drain();
+            // A failure is reported below.
+            drop(run(async |rq| self.make_durable(rq).await));
+        }
         let owner = self.state.owner();
         self.node.was_active.store(true, Ordering::Release);
         self.operations.replay().set_inactive(true);
@@ -130,6 +137,12 @@ impl Image {
         let (done, released) = channel();
         owner.jobs.inactivate(done);
         released.recv_timeout(TIMEOUT).unwrap_or_default();
+        self.check_settled().inspect_err(|_| self.operations.replay().set_inactive(false))
+    }
+
+    /// Checks that no write of this client can reach the cluster after those of the next process.
+    fn check_settled(&self) -> Result<(), Error> {
+        let owner = self.state.owner();
         if !self.cache.is_clean() {
             self.cache.report("can't be written now, so the node stays active");
             return Err(Errno::EIO.into());
