@@ -7,7 +7,7 @@ use std::ffi::{c_char, CStr, CString};
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::OnceLock;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::pending::{PendingOperations, Unanswered};
 use super::queue::SubmitQueue;
@@ -115,11 +115,15 @@ impl Cluster {
         look(CStr::from_bytes_until_nul(&value).ok().filter(|_| ret >= 0))
     }
 
-    /// Whether the library gives up an operation that gets no answer. The setting may change while the client is connected.
+    /// The time after which the library gives up an operation that gets no answer; zero if the setting can't be read. The setting may change
+    /// while the client is connected.
     #[must_use]
-    pub fn has_op_timeout(&self) -> bool {
-        let timeout = self.get(c"rados_osd_op_timeout").and_then(|value| value.into_string().ok());
-        timeout.and_then(|value| value.parse().ok()) != Some(0.0)
+    pub fn op_timeout(&self) -> Option<Duration> {
+        let seconds = self.get(c"rados_osd_op_timeout").and_then(|value| value.to_str().ok()?.parse().ok());
+        match seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()) {
+            Some(Duration::ZERO) => None,
+            timeout => Some(timeout.unwrap_or_default()),
+        }
     }
 
     /// Connects. Blocks until a monitor answers, or until `client_mount_timeout`.

@@ -347,6 +347,31 @@ TEST(rbd_clone_writes_its_own_objects_while_its_parent_names_an_image_that_is_go
     loop_stop(loop);
 }
 
+/* The outage has stopped the flatten, too, just before its last step. */
+TEST(rbd_clone_waits_through_an_outage_while_its_parent_names_an_image_that_is_gone)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(512);
+    struct rbd_request *read;
+
+    ceph_setting("osd_op_complaint_time", "1000");
+    make_chain(CEPH_LAYERING);
+    open_clone(&bs);
+    copy_to_parent();
+    remove_grandparents_data();
+    ceph_fail_object(ceph_header(GRANDPARENT), CEPH_READ_OP, 0, CEPH_FOR_EVER, ENOENT);
+    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = 512, .qiov = qiov });
+    ceph_wait_for(CEPH_READ_OP, ceph_count(CEPH_READ_OP) + 50);
+    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+    outage_ends_after(31);
+    ceph_wait_for(CEPH_READ_OP, ceph_count(CEPH_READ_OP) + 50);
+    ceph_pass_objects();
+    CHECK_INT(rbd_finish(read), 0);
+    check_bytes(qiov, 0, 512, 0);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
 /* Waits until what the parents' headers have said is not believed any more. */
 static void wait_until_headers_are_asked(BlockDriverState *bs)
 {

@@ -673,6 +673,42 @@ TEST(rbd_new_watch_renews_the_lock)
     CHECK_INT(ceph_lock_holder(IMAGE), 0);
 }
 
+/* No timeout ends the snapshot. The write's user has set one, which is longer than the outage. */
+TEST(rbd_lock_is_acquired_after_a_long_time_without_a_watch)
+{
+    BlockDriverState bs = { 0 }, other = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(512, 0);
+    struct rbd_request *write;
+
+    ceph_setting("osd_op_complaint_time", "1000");
+    locked_node(&bs);
+    ceph_setting("rados_osd_op_timeout", "1000");
+    ceph_image("b", OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
+    rbd_open_ok(&other, "pool=rbd,image=b", QBR_O_RDWR);
+    ceph_close_gate(CEPH_WATCH);
+    CHECK_INT(ceph_break_watches(ceph_header(IMAGE), ENOTCONN), 1);
+    CHECK_INT(ceph_break_watches(ceph_header("b"), ENOTCONN), 1);
+    write = rbd_start_write(&other, 0, qiov);
+    outage_ends_after(32);
+    CHECK_INT(rbd_snapshot(&bs, "one"), 0);
+    CHECK_INT(rbd_finish(write), 0);
+    rbd.close(&other);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
+TEST(rbd_snapshot_gives_up_on_an_owner_that_promises_the_lock_and_keeps_it)
+{
+    BlockDriverState bs = { 0 };
+
+    locked_node(&bs);
+    ceph_lock_as(IMAGE, CEPH_STRANGER, COOKIE, TAG);
+    ceph_stranger(ceph_header(IMAGE), HANDLE, yes, sizeof(yes));
+    CHECK_INT(rbd_snapshot(&bs, "one"), -EBUSY);
+    CHECK_INT(ceph_image_snapshots(IMAGE), 0);
+    rbd_close(&bs);
+}
+
 TEST(rbd_lock_that_was_lost_with_the_watch_is_taken_again_before_the_next_write)
 {
     BlockDriverState bs = { 0 };

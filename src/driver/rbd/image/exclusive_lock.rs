@@ -30,7 +30,9 @@ use crate::driver::rbd::refusal::{self, Access};
 use crate::errno::Errno;
 use crate::host::{qemu, Request};
 
-/// How long the main loop waits for the lock. A request in a coroutine waits as long as the owner lives.
+/// How long the main loop waits for another client to release the lock. The time that the cluster takes to answer does not count. A request in
+/// a coroutine waits as long as the owner lives.
+// DIVERGES: the main loop gives up on an owner that keeps the lock. It may be a node of this process, which needs the main loop.
 const MAIN_LOOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an acquisition waits for a watch before it checks why there is none.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -233,7 +235,7 @@ impl ExclusiveLock {
     /// # Errors
     /// As [`Owner::try_acquire`]; `EBUSY` if the main loop has waited for [`MAIN_LOOP_TIMEOUT`].
     async fn acquire(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
-        let (begun, mut refused_since) = (Instant::now(), None);
+        let (mut waited, mut refused_since) = (Duration::ZERO, None);
         // A map from an earlier ownership is outdated.
         context.map = None;
         loop {
@@ -243,10 +245,12 @@ impl ExclusiveLock {
                 Next::Acquired => return Ok(()),
                 Next::Again => {}
                 Next::Wait(timeout) => {
-                    self.owner().watcher.wait_for_lock_notification(rq, seen, timeout).await?
+                    let begun = Instant::now();
+                    self.owner().watcher.wait_for_lock_notification(rq, seen, timeout).await?;
+                    waited = waited.saturating_add(begun.elapsed());
                 }
             }
-            if !rq.is_coroutine() && begun.elapsed() > MAIN_LOOP_TIMEOUT {
+            if !rq.is_coroutine() && waited > MAIN_LOOP_TIMEOUT {
                 return Err(Errno::EBUSY.into());
             }
         }
@@ -345,18 +349,20 @@ impl ExclusiveLock {
     /// The handle of a working watch; waits for one that is being registered. `None` after [`WATCH_TIMEOUT`].
     ///
     /// # Errors
-    /// Why there will be no watch; `ETIMEDOUT` if the user has set a timeout for operations.
+    /// Why there will be no watch; `ETIMEDOUT` after the user's timeout for operations, if there is one.
     async fn working_watch(&self, rq: &Request) -> Result<Option<u64>, Error> {
         if let Some(watch) = self.owner().watcher.working_handle() {
             return Ok(Some(watch));
         }
         let header = self.state.header();
-        let watch = self.owner().watcher.wait_for_watch(rq, WATCH_TIMEOUT).await;
+        let op_timeout = header.pool.cluster().op_timeout();
+        let watch =
+            self.owner().watcher.wait_for_watch(rq, op_timeout.unwrap_or_default().max(WATCH_TIMEOUT)).await;
         header.check_not_blocklisted()?;
         self.state.check_not_removed()?;
         let watch =
             watch.map_err(|errno| Error::Open { image: header.text(), what: "watching it", errno })?;
-        if watch.is_none() && header.pool.cluster().has_op_timeout() {
+        if watch.is_none() && op_timeout.is_some() {
             return Err(Errno::from_code(libc::ETIMEDOUT).into());
         }
         Ok(watch)

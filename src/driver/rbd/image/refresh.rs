@@ -29,8 +29,9 @@ use crate::host::{RangeLock, Request};
 
 /// How long the other clients have to acknowledge `HeaderUpdate`, in milliseconds.
 const NOTIFY_TIMEOUT: u64 = 5000;
-/// How long requests wait for a parent that names a removed image, as it does for a moment during its flatten.
-const REOPEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often the parents are opened while one names a removed image, as it does for a moment during its flatten. This is no deadline, as an
+/// outage delays the flatten as well as the attempts.
+const REOPEN_ATTEMPTS: u32 = 300;
 /// The pause between two attempts to reopen the parents.
 const REOPEN_PAUSE: Duration = Duration::from_millis(100);
 
@@ -44,6 +45,8 @@ pub(super) struct Refresh {
     revalidation: Revalidation,
     /// Lets one request at a time reopen the parents.
     reopening: RangeLock,
+    /// How many attempts have failed since the parents were last current.
+    failed_reopens: AtomicU32,
     /// How many `HeaderUpdate` notifications of this client are in flight.
     notifying: AtomicU32,
     /// How often the header may have been changed by another client.
@@ -61,6 +64,7 @@ impl Refresh {
             cache,
             revalidation,
             reopening: RangeLock::default(),
+            failed_reopens: AtomicU32::new(0),
             notifying: AtomicU32::new(0),
             announced: AtomicU64::new(0),
             applied: AtomicU64::new(0),
@@ -228,7 +232,7 @@ impl Refresh {
         let Some(link) = link else { return Ok(Ancestry::default()) };
         let ancestry = |parents| Ancestry::new(self.state.data(), &link, parents);
         let old = self.chain.ancestry().parents.filter(|parents| *parents.spec() == link.spec);
-        if let Some(old) = old.clone().filter(|parents| parents.outdated_for().is_none()) {
+        if let Some(old) = old.clone().filter(|parents| !parents.is_outdated()) {
             return Ok(ancestry(old));
         }
         let mut opened = self.chain.open_parents(rq, link.clone()).await;
@@ -239,7 +243,10 @@ impl Refresh {
             opened = Err(Errno::ENOENT.into());
         }
         match (opened, old) {
-            (Ok(opened), _) => Ok(ancestry(Arc::new(opened))),
+            (Ok(opened), _) => {
+                self.failed_reopens.store(0, Ordering::Relaxed);
+                Ok(ancestry(Arc::new(opened)))
+            }
             // A parent names a removed image. The outdated chain stays, so only requests that need the parents wait.
             (Err(error), Some(old)) if error.errno() == Errno::ENOENT => Ok(ancestry(old)),
             (Err(error), _) => Err(error),
@@ -249,33 +256,30 @@ impl Refresh {
     /// Reopens outdated parents, unless another request has done so. Between the attempts other requests can write. The caller has no guard.
     ///
     /// # Errors
-    /// As [`Refresh::refresh`]; `ENOENT` if a parent names a removed image for longer than [`REOPEN_TIMEOUT`].
+    /// As [`Refresh::refresh`]; `ENOENT` if a parent names a removed image in [`REOPEN_ATTEMPTS`] attempts.
     pub(super) async fn reopen_parents(&self, rq: &Request) -> Result<(), Error> {
         let _range_guard = self.reopening.lock(rq, 0..1).await?;
         loop {
             let mut guard = self.state.context().block_writes(rq).await?;
-            let outdated_for = self.try_reopen_parents(rq, &mut guard).await?;
-            drop(guard);
-            match outdated_for {
-                None => return Ok(()),
-                Some(time) if time > REOPEN_TIMEOUT => return Err(Errno::ENOENT.into()),
-                // Nobody notifies changes of a parent's header.
-                Some(_) => rq.sleep(REOPEN_PAUSE).await?,
+            if self.try_reopen_parents(rq, &mut guard).await? {
+                return Ok(());
             }
+            drop(guard);
+            if self.failed_reopens.fetch_add(1, Ordering::Relaxed) >= REOPEN_ATTEMPTS {
+                return Err(Errno::ENOENT.into());
+            }
+            // Nobody notifies changes of a parent's header.
+            rq.sleep(REOPEN_PAUSE).await?;
         }
     }
 
-    /// One attempt. Returns for how long the parents have been outdated, if they still are.
-    async fn try_reopen_parents(
-        &self,
-        rq: &Request,
-        context: &mut WriteContext,
-    ) -> Result<Option<Duration>, Error> {
-        let outdated_for = || self.chain.ancestry().parents?.outdated_for();
-        if outdated_for().is_some() {
+    /// One attempt. Returns whether the parents are current.
+    async fn try_reopen_parents(&self, rq: &Request, context: &mut WriteContext) -> Result<bool, Error> {
+        let is_outdated = || self.chain.ancestry().parents.is_some_and(|parents| parents.is_outdated());
+        if is_outdated() {
             self.refresh(rq, context).await?;
         }
-        Ok(outdated_for())
+        Ok(!is_outdated())
     }
 
     /// Writes all dirty bytes back, for a caller with the exclusive guard. Such a caller can't restart, so this reopens the parents in place.
@@ -291,7 +295,7 @@ impl Refresh {
                 // Objects that have failed before may be left.
                 Ok(()) => {}
                 Err(Error::ParentMoved) => {
-                    if self.try_reopen_parents(rq, context).await?.is_some() {
+                    if !self.try_reopen_parents(rq, context).await? {
                         return Err(Errno::ENOENT.into());
                     }
                 }

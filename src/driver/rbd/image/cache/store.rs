@@ -132,7 +132,7 @@ impl Cache {
         // librados has the only copy, so the operation must not fail for a reason that a second attempt would mend.
         let may_fail = self.objects.is_guarded(guard, &target)
             || guard.needs_pre_update(target.object)
-            || data.pool.cluster().has_op_timeout();
+            || data.pool.cluster().op_timeout().is_some();
         if may_fail || guard.journal.is_some() || self.dirty.has(target.object) {
             return None;
         }

@@ -17,7 +17,7 @@ use std::ffi::CString;
 use std::fmt::Display;
 use std::iter;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::migration::MigrationTarget;
 use super::revalidation::Revalidation;
@@ -131,8 +131,8 @@ pub(crate) struct Parents {
     /// The direct parent, as the image names it.
     spec: ParentSpec,
     chain: Vec<Parent>,
-    /// When a check first found a header changed. The chain has to be opened again then.
-    outdated: OnceLock<Instant>,
+    /// Set when a check has found a header changed. The chain has to be opened again then.
+    outdated: OnceLock<()>,
     revalidation: Revalidation,
 }
 
@@ -235,9 +235,9 @@ impl Parents {
         self.chain.first().map_or(0, |parent| link.overlap_with(image, parent))
     }
 
-    /// For how long the chain has been known to be outdated; `None` if it isn't.
-    pub(crate) fn outdated_for(&self) -> Option<Duration> {
-        self.outdated.get().map(Instant::elapsed)
+    /// Whether a check has found a header changed.
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.outdated.get().is_some()
     }
 
     /// # Errors
@@ -274,7 +274,7 @@ impl Parents {
         // The parents of one that has changed may be anything.
         for is_unchanged in answers {
             if !is_unchanged? {
-                self.outdated.get_or_init(Instant::now);
+                self.outdated.get_or_init(|| ());
                 break;
             }
         }
