@@ -8,6 +8,7 @@
 mod blocking;
 mod buffer;
 mod error;
+mod exit;
 mod in_flight;
 mod join;
 mod memory;
@@ -35,6 +36,7 @@ mod fake;
 pub use blocking::{spawn_blocking, try_blocking};
 pub use buffer::{Buffer, Lent};
 pub use error::{set_error, HostError};
+pub use exit::{at_exit, ExitHandler, Registration};
 pub use in_flight::{InFlight, InFlightEntry};
 pub use memory::trim_heap;
 pub use pool::{Pool, PoolGuard, Pooled};

@@ -8,34 +8,30 @@
 //! image that is too short. `glfs_fini` waits for this work, but then takes another 5 to 10 seconds that an exiting process doesn't
 //! need.
 
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, PoisonError};
 use std::time::Instant;
 
 use super::registry::{registry, CHANGED};
 use super::volume::{settle_deadline, SETTLE_TIMEOUT};
-use crate::host::{qemu, unwind};
+use crate::host::{at_exit, qemu, ExitHandler, Registration};
 
-/// The id of the process that registered the handler; 0 for none. A forked child must not wait: it has none of the library's threads.
-static PROCESS: AtomicU32 = AtomicU32::new(0);
-
-/// Registers the exit handler, once per process. Called before the first change through a connection, when the connection is up: exit
-/// handlers run in reverse order, and this handler must run before the library's own handlers take the library down.
+/// Registers the exit handler. Called before the first change through a connection, when the connection is up: this handler must run before
+/// the library's own handlers take the library down.
 pub(super) fn wait_at_exit() {
-    let process = std::process::id();
-    if PROCESS.swap(process, Ordering::Relaxed) != process {
-        // SAFETY: the handler can be called at any time, and lives as long as the process. `atexit` fails only if memory is short.
-        unsafe { libc::atexit(at_exit) };
-    }
+    at_exit::<Clients>();
 }
 
-/// The exit handler. Runs on the thread that called `exit`, while all other threads still run.
-extern "C" fn at_exit() {
-    if PROCESS.load(Ordering::Relaxed) != std::process::id() {
-        return;
+struct Clients;
+
+impl ExitHandler for Clients {
+    fn registration() -> &'static Registration {
+        static REGISTRATION: Registration = Registration::new();
+        &REGISTRATION
     }
-    // A panic has printed its message, and there is no caller to report it to.
-    drop(unwind::catch(wait));
+
+    fn run() {
+        wait();
+    }
 }
 
 /// Waits until every client has finished its background work, or until the deadline.

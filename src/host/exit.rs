@@ -1,0 +1,44 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Exit handlers, in which a driver waits for work that has outlived its nodes.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use super::unwind;
+
+/// What a driver does when the process exits.
+pub trait ExitHandler {
+    /// The handler's own registration.
+    fn registration() -> &'static Registration;
+
+    /// Runs on the thread that called `exit`, while all other threads still run.
+    fn run();
+}
+
+/// The id of the process that has registered a handler; 0 for none. A forked child must not run the handler: it has none of the threads.
+#[derive(Debug, Default)]
+pub struct Registration(AtomicU32);
+
+impl Registration {
+    /// Not registered yet.
+    #[must_use]
+    pub const fn new() -> Self {
+        Self(AtomicU32::new(0))
+    }
+}
+
+/// Registers a handler, once per process. Handlers run in reverse order, so one that needs a library is registered when the library is up.
+pub fn at_exit<H: ExitHandler>() {
+    extern "C" fn call<H: ExitHandler>() {
+        if H::registration().0.load(Ordering::Relaxed) == std::process::id() {
+            // A panic has printed its message, and there is no caller to report it to.
+            drop(unwind::catch(H::run));
+        }
+    }
+    let process = std::process::id();
+    if H::registration().0.swap(process, Ordering::Relaxed) != process {
+        // SAFETY: the handler can be called at any time, and lives as long as the process. `atexit` fails only if memory is short.
+        unsafe { libc::atexit(call::<H>) };
+    }
+}
