@@ -35,6 +35,28 @@ TEST(rbd_close_of_a_cluster_that_does_not_answer_takes_three_seconds_and_warns)
     ceph_wait_for_no_client();
 }
 
+static void check_closed(void)
+{
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    CHECK_INT(ceph_clients(), 0);
+}
+
+TEST(rbd_exit_waits_for_a_close_in_the_background)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(rbd_zero(&bs, 0, 512, 0), 0);
+    /* It runs after the archive's handler. */
+    CHECK_INT(atexit(check_closed), 0);
+    ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
+    rbd.close(&bs);
+    CHECK_CONTAINS(warning_take(), "in the background");
+    outage_ends_after(1);
+    exit(0);
+}
+
 TEST(rbd_close_while_a_watch_is_being_made_again_that_does_not_come_back_warns)
 {
     BlockDriverState bs = { 0 };

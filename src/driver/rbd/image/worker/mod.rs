@@ -9,6 +9,7 @@
 //! has a thread `qbr-rbd-job`. No guest request depends on these two.
 
 mod background;
+mod exit;
 mod jobs;
 mod maintenance;
 mod watchdog;
@@ -208,7 +209,7 @@ impl Image {
     }
 
     /// Releases the lock, and ends the watch, and the connection unless it is shared. Once all acknowledged writes are durable this blocks for
-    /// [`TIMEOUT`] at most: the main loop must go on while the cluster is away.
+    /// [`TIMEOUT`] at most: the main loop must go on while the cluster is away. The exit of the process waits for the rest.
     pub(crate) fn close(self: Arc<Self>, connection: Connection) {
         // This has no timeout, as in the C driver: the process may end the moment after. The worker retries and reports a failure.
         drop(run(async |rq| self.flush(rq).await));
@@ -221,6 +222,7 @@ impl Image {
             qemu::report_warning(&format!(
                 "rbd image '{name}' is being closed in the background, as its cluster does not answer"
             ));
+            exit::wait_at_exit(name, closed);
         }
     }
 }
