@@ -44,7 +44,7 @@ TOPICS = ("loading", "images", "options", "translators", "uri", "io", "nbd_model
           "rbd_loading", "rbd_names", "rbd_options", "rbd_formats", "rbd_create", "rbd_io", "rbd_model", "rbd_resize", "rbd_snapshots",
           "rbd_clones", "rbd_encryption", "rbd_boot", "rbd_space", "rbd_outside", "rbd_lock", "rbd_migration", "rbd_threads", "rbd_maintenance", "rbd_operator",
           "rbd_busy", "rbd_commands", "rbd_refusals", "rbd_failures", "rbd_cache", "rbd_crash", "rbd_quota", "rbd_settings", "rbd_parents",
-          "rbd_live_migration",
+          "rbd_live_migration", "rbd_outages",
           "replication_stages", "replication_table", "replication_failover", "replication_documents")
 DRIVERS = ("gluster", "quorum", "rbd", "replication")
 VOLUMES = (("plain", "plain"), ("replica3", "replica3"), ("shard", "shard"))
@@ -130,7 +130,8 @@ def main():
     drivers = [name for name in DRIVERS if args.driver in (None, name)]
     tests = [(number, function) for number, function in enumerate(TESTS)
              if function.driver in drivers and (not args.core or function.core) and all(word in function.title for word in args.filter)
-             and (not args.topic or function.topic in args.topic) and args.part in (None, "alone" if function.alone else "together")]
+             and (function.topic in args.topic if args.topic else function.only_in in (None, cell.name))
+             and args.part in (None, "alone" if function.alone else "together")]
     if args.list:
         print("\n".join(function.title for _, function in tests))
         return 0

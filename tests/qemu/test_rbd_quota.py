@@ -24,11 +24,15 @@ def pool_with_data(t, name):
 
 
 def make_full(ceph, name):
-    ceph.cli("osd", "pool", "set-quota", name, "max_bytes", str(MIB))
+    ceph.cli("osd", "pool", "set-quota", name, "max_bytes", "1")
     wait_for(lambda: is_full(ceph, name), 60, "the pool being full")
+    wait_for_osds(ceph)
+
+
+def wait_for_osds(ceph):
+    """The OSDs hear of a change a moment after the monitor."""
     epoch = json.loads(ceph.cli("osd", "dump", "--format", "json"))["epoch"]
     osds = json.loads(ceph.cli("osd", "ls", "--format", "json"))
-    # The OSDs hear of it a moment later.
     for osd in osds:
         wait_for(lambda osd=osd: newest_map(ceph, osd) >= epoch, 60, f"osd.{osd} knowing that")
 

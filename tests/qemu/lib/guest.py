@@ -39,11 +39,17 @@ class Guest(Machine):
         return (*words, "-m", str(RAM >> 20), "-bios", firmware, "-object",
                 f"memory-backend-file,id=ram,size={RAM},mem-path={self.ram},share=on")
 
+    def set_timeout(self, seconds):
+        """How long an access to a port may take."""
+        self._clock.settimeout(seconds)
+
     def _ask(self, text):
         self._clock.sendall(text.encode() + b"\n")
         answer = b""
         while not answer.endswith(b"\n"):
-            answer += self._clock.recv(4096)
+            if not (data := self._clock.recv(4096)):
+                raise ConnectionError(f"the emulator is gone: {self.output()}")
+            answer += data
         words = answer.decode().split()
         return int(words[1], 0) if len(words) > 1 else None
 

@@ -39,20 +39,22 @@ def test(core=False, alone=False, needs_gluster=None):
         function.title = f"{topic}: {function.__name__.replace('_', ' ')}"
         function.topic, function.core, function.alone, function.driver = topic, core, alone, driver_of(topic)
         function.needs_gluster = function.driver == "gluster" if needs_gluster is None else needs_gluster
+        function.only_in = None
         TESTS.append(function)
         return function
 
     return register
 
 
-def cases(topic, rows, core=False, alone=False):
-    """Register one test for each row: a title, a function and the function's further arguments."""
+def cases(topic, rows, core=False, alone=False, only_in=None):
+    """Register one test for each row: a title, a function and the function's further arguments. `only_in`: the one cell that runs them,
+    unless their topic is asked for."""
     for title, function, *arguments in rows:
         def run(t, function=function, arguments=tuple(arguments)):
             function(t, *arguments)
 
         run.title, run.topic, run.core, run.alone = f"{topic}: {title}", topic, core, alone
-        run.driver = driver_of(topic)
+        run.driver, run.only_in = driver_of(topic), only_in
         run.needs_gluster = run.driver == "gluster"
         TESTS.append(run)
 

@@ -34,6 +34,35 @@ def clone(parent, name, snapshots, features):
             image.create_snap(f"s{number}")
 
 
+def clone_across_pools(parents, parent, name, features, data_pool, journal_pool):
+    """Clone the snapshot "s" of `parent` in the pool `parents`."""
+    # librbd takes the journal's pool only from a setting, which can't change while a client is connected.
+    with connect(rbd_journal_pool=journal_pool) as client, client.open_ioctx(parents) as source, client.open_ioctx(pool.name) as target:
+        rbd.RBD().clone(source, parent, "s", target, name, features=features, data_pool=data_pool)
+
+
+def state(name):
+    with rbd.Image(pool, name, read_only=True) as image:
+        found = {"size": image.size(), "overlap": image.overlap(), "snapshots": [one["name"] for one in image.list_snaps()],
+                 "lockers": len(lockers(image.id())), "watchers": len(list(image.watchers_list()))}
+        is_users = all(one["namespace"] == rbd.RBD_SNAP_NAMESPACE_TYPE_USER for one in image.list_snaps())
+    return found | {"invalid maps": invalid_maps(name) if is_users else None}
+
+
+def keep_open(name):
+    kept[name] = rbd.Image(pool, name)
+
+
+def flatten(name):
+    """Through the image that has stayed open. 0, or the errno."""
+    with kept.pop(name) as image:
+        try:
+            image.flatten()
+        except rbd.OSError as error:
+            return error.errno
+    return 0
+
+
 def wrong_diffs(name, is_written):
     """Restore each version from each older one and a diff, as an incremental backup does; which of them come out wrong. While an
     image `is_written`, only its snapshots count."""
@@ -288,7 +317,11 @@ def remove_pool():
     cluster.delete_pool(pool.name)
 
 
-with rados.Rados(conffile=os.environ["CEPH_CONF"], conf={"rbd_default_clone_format": "2"}) as cluster, cluster.open_ioctx(sys.argv[1]) as pool:
+def connect(**settings):
+    return rados.Rados(conffile=os.environ["CEPH_CONF"], conf={"rbd_default_clone_format": "2", **settings})
+
+
+with connect() as cluster, cluster.open_ioctx(sys.argv[1]) as pool:
     for line in sys.stdin:
         function, *arguments = json.loads(line)
         print(json.dumps(globals()[function](*arguments)), flush=True)

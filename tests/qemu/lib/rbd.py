@@ -24,7 +24,7 @@ class Clusters:
 
     def __init__(self, name, suite):
         self._name, self._suite, self._lock, self._running = name, suite, threading.Lock(), {}
-        self._are_peers = False
+        self._are_peers, self._fragile_pools = False, set()
 
     def _get(self, kind, **how):
         with self._lock:
@@ -53,6 +53,15 @@ class Clusters:
 
     def sturdy(self):
         return self._get("sturdy", osds=3, store="bluestore", mgr=True)
+
+    def fragile(self, pools):
+        """A cluster for outages, with a manager. Each of `pools` has one of its two replicas, so `min_size` 2 stops it."""
+        ceph = self._get("fragile", mgr=True)
+        with self._lock:
+            for pool in set(pools) - self._fragile_pools:
+                ceph.pool(pool, size=2)
+                self._fragile_pools.add(pool)
+        return ceph
 
     def peers(self):
         """Two clusters with an rbd-mirror each, for the pool MIRRORED_POOL."""
