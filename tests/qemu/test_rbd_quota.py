@@ -4,11 +4,12 @@
 import json
 from concurrent.futures import ThreadPoolExecutor, wait
 
-from lib.harness import Skip, check, test, wait_for
+from lib.harness import Skip, check, check_equal, test, wait_for
 from lib.model import compare
-from lib.nbd import WRITE, Client, NbdError
+from lib.nbd import FLUSH, TRIM, WRITE, Client, NbdError
 from lib.qmp import Daemon
-from lib.rbd import FEATURES, MIB, exported, info, make, node, snapshots, some_bytes
+from lib.rbd import FEATURES, MIB, POOL, Served, exported, info, make, node, objects, snapshots, some_bytes
+from test_rbd_journal import JOURNALED
 
 
 def pool_with_data(t, name):
@@ -125,3 +126,27 @@ def growth_and_snapshot_in_a_full_pool_wait_for_space(t):
         check(daemon.quit() == 0, daemon.output())
     found = info(t, pool="quota-map", ceph=ceph)
     check(found["flags"] == [] and found["size"] == 64 << 30 and snapshots(t, pool="quota-map", ceph=ceph) == ["s"], found)
+
+
+@test(alone=True)
+def discard_frees_space_in_a_full_pool_if_the_journal_is_in_another_one(t):
+    """Also between cached writes, which wait for space."""
+    ceph, pool = t.clusters.sturdy(), "quota-journal"
+    ceph.pool(pool)
+    make(t, "a", 3 * MIB, "--object-size", "1M", "--journal-pool", POOL, pool=pool, ceph=ceph, wanted=JOURNALED)
+    with Served(t, pool=pool, ceph=ceph) as client:
+        client.write(0, some_bytes(3 * MIB))
+        client.flush()
+        make_full(ceph, pool)
+        for offset in (0, 2 * MIB):
+            client.write(offset, b"w" * 4096)
+        flush, discard = client.submit(FLUSH), client.submit(TRIM, MIB, MIB)
+        answers = {client.receive()[:2]}
+        # An overwrite succeeds if the client has not heard yet that the pool is full.
+        if (flush, 0) in answers:
+            answers.add(client.receive()[:2])
+        check((discard, 0) in answers, answers)
+        check_equal(objects(t, pool=pool, ceph=ceph), 2)
+        more_space(ceph, pool)
+        if client.in_flight:
+            check_equal(client.receive()[:2], (flush, 0))
