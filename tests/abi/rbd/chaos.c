@@ -83,6 +83,8 @@ static struct seat seats[READERS];
 static _Atomic uint32_t last_value;
 /* One operation out of that many fails; 0: none. */
 static unsigned rarity;
+/* When failures end, until the next step of the trial begins; as test_now(). */
+static _Atomic double failures_end;
 /* How many want nothing to go wrong now. */
 static atomic_uint calms;
 /* Held while there is no space, no memory or no thread. */
@@ -106,7 +108,7 @@ static struct ceph_fate choose_fate(void)
     static const int errors[] = { ETIMEDOUT, ETIMEDOUT, ETIMEDOUT, EIO, ENOMEM };
     struct ceph_fate fate = { .error = 0 };
 
-    if (!rarity || calms || !chaos_one_in(rarity)) {
+    if (!rarity || calms || !chaos_one_in(rarity) || test_now() > failures_end) {
         return fate;
     }
     fate.error = errors[chaos_below(5)];
@@ -146,9 +148,13 @@ static bool succeeded(const char *what, int64_t ret)
     return true;
 }
 
-/* A step of a trial takes less than a second; one that takes so long hangs. */
+/*
+ * A step of a trial takes less than a second. The replay of a long journal hardly ever succeeds while every tenth operation fails, so a slow
+ * step gets no more failures. If it still doesn't end, it hangs.
+ */
 static void begin_step(void)
 {
+    failures_end = test_now() + 3;
     alarm(30);
 }
 
