@@ -682,9 +682,9 @@ TEST(rbd_lock_is_acquired_after_a_long_time_without_a_watch)
 
     ceph_setting("osd_op_complaint_time", "1000");
     locked_node(&bs);
-    ceph_setting("rados_osd_op_timeout", "1000");
     ceph_image("b", OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
-    rbd_open_ok(&other, "pool=rbd,image=b", QBR_O_RDWR);
+    rbd_open_ok(&other, "filename=rbd:rbd/b:rados_osd_op_timeout=1000", QBR_O_RDWR);
+    CHECK_CONTAINS(warning_take(), "deprecated");
     ceph_close_gate(CEPH_WATCH);
     CHECK_INT(ceph_break_watches(ceph_header(IMAGE), ENOTCONN), 1);
     CHECK_INT(ceph_break_watches(ceph_header("b"), ENOTCONN), 1);
