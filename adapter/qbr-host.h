@@ -34,7 +34,7 @@ typedef struct QemuOpts QemuOpts;
 typedef struct ReplicationState ReplicationState;
 
 /* Raised whenever a declaration below changes; an adapter and an archive with different numbers do not register. */
-#define QBR_HOST_VERSION 22u
+#define QBR_HOST_VERSION 23u
 
 /* Modules and built-in drivers alike keep these services to themselves. */
 #ifndef QBR_HOST_API
@@ -263,8 +263,8 @@ typedef struct QbrQuorumNode QbrQuorumNode;
 
 /*
  * Registers a quorum node that is being opened; never NULL. Until qbr_host_quorum_unregister(), QEMU's replication core calls
- * qbr_quorum_start_replication() and its relatives, and the QOM object /quorum/NODE calls qbr_quorum_query() and
- * qbr_quorum_request_resync(). Main loop.
+ * qbr_quorum_start_replication() and its relatives, and the QOM object /quorum/NODE calls qbr_quorum_query(),
+ * qbr_quorum_request_resync() and qbr_quorum_set_resync_speed(). Main loop.
  */
 QBR_HOST_API QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs);
 QBR_HOST_API void qbr_host_quorum_unregister(QbrQuorumNode *node);
@@ -303,6 +303,8 @@ QBR_HOST_API void qbr_host_quorum_report_child(void *list, const QbrChildReport 
 QBR_HOST_API bool qbr_host_child_is_replication(BdrvChild *child);
 /* Whether the child's data is reached through anything but files and devices of this host. Main loop. */
 QBR_HOST_API bool qbr_host_child_is_remote(BdrvChild *child);
+/* Whether the child's image is on an NBD node with a reconnect-delay. Main loop. */
+QBR_HOST_API bool qbr_host_child_hides_reconnects(BdrvChild *child);
 /*
  * Ends the connection of the NBD node that has the child's image for good, so that its requests fail. False if there is no such node.
  * Main loop, outside of coroutines.

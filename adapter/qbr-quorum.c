@@ -33,6 +33,8 @@ struct QbrQuorumNode {
     /* Timers run in the main loop, so they don't race with a close or with a move to another event loop. */
     QEMUTimer *watch_timer;
     QEMUTimer *resync_timer;
+    /* The value of the property. */
+    uint64_t resync_speed;
 };
 
 /* --- The replication core ------------------------------------------------------------------------------------------------- */
@@ -212,9 +214,32 @@ static void qbr_set_resync(Object *object, Visitor *visitor, const char *name, v
     }
 }
 
-/* Creates /quorum/NODE. The caller owns a reference. */
-static Object *qbr_object_new(BlockDriverState *bs)
+static void qbr_get_resync_speed(Object *object, Visitor *visitor, const char *name, void *opaque, Error **errp)
 {
+    QbrQuorumNode *node = opaque;
+
+    visit_type_size(visitor, name, &node->resync_speed, errp);
+}
+
+static void qbr_set_resync_speed(Object *object, Visitor *visitor, const char *name, void *opaque, Error **errp)
+{
+    ERRP_GUARD();
+    QbrQuorumNode *node = opaque;
+    uint64_t speed;
+
+    if (!visit_type_size(visitor, name, &speed, errp)) {
+        return;
+    }
+    qbr_quorum_set_resync_speed(node->bs, speed, errp);
+    if (!*errp) {
+        node->resync_speed = speed;
+    }
+}
+
+/* Creates /quorum/NODE. The caller owns a reference. */
+static Object *qbr_object_new(QbrQuorumNode *node)
+{
+    BlockDriverState *bs = node->bs;
     Object *folder = object_resolve_path_component(object_get_root(), "quorum");
     Object *object = object_new("container");
 
@@ -225,6 +250,7 @@ static Object *qbr_object_new(BlockDriverState *bs)
     }
     object_property_add(object, "children", "any", qbr_get_children, NULL, NULL, bs);
     object_property_add(object, "resync", "str", NULL, qbr_set_resync, NULL, bs);
+    object_property_add(object, "resync-speed", "size", qbr_get_resync_speed, qbr_set_resync_speed, NULL, node);
     /* That fails for a node called "type", which every object has as a property. Such a node works without its object. */
     if (!object_property_try_add_child(folder, bs->node_name, object, NULL)) {
         warn_report("quorum node '%s' has no object in /quorum, as that name is taken there", bs->node_name);
@@ -265,7 +291,7 @@ QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs)
 
     node->bs = bs;
     node->references = 1;
-    node->object = qbr_object_new(bs);
+    node->object = qbr_object_new(node);
     node->replication = replication_new(bs, &qbr_colo_ops);
     node->watch_timer = qbr_timer_new(qbr_watch_timer_cb, node);
     node->resync_timer = qbr_timer_new(qbr_resync_timer_cb, node);
@@ -325,6 +351,18 @@ bool qbr_host_child_is_remote(BdrvChild *child)
         }
     }
     return QLIST_EMPTY(&bs->children) && bs->drv && !g_strv_contains(local, bs->drv->format_name);
+}
+
+bool qbr_host_child_hides_reconnects(BdrvChild *child)
+{
+    BlockDriverState *bs = qbr_protocol_node(child);
+    QObject *delay = qbr_has_driver(bs, "nbd") && bs->options ? qdict_get(bs->options, "reconnect-delay") : NULL;
+
+    /* -drive gives a string, and -blockdev a number. */
+    if (delay && qobject_type(delay) == QTYPE_QSTRING) {
+        return g_ascii_strtoull(qdict_get_str(bs->options, "reconnect-delay"), NULL, 0) > 0;
+    }
+    return delay && qdict_get_try_int(bs->options, "reconnect-delay", 0) > 0;
 }
 
 bool qbr_host_child_yank(BdrvChild *child)

@@ -593,7 +593,8 @@ void qbr_quorum_query(BlockDriverState *bs,
                       Error **errp);
 
 /*
- Has the resync overwrite all of the child, or the child's node, called @name. Main loop. On failure @errp is set.
+ Carries out @name, a value of the property `resync`: `CHILD` has the resync overwrite that child; `new:NODE`, `source:CHILD` and
+ `lost:CHILD` are in the manual. Main loop. On failure @errp is set.
 
  # Safety
  `bs` is NULL or a quorum node, `name` is NULL or a string, and `errp` is NULL or points to an error that is not set.
@@ -601,6 +602,16 @@ void qbr_quorum_query(BlockDriverState *bs,
 void qbr_quorum_request_resync(BlockDriverState *bs,
                                const char *name,
                                Error **errp);
+
+/*
+ Sets the speed of the resync to @speed bytes per second. With 0 the resync yields to the guest. Main loop. On failure @errp is set.
+
+ # Safety
+ `bs` is NULL or a quorum node, and `errp` is NULL or points to an error that is not set.
+ */
+void qbr_quorum_set_resync_speed(BlockDriverState *bs,
+                                 uint64_t speed,
+                                 Error **errp);
 
 /*
  `.bdrv_parse_filename`. Parses @filename into @options. On failure @options are unchanged and @errp is set. Main loop.

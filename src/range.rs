@@ -9,7 +9,7 @@ use crate::errno::Errno;
 ///
 /// # Invariants
 /// `offset + bytes <= i64::MAX`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ByteRange {
     offset: i64,
     bytes: i64,

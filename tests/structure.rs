@@ -93,6 +93,88 @@ mod tests {
         assert_eq!(paths, ["dispatch.rs", "mod.rs", "worker/mod.rs"].map(|name| format!("{IMAGE}{name}")));
     }
 
+    const QUORUM: &str = "src/driver/quorum/";
+    /// The layers of a quorum, the lowest first.
+    const QUORUM_LAYERS: [&str; 14] = [
+        "vote", "ledger", "options", "settings", "error", "mirror", "fanout", "requests", "report", "colo",
+        "records", "resync", "commands", "node",
+    ];
+
+    #[test]
+    fn layers_of_a_quorum_import_only_lower_layers() {
+        let modules = Modules::new();
+        let height = |module: &[String]| match module {
+            [driver, quorum, name, ..] if [driver, quorum] == ["driver", "quorum"] => {
+                let layer = QUORUM_LAYERS.iter().position(|layer| layer == name);
+                Some(layer.unwrap_or_else(|| panic!("{QUORUM}{name} is no layer")))
+            }
+            _ => None,
+        };
+        let mut imports = 0;
+        for module in modules.0.keys().filter(|module| height(module).is_some()) {
+            for other in modules.imports(module).iter().filter(|other| height(other).is_some()) {
+                assert!(height(other) <= height(module), "{} imports {}", module.join("/"), other.join("/"));
+                imports += 1;
+            }
+        }
+        assert!(imports > 50, "the imports are not understood");
+    }
+
+    #[test]
+    fn ledger_of_a_quorum_has_no_io_no_lock_and_no_type_of_qemu() {
+        for (path, text) in files(&format!("{QUORUM}ledger")) {
+            for word in ["host::", "abi::", "iov::", "sync::", "time::", "Cell", "async "] {
+                assert!(!code(&text).contains(word), "{path} contains {word}");
+            }
+        }
+    }
+
+    #[test]
+    fn quorum_has_one_file_of_methods_and_at_most_ten_private_fields() {
+        let with_methods = files("src").into_iter().filter(|(_, text)| code(text).contains("impl Quorum {"));
+        assert_eq!(with_methods.map(|(path, _)| path).collect::<Vec<_>>(), [format!("{QUORUM}node.rs")]);
+        let node = code(&read(format!("{QUORUM}node.rs")));
+        let (_, rest) = node.split_once("pub struct Quorum {").unwrap();
+        let fields: Vec<&str> =
+            rest.split_once('}').unwrap().0.lines().filter(|line| line.contains(':')).collect();
+        assert!(fields.len() <= 10 && !fields.iter().any(|field| field.contains("pub")), "{fields:?}");
+    }
+
+    /// A call of a method needs no `use`. So where a type has methods in several files, only the file of the type may be called by the
+    /// others, and it calls none of them.
+    #[test]
+    fn files_that_share_a_type_of_a_quorum_call_one_another_one_way() {
+        let sources: Vec<(String, String)> =
+            files(QUORUM).into_iter().map(|(path, text)| (path, code(&text))).collect();
+        let after = |text: &str, start: &str| -> BTreeSet<String> {
+            let name = |rest: &str| rest.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
+            text.split(start).skip(1).map(name).collect()
+        };
+        let mut shared = 0;
+        for (path, text) in &sources {
+            let is_foreign = |name: &String| {
+                !after(text, "struct ").contains(name) && !after(text, "enum ").contains(name)
+            };
+            for name in after(text, "\nimpl ")
+                .into_iter()
+                .filter(|name| is_foreign(name) && text.contains(&format!("impl {name} {{")))
+            {
+                shared += 1;
+                for (other, calls) in sources
+                    .iter()
+                    .filter(|(other, text)| other != path && text.contains(&format!("impl {name} {{")))
+                {
+                    let (called, own) = (after(calls, "self."), after(calls, "fn "));
+                    let method = after(text, "fn ")
+                        .into_iter()
+                        .find(|method| called.contains(method) && !own.contains(method));
+                    assert_eq!(method, None, "{other} calls {path}");
+                }
+            }
+        }
+        assert!(shared > 0, "the methods are not understood");
+    }
+
     #[test]
     fn only_the_sender_changes_data_objects() {
         // Without its name nobody can change an object. Reads get the name in `data/`.

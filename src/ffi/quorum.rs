@@ -86,6 +86,7 @@ unsafe fn open_children(bs: Bs, dict: NonNull<QDict>, count: usize) -> Result<()
             }
         }
     }
+    quorum.opened();
     bs.set_flags(quorum.children().get().flags());
     Ok(())
 }
@@ -98,11 +99,7 @@ unsafe fn open_children(bs: Bs, dict: NonNull<QDict>, count: usize) -> Result<()
 pub unsafe extern "C" fn qbr_quorum_close(bs: *mut BlockDriverState) {
     let body = |bs: Bs| {
         // SAFETY: the block layer passes a valid node. A panic in there doesn't keep the children attached.
-        unsafe {
-            guard::query(c"qbr_quorum_close", bs.as_raw(), drop, |bs, quorum: &Quorum| {
-                quorum.store_records(bs)
-            })
-        }
+        unsafe { guard::query(c"qbr_quorum_close", bs.as_raw(), drop, |_, quorum: &Quorum| quorum.close()) }
         // SAFETY: open stored a node of this type. The state stays stored, as the block layer calls back while it detaches
         // children.
         if let Some(quorum) = unsafe { guard::closing::<Quorum>(bs.state()) } {
@@ -162,9 +159,7 @@ pub unsafe extern "C" fn qbr_quorum_co_truncate(
 ) -> c_int {
     let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, QuorumError> {
         let bytes = ByteRange::new(0, offset)?.bytes();
-        // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { arg::bs(bs) }?;
-        quorum.truncate(rq, bs, NewLength { bytes, exact, preallocation: prealloc, flags }).await.map(|()| 0)
+        quorum.truncate(rq, NewLength { bytes, exact, preallocation: prealloc, flags }).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node, and its errp.
     unsafe { guard::request_errp(c"qbr_quorum_co_truncate", bs, errp, body) }
@@ -177,7 +172,7 @@ pub unsafe extern "C" fn qbr_quorum_co_truncate(
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_quorum_getlength(bs: *mut BlockDriverState) -> i64 {
-    let body = |bs: Bs, quorum: &Quorum| quorum.length(bs).map_err(|error| error.errno());
+    let body = |_: Bs, quorum: &Quorum| quorum.length().map_err(|error| error.errno());
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::query_bytes(c"qbr_quorum_getlength", bs, body) }
 }
@@ -196,11 +191,9 @@ pub unsafe extern "C" fn qbr_quorum_co_preadv(
 ) -> c_int {
     let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, QuorumError> {
         let range = ByteRange::new(offset, bytes)?;
-        // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { arg::bs(bs) }?;
         // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all operations.
         let iov = unsafe { GuestIov::from_raw(arg::not_null(qiov)?) };
-        quorum.read(rq, bs, &iov, range).await.map(|()| 0)
+        quorum.read(rq, &iov, range).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::request(c"qbr_quorum_co_preadv", bs, body) }
@@ -220,11 +213,9 @@ pub unsafe extern "C" fn qbr_quorum_co_pwritev(
 ) -> c_int {
     let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, QuorumError> {
         let range = ByteRange::new(offset, bytes)?;
-        // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { arg::bs(bs) }?;
         // SAFETY: the vector and its memory are valid until the request ends, and `block_on` waits for all operations.
         let iov = unsafe { GuestIov::from_raw(arg::not_null(qiov)?) };
-        quorum.write(rq, bs, &iov, range, flags).await.map(|()| 0)
+        quorum.write(rq, &iov, range, flags).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::request(c"qbr_quorum_co_pwritev", bs, body) }
@@ -242,9 +233,7 @@ pub unsafe extern "C" fn qbr_quorum_co_pwrite_zeroes(
     flags: c_uint,
 ) -> c_int {
     let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, QuorumError> {
-        // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { arg::bs(bs) }?;
-        quorum.write_zeroes(rq, bs, ByteRange::new(offset, bytes)?, flags).await.map(|()| 0)
+        quorum.write_zeroes(rq, ByteRange::new(offset, bytes)?, flags).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::request(c"qbr_quorum_co_pwrite_zeroes", bs, body) }
@@ -257,9 +246,7 @@ pub unsafe extern "C" fn qbr_quorum_co_pwrite_zeroes(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_quorum_co_pdiscard(bs: *mut BlockDriverState, offset: i64, bytes: i64) -> c_int {
     let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, QuorumError> {
-        // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { arg::bs(bs) }?;
-        quorum.discard(rq, bs, ByteRange::new(offset, bytes)?).await.map(|()| 0)
+        quorum.discard(rq, ByteRange::new(offset, bytes)?).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::request(c"qbr_quorum_co_pdiscard", bs, body) }
@@ -271,11 +258,8 @@ pub unsafe extern "C" fn qbr_quorum_co_pdiscard(bs: *mut BlockDriverState, offse
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_quorum_co_flush(bs: *mut BlockDriverState) -> c_int {
-    let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, QuorumError> {
-        // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { arg::bs(bs) }?;
-        quorum.flush(rq, bs).await.map(|()| 0)
-    };
+    let body =
+        async |rq: &_, quorum: &Quorum| -> Result<c_int, QuorumError> { quorum.flush(rq).await.map(|()| 0) };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::request(c"qbr_quorum_co_flush", bs, body) }
 }
@@ -296,9 +280,7 @@ pub unsafe extern "C" fn qbr_quorum_co_block_status(
     _file: *mut *mut BlockDriverState,
 ) -> c_int {
     let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, QuorumError> {
-        // SAFETY: the block layer passes a valid node.
-        let bs = unsafe { arg::bs(bs) }?;
-        let status = quorum.block_status(rq, bs, mode, ByteRange::new(offset, bytes)?).await?;
+        let status = quorum.block_status(rq, mode, ByteRange::new(offset, bytes)?).await?;
         // SAFETY: the block layer passes a valid out-parameter.
         unsafe { out::set(pnum, status.bytes) }
         Ok(if status.zero { QBR_BLOCK_ZERO } else { QBR_BLOCK_DATA })
@@ -314,8 +296,8 @@ pub unsafe extern "C" fn qbr_quorum_co_block_status(
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_quorum_inactivate(bs: *mut BlockDriverState) -> c_int {
-    let body = |bs: Bs, quorum: &Quorum| {
-        quorum.inactivate(bs);
+    let body = |_: Bs, quorum: &Quorum| {
+        quorum.inactivate();
         0
     };
     // SAFETY: the block layer passes a valid node.
@@ -339,12 +321,12 @@ pub unsafe extern "C" fn qbr_quorum_add_child(
         // SAFETY: open stored a node of this type.
         let quorum = unsafe { guard::state::<Quorum>(bs) }?;
         // SAFETY: the block layer passes a valid node.
-        let name = quorum.name_for_another_child(parent, unsafe { Bs::from_raw(node) })?;
+        let name = quorum.name_for_another_child(unsafe { Bs::from_raw(node) })?;
         // SAFETY: this is the `.bdrv_add_child` callback, and the node is valid.
         let child = unsafe { parent.attach_child(node, &name) }.map_err(QuorumError::Child)?;
         // SAFETY: the block layer holds requests back, and no reference to the children is kept here.
         unsafe { quorum.children().update(|children| children.add(child)) };
-        quorum.child_added(parent, child);
+        quorum.child_added(child);
         parent.set_flags(quorum.children().get().flags());
         Ok(0)
     };
@@ -373,7 +355,7 @@ pub unsafe extern "C" fn qbr_quorum_del_child(
         let name = child.name();
         // SAFETY: the block layer holds requests back, and no reference to the children is kept here.
         let removed = unsafe { quorum.children().update(|children| children.remove(child, &name)) };
-        quorum.child_removed(parent, &removed.ok_or(QuorumError::NoSuchChild)?);
+        quorum.child_removed(&removed.ok_or(QuorumError::NoSuchChild)?);
         // SAFETY: this is the `.bdrv_del_child` callback, and the child has been removed from the list.
         unsafe { parent.detach_child(child) };
         parent.set_flags(quorum.children().get().flags());
@@ -401,7 +383,7 @@ pub unsafe extern "C" fn qbr_quorum_child_perm(
     let parents = Permissions { wanted: perm, shared };
     // SAFETY: the block layer passes a child of the node, or NULL for one that it is about to attach.
     let child = NonNull::new(child).map(|child| unsafe { Child::from_raw(child) });
-    let body = |bs: Bs, quorum: &Quorum| quorum.permissions(bs, child, parents);
+    let body = |_: Bs, quorum: &Quorum| quorum.permissions(child, parents);
     // The fallback, for a node that has panicked: it repairs nothing, so it needs no write permission beyond that of its parents.
     // SAFETY: the block layer passes a valid node.
     let own = unsafe { guard::query(c"qbr_quorum_child_perm", bs, |_| permissions(false, parents), body) };
@@ -439,13 +421,12 @@ unsafe fn operation(
     export: &'static CStr,
     bs: *mut BlockDriverState,
     errp: *mut *mut Error,
-    body: impl FnOnce(Bs, &Quorum) -> Result<(), QuorumError>,
+    body: impl FnOnce(&Quorum) -> Result<(), QuorumError>,
 ) {
     let body = || {
         // SAFETY: the caller's promise.
         let quorum = unsafe { guard::state::<Quorum>(bs) }?;
-        // SAFETY: the caller's promise.
-        body(unsafe { arg::bs(bs) }?, quorum).map(|()| 0)
+        body(quorum).map(|()| 0)
     };
     // SAFETY: the caller's promise.
     unsafe { guard::call_errp::<Quorum, QuorumError>(export, bs, errp, body) };
@@ -462,9 +443,9 @@ pub unsafe extern "C" fn qbr_quorum_start_replication(
     mode: c_uint,
     errp: *mut *mut Error,
 ) {
-    let body = |bs: Bs, quorum: &Quorum| {
+    let body = |quorum: &Quorum| {
         if mode == QBR_REPLICATION_PRIMARY {
-            quorum.start_replication(bs)
+            quorum.start_replication()
         } else {
             Ok(())
         }
@@ -479,7 +460,7 @@ pub unsafe extern "C" fn qbr_quorum_start_replication(
 /// Pointers as the replication core passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_quorum_check_replication(bs: *mut BlockDriverState, errp: *mut *mut Error) {
-    let body = |bs: Bs, quorum: &Quorum| quorum.check_replication(bs);
+    let body = |quorum: &Quorum| quorum.check_replication();
     // SAFETY: the caller's promise.
     unsafe { operation(c"qbr_quorum_check_replication", bs, errp, body) }
 }
@@ -505,7 +486,7 @@ pub unsafe extern "C" fn qbr_quorum_watch(bs: *mut BlockDriverState) {
         // A poisoned node needs its timer too: its close waits for the abandoned operations.
         // SAFETY: open stored a node of this type, and a close can't run meanwhile.
         if let Some(quorum) = unsafe { guard::closing::<Quorum>(bs.state()) } {
-            quorum.watch(bs);
+            quorum.watch();
         }
     };
     // SAFETY: the caller's promise.
@@ -519,7 +500,7 @@ pub unsafe extern "C" fn qbr_quorum_watch(bs: *mut BlockDriverState) {
 /// `bs` is NULL or a quorum node.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_quorum_co_prepare_resync(bs: *mut BlockDriverState) -> bool {
-    let body = |bs: Bs, quorum: &Quorum| quorum.prepare_resync(bs);
+    let body = |_: Bs, quorum: &Quorum| quorum.prepare_resync();
     // SAFETY: the caller's promise.
     unsafe { guard::query(c"qbr_quorum_co_prepare_resync", bs, |_| false, body) }
 }
@@ -531,8 +512,7 @@ pub unsafe extern "C" fn qbr_quorum_co_prepare_resync(bs: *mut BlockDriverState)
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_quorum_co_resync(bs: *mut BlockDriverState) {
     let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, Errno> {
-        // SAFETY: the caller's promise.
-        quorum.resync(rq, unsafe { arg::bs(bs) }?).await;
+        quorum.resync(rq).await;
         Ok(0)
     };
     // SAFETY: the caller's promise.
@@ -549,9 +529,9 @@ pub unsafe extern "C" fn qbr_quorum_query(
     list: *mut c_void,
     errp: *mut *mut Error,
 ) {
-    let body = |bs: Bs, quorum: &Quorum| {
+    let body = |quorum: &Quorum| {
         let list = arg::not_null(list)?;
-        for report in quorum.report(bs) {
+        for report in quorum.report() {
             // SAFETY: this is the query that has received the list.
             unsafe { report.append_to(list) }
         }
@@ -561,7 +541,8 @@ pub unsafe extern "C" fn qbr_quorum_query(
     unsafe { operation(c"qbr_quorum_query", bs, errp, body) }
 }
 
-/// Has the resync overwrite all of the child, or the child's node, called @name. Main loop. On failure @errp is set.
+/// Carries out @name, a value of the property `resync`: `CHILD` has the resync overwrite that child; `new:NODE`, `source:CHILD` and
+/// `lost:CHILD` are in the manual. Main loop. On failure @errp is set.
 ///
 /// # Safety
 /// `bs` is NULL or a quorum node, `name` is NULL or a string, and `errp` is NULL or points to an error that is not set.
@@ -573,7 +554,22 @@ pub unsafe extern "C" fn qbr_quorum_request_resync(
 ) {
     // SAFETY: the caller's promise.
     let name = unsafe { arg::text(name) };
-    let body = |bs: Bs, quorum: &Quorum| quorum.request_resync(bs, &name?.to_string_lossy());
+    let body = |quorum: &Quorum| quorum.request_resync(&name?.to_string_lossy());
     // SAFETY: the caller's promise.
     unsafe { operation(c"qbr_quorum_request_resync", bs, errp, body) }
+}
+
+/// Sets the speed of the resync to @speed bytes per second. With 0 the resync yields to the guest. Main loop. On failure @errp is set.
+///
+/// # Safety
+/// `bs` is NULL or a quorum node, and `errp` is NULL or points to an error that is not set.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_quorum_set_resync_speed(
+    bs: *mut BlockDriverState,
+    speed: u64,
+    errp: *mut *mut Error,
+) {
+    let body = |quorum: &Quorum| quorum.set_resync_speed(speed);
+    // SAFETY: the caller's promise.
+    unsafe { operation(c"qbr_quorum_set_resync_speed", bs, errp, body) }
 }

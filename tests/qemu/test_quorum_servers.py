@@ -37,6 +37,7 @@ def child_is_read_where_it_has_missed_nothing_after_a_long_outage(t):
         with Client(t.work, daemon.export("q"), "q") as client:
             a.kill()
             client.write(1024, b"n" * 512)
+            client.flush()
             a.start()
             b.kill()
             read_when_connected(client, 0, 512)

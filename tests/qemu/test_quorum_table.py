@@ -186,6 +186,21 @@ def expected(case, c):
     return c
 
 
+def without_the_resync(case, wanted, found):
+    """`found` without what the resync may have done by now: it rewrites what a child can't read, and evens out a write that has failed."""
+    if IS_SELF:
+        return found
+    is_read = case.operation == "read"
+    targets = in_state(case, "eio", "enospc") if is_read else range(case.count) if wanted.error else ()
+
+    def is_copy(data):
+        return all(any(data[at:at + 512] == source[at:at + 512] for source in wanted.children) for at in range(0, SLOT, 512))
+
+    children = tuple(own if i in targets and is_copy(data) else data for i, (own, data) in enumerate(zip(wanted.children, found.children)))
+    # With a threshold of one a write fails only if no child can be written there.
+    return found._replace(children=children, space=found.space if case.threshold == 1 else wanted.space)
+
+
 # --- running and comparing ---------------------------------------------------------------------------------------------
 
 
@@ -228,7 +243,7 @@ class Table:
             self.total += 1
             wanted = expected(case, c)
             self.diverged += wanted != c
-            if found != wanted:
+            if without_the_resync(case, wanted, found) != wanted:
                 self.wrong.append((case, wanted, found))
                 if len(self.wrong) >= 8:
                     self.done()

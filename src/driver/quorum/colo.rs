@@ -6,34 +6,40 @@
 //! QEMU's replication core calls every quorum node at a start, a checkpoint and a stop. So checkpoints are safe without a
 //! replication node between the quorum and its NBD child. The caller holds the big QEMU lock.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::error::Error;
-use super::member::Member;
-use super::state::Quorum;
-use crate::host::qemu::Bs;
+use super::ledger::Event;
+use super::mirror::{Member, Mirror};
 
-impl Quorum {
+/// The state of COLO on a node.
+#[derive(Debug, Default)]
+pub(super) struct Colo {
+    /// Whether COLO runs, with this node on the primary.
+    is_replicating: AtomicBool,
+    /// Whether a secondary was removed since the start.
+    has_lost_secondary: AtomicBool,
+}
+
+impl Colo {
     /// Starts the replication of a primary. A node whose threshold is above 1 is only a mirrored disk, and ignores the start.
-    ///
-    /// # Errors
-    /// If a secondary lacks writes.
-    pub fn start_replication(&self, bs: Bs) -> Result<(), Error> {
-        if self.options.threshold > 1 {
+    pub(super) fn start(&self, mirror: &Mirror) -> Result<(), Error> {
+        if mirror.options().threshold > 1 {
             return Ok(());
         }
-        for member in self.members().iter().skip(1).filter(|member| !member.is_secondary()) {
+        let whole = mirror.bs().whole();
+        for member in mirror.members().iter().skip(1).filter(|member| !member.is_secondary()) {
             // A replication node refuses all writes until its first start, at which the disks must be equal.
             if member.child.is_replication() {
-                self.missed.note(self.list(), bs.whole(), std::iter::once((member.child, true)));
+                mirror.apply(Event::Trusted { child: member.id, range: whole });
             }
-            if self.missed.lacks(member.child, bs.whole()) {
+            if mirror.ledger().lacks(member.id, whole) {
                 return Err(Error::StartWithMissedWrites(member.label()));
             }
-            member.set_error(None);
             member.become_secondary();
+            mirror.apply(Event::Recovered { child: member.id, began: mirror.now() });
         }
-        if let Some(member) = self.failed_secondary(bs) {
+        if let Some(member) = failed_secondary(mirror) {
             return Err(Error::StartWithMissedWrites(member.label()));
         }
         self.has_lost_secondary.store(false, Ordering::Relaxed);
@@ -42,11 +48,8 @@ impl Quorum {
     }
 
     /// Checks that a checkpoint may be made.
-    ///
-    /// # Errors
-    /// If a secondary has missed a write or a flush since the start, or was removed.
     // DIVERGES: a quorum refuses checkpoints while a secondary lacks a write; the C driver knows nothing of checkpoints.
-    pub fn check_replication(&self, bs: Bs) -> Result<(), Error> {
+    pub(super) fn check(&self, mirror: &Mirror) -> Result<(), Error> {
         if !self.is_replicating.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -55,20 +58,31 @@ impl Quorum {
                 "its child was removed from the quorum".to_owned(),
             ));
         }
-        let Some(member) = self.failed_secondary(bs) else { return Ok(()) };
-        let reason = member.error().map(|errno| format!(": {errno}")).unwrap_or_default();
+        let Some(member) = failed_secondary(mirror) else { return Ok(()) };
+        let reason = mirror.ledger().error(member.id).map(|errno| format!(": {errno}")).unwrap_or_default();
         Err(Error::CheckpointWithMissedWrites(format!("{}{reason}", member.label())))
     }
 
     /// Stops the replication. The secondaries keep their role until they are removed, as they may fail over from now on.
-    pub fn stop_replication(&self) {
+    pub(super) fn stop(&self) {
         self.is_replicating.store(false, Ordering::Relaxed);
     }
 
-    /// A secondary that has failed, or lacks data.
-    fn failed_secondary(&self, bs: Bs) -> Option<&Member> {
-        let has_failed =
-            |member: &Member| member.error().is_some() || self.missed.lacks(member.child, bs.whole());
-        self.members().iter().find(|member| member.is_secondary() && has_failed(member))
+    /// A child that is added while COLO runs is a secondary.
+    pub(super) fn note_addition(&self, member: &Member) {
+        if self.is_replicating.load(Ordering::Relaxed) {
+            member.become_secondary();
+        }
     }
+
+    pub(super) fn note_removal(&self, member: &Member) {
+        self.has_lost_secondary.fetch_or(member.is_secondary(), Ordering::Relaxed);
+    }
+}
+
+/// A secondary that has failed, or lacks data.
+fn failed_secondary(mirror: &Mirror) -> Option<&Member> {
+    let (whole, ledger) = (mirror.bs().whole(), mirror.ledger());
+    let has_failed = |member: &Member| !ledger.works(member.id) || ledger.lacks(member.id, whole);
+    mirror.members().iter().find(|member| member.is_secondary() && has_failed(member))
 }

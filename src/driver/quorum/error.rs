@@ -43,6 +43,24 @@ pub enum Error {
     /// With fewer children no vote could reach the threshold.
     #[error("The number of children cannot be lower than the vote threshold {0}")]
     TooFewChildren(usize),
+    /// The child to remove has data that the remaining children lack.
+    #[error(
+        "Cannot remove {child}: no other child that works has {bytes} bytes of its data; wait for the resync, or, if that data is lost for \
+         good, give it up with 'qom-set /quorum/{quorum} resync lost:{node}'"
+    )]
+    LastSource {
+        /// The child's name and node.
+        child: String,
+        /// The name of the child's node.
+        node: String,
+        /// The name of the quorum's node.
+        quorum: String,
+        /// How much data only that child has.
+        bytes: i64,
+    },
+    /// A speed of the resync that is too low to be kept.
+    #[error("The speed of a resync must be at least {0} bytes per second, or 0 for the default")]
+    SpeedTooLow(u64),
     /// Not a child of this node.
     #[error("the node to remove is not a child of this quorum")]
     NoSuchChild,
@@ -99,6 +117,8 @@ impl ToErrno for Error {
             | Self::OtherNodeAnnounced { .. }
             | Self::TooManyChildren
             | Self::TooFewChildren(_)
+            | Self::LastSource { .. }
+            | Self::SpeedTooLow(_)
             | Self::Resync { .. }
             | Self::NoSuchChild => Errno::EINVAL,
             Self::StartWithMissedWrites(_) | Self::CheckpointWithMissedWrites(_) => Errno::EIO,

@@ -1,42 +1,44 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The quorum driver: several children hold the same data. Writes go to all children, and a vote decides the result of a read.
+//! The quorum driver: several children hold the same data. Writes go to all children, and a vote decides the result of a read. A child
+//! that has missed writes gets them from a *resync* in the background.
+//!
+//! Each layer is a type with private state, and calls only the layers below it. `tests/structure.rs` enforces that.
+//!
+//! | layer | what it owns |
+//! | --- | --- |
+//! | `node` | [`Quorum`]: the other layers, and one method for each callback |
+//! | `commands` | the operator's commands: add, remove and resync a child |
+//! | `resync` | the rounds of the resync, their pace, and their permission to write |
+//! | `records`, `colo`, `report` | the records in dirty bitmaps; COLO's checkpoints; messages and the status |
+//! | `requests` | reads, writes, flushes, block status and resize |
+//! | `fanout` | runs a job on the children; buffers, timeouts, and the exclusion of copies and writes |
+//! | `mirror` | the children, and the ledger under its mutex |
+//! | `ledger` | decides which child has the newest data; no I/O |
 //!
 //! The counterpart of `block/quorum.c`; what differs on purpose is marked `DIVERGES:` and listed in `docs/divergences.md`.
 
 pub mod options;
 pub mod vote;
 
-mod absent;
-mod children;
 mod colo;
+mod commands;
 mod error;
-mod health;
-mod io;
-mod member;
-mod missed;
-mod open;
-mod pace;
-mod ranges;
-mod read;
-mod record;
-mod repair;
-mod resize;
+mod fanout;
+mod ledger;
+mod mirror;
+mod node;
+mod records;
+mod report;
+mod requests;
 mod resync;
-mod run;
 mod settings;
-mod slow_zeroes;
-mod state;
-mod status;
-mod stored;
-mod watch;
-mod written;
 
-pub use children::{Children, Removed};
 pub use error::Error;
-pub use open::permissions;
+pub use mirror::{Children, Removed};
+pub use node::Quorum;
 pub use options::{Options, ReadPattern};
+pub use requests::BlockStatus;
+pub use resync::permissions;
 pub use settings::Settings;
-pub use state::Quorum;
-pub use status::BlockStatus;

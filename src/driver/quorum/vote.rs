@@ -46,6 +46,13 @@ impl<T: PartialEq> Votes<T> {
         self.versions.iter().max_by_key(|version| version.children.len())
     }
 
+    /// Whether another version has as many votes as the winner.
+    #[must_use]
+    pub fn is_tie(&self) -> bool {
+        let most = self.winner().map(|winner| winner.children.len());
+        self.versions.iter().filter(|version| Some(version.children.len()) == most).count() > 1
+    }
+
     /// The children that have another version than `winner`, in the order of their versions.
     pub fn bad_children<'a>(&'a self, winner: &'a Version<T>) -> impl Iterator<Item = usize> + 'a {
         self.versions

@@ -152,6 +152,13 @@ impl Child {
         unsafe { raw::qbr_host_child_is_remote(self.as_raw()) }
     }
 
+    /// Whether an NBD node below the child repeats requests after it has reconnected, in place of failing them. Main loop.
+    #[must_use]
+    pub fn hides_reconnects(self) -> bool {
+        // SAFETY: valid by the constructor's contract.
+        unsafe { raw::qbr_host_child_hides_reconnects(self.as_raw()) }
+    }
+
     /// Ends the child's NBD connection for good, so that its operations in flight fail. Returns false if the child has no such
     /// connection. Main loop, outside of coroutines.
     #[must_use]

@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use super::child::Child;
 use super::event::QuorumEvent;
+use super::failures::{FailedOp, Failure, Failures};
 use super::watchlist::{Latch, Watchlist};
 use crate::errno::Errno;
 use crate::host::memory::Memory;
@@ -97,6 +98,8 @@ struct Group {
     latch: Arc<Latch>,
     /// The event to send if a child fails. Written only while no operation is in flight.
     event: UnsafeCell<Option<QuorumEvent>>,
+    /// Gets the operations that fail. Written only while no operation is in flight.
+    failures: Option<Arc<Failures>>,
     /// The head of the queue of operations to be started.
     queued: AtomicPtr<Slot>,
     /// The slot whose operation was started last, while `start` is running. If a completion finds its own slot here, its
@@ -128,6 +131,14 @@ unsafe impl Send for ChildOperations {}
 unsafe impl Sync for ChildOperations {}
 
 impl ChildOperations {
+    /// Makes all later operations report their failures to `failures`. Only the first call counts, as a pool belongs to one node.
+    #[inline]
+    pub fn report_to(&mut self, failures: &Arc<Failures>) {
+        if let Some(inner) = self.0.as_deref_mut().filter(|inner| inner.group.failures.is_none()) {
+            inner.group.failures = Some(Arc::clone(failures));
+        }
+    }
+
     /// Starts a job on the children. `target` is called once with each child's index. With `runs_last_here` the last operation
     /// runs in the caller's coroutine, and has completed when this returns.
     ///
@@ -228,6 +239,7 @@ impl Pooled for ChildOperations {
         let group = Group {
             latch: Latch::new(),
             event: UnsafeCell::new(None),
+            failures: None,
             queued: AtomicPtr::default(),
             starting: AtomicPtr::default(),
         };
@@ -277,7 +289,7 @@ impl Inner {
             // SAFETY: no operation is in flight, so this function has exclusive access to the descriptor.
             unsafe { slot.io.get().write(io) }
             if let Some(errno) = refusal {
-                self.group.end(slot, errno.to_ret().into());
+                self.group.fail(slot, errno, false);
                 continue;
             }
             slot.group.store(ptr::from_ref(&self.group).cast_mut(), Ordering::Relaxed);
@@ -327,16 +339,36 @@ impl Group {
     }
 
     /// Stores the result of a slot's operation, and reports a failure.
+    #[inline]
     fn end(&self, slot: &Slot, result: i64) {
-        slot.result.store(result, Ordering::Release);
-        let Err(errno) = Errno::check(result) else { return };
+        match Errno::check(result) {
+            Ok(_) => slot.result.store(result, Ordering::Release),
+            Err(errno) => self.fail(slot, errno, true),
+        }
+    }
+
+    /// Stores and reports the error of a slot's operation. One that `has_run` has reached the child.
+    #[cold]
+    fn fail(&self, slot: &Slot, errno: Errno, has_run: bool) {
         // SAFETY: written before the first operation began.
         let event = unsafe { *self.event.get() };
         // SAFETY: written before the operation began; C has only read it.
-        let child = unsafe { (*slot.io.get()).child };
-        if let (Some(event), Some(child)) = (event, NonNull::new(child)) {
-            // SAFETY: a child stays attached while it has an operation in flight.
-            event.bad(unsafe { Child::from_raw(child) }, Some(errno));
+        let io = unsafe { &*slot.io.get() };
+        // SAFETY: a child stays attached while it has an operation in flight.
+        let child = NonNull::new(io.child).map(|child| unsafe { Child::from_raw(child) });
+        if let (Some(failures), Some(child)) = (self.failures.as_ref().filter(|_| has_run), child) {
+            let op = match io.op {
+                QBR_CHILD_READ => FailedOp::Read,
+                QBR_CHILD_FLUSH => FailedOp::Flush,
+                QBR_CHILD_BLOCK_STATUS => FailedOp::BlockStatus,
+                _ => FailedOp::Change,
+            };
+            let range = ByteRange::new(io.offset, io.bytes).unwrap_or(ByteRange::EMPTY);
+            failures.push(Failure { child, op, range, errno });
+        }
+        slot.result.store(errno.to_ret().into(), Ordering::Release);
+        if let (Some(event), Some(child)) = (event, child) {
+            event.bad(child, Some(errno));
         }
     }
 }

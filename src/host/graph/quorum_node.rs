@@ -15,9 +15,9 @@ use crate::sys::host as raw;
 
 /// A quorum node's registration with QEMU's replication core and object model, and its timers. Created and dropped in the main loop.
 #[derive(Debug)]
-pub struct QuorumNode(*mut raw::QbrQuorumNode);
+pub struct QuorumNode(*mut raw::QbrQuorumNode, Bs);
 
-// SAFETY: the pointer is only passed to services, on the threads that they allow.
+// SAFETY: the pointers are only passed to services, on the threads that they allow.
 unsafe impl Send for QuorumNode {}
 // SAFETY: as above.
 unsafe impl Sync for QuorumNode {}
@@ -27,7 +27,14 @@ impl QuorumNode {
     #[must_use]
     pub fn register(bs: Bs) -> Self {
         // SAFETY: valid by the constructor's contract of `Bs`.
-        Self(unsafe { raw::qbr_host_quorum_register(bs.as_raw()) })
+        Self(unsafe { raw::qbr_host_quorum_register(bs.as_raw()) }, bs)
+    }
+
+    /// The node.
+    #[inline]
+    #[must_use]
+    pub fn bs(&self) -> Bs {
+        self.1
     }
 
     /// Has the main loop call `qbr_quorum_watch` once, after `delay` at the latest. Any thread.

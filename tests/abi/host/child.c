@@ -269,9 +269,15 @@ void disk_crash(struct disk *disk, bool loses_cache)
         disk_fail(disk, op, EIO);
     }
     disk->crashes++;
+    disk->has_lost_connection = disk->is_remote;
     if (loses_cache) {
         memcpy(disk->content, disk->durable, disk->length);
     }
+}
+
+void disk_add_cache(struct disk *disk)
+{
+    disk->durable = memcpy(malloc(disk->length), disk->content, disk->length);
 }
 
 void disk_restart(struct disk *disk)
@@ -586,6 +592,9 @@ static int64_t change_or_tell(const QbrChildIo *io)
             return -EIO;
         }
         do_write(io);
+        if (io->offset <= disk->bad_offset && disk->bad_offset + disk->bad_bytes <= io->offset + io->bytes) {
+            disk->bad_offset = disk->bad_bytes = 0;
+        }
         return 0;
     case QBR_CHILD_WRITE_ZEROES:
         return make_room(io) ? do_zeroes(io) : -EIO;
@@ -631,6 +640,9 @@ static int begin(const QbrChildIo *io)
     disk->repairs += io->op == QBR_CHILD_WRITE && !io->qiov;
     disk->began_at[io->op] = ++now;
     busy++;
+    if (io->op == QBR_CHILD_READ && io->offset < disk->bad_offset + disk->bad_bytes && disk->bad_offset < io->offset + io->bytes) {
+        return EIO;
+    }
     if (number >= disk->failing[io->op].from && number < disk->failing[io->op].to) {
         return disk->failing[io->op].error;
     }
@@ -660,6 +672,10 @@ int64_t qbr_host_child_run(QbrChildIo *io)
     }
     pthread_mutex_unlock(&lock);
     error = disk->is_yanked || disk->crashes != crashes ? EIO : error;
+    if (disk->has_lost_connection && io->op != QBR_CHILD_LENGTH) {
+        disk->has_lost_connection = false;
+        error = EIO;
+    }
     ret = error ? -error : carry_out(io);
     if (error && io->op != QBR_CHILD_READ && !disk->is_device && disk->fails_one_in && chaos_one_in(3)) {
         /* It was done, and its answer got lost. */

@@ -45,6 +45,12 @@ struct disk {
     bool is_replication;
     /* Whether it is on another host; whether it is an NBD node, and was yanked: then all operations fail, also those that wait. */
     bool is_remote, is_nbd, is_yanked;
+    /* Whether it has a reconnect-delay. */
+    bool hides_reconnects;
+    /* Reads fail that touch these bytes, until they are written. */
+    int64_t bad_offset, bad_bytes;
+    /* Its server has crashed, and no operation has failed since. The next one to end fails, as on a connection that is gone. */
+    bool has_lost_connection;
     /* Whether disks_step() passes over it. */
     bool is_stuck;
     /* If not NULL: what it had at its last flush. */
@@ -147,6 +153,8 @@ bool disks_step(void);
 void disk_crash(struct disk *disk, bool loses_cache);
 /* New operations succeed again. */
 void disk_restart(struct disk *disk);
+/* From now on it keeps what is written in a cache, until a flush. */
+void disk_add_cache(struct disk *disk);
 /* Children that are attached, and operations that have not ended, of all disks. */
 unsigned disks_attached(void);
 unsigned disks_busy(void);

@@ -104,6 +104,12 @@ bool qbr_host_child_is_remote(BdrvChild *child)
     return child_disk(child)->is_remote;
 }
 
+bool qbr_host_child_hides_reconnects(BdrvChild *child)
+{
+    CHECK(!qbr_host_in_coroutine());
+    return child_disk(child)->hides_reconnects;
+}
+
 bool qbr_host_child_yank(BdrvChild *child)
 {
     struct disk *disk = child_disk(child);

@@ -18,6 +18,8 @@
 #define MAX_CHILDREN 6
 #define MAX_DISKS 12
 #define MAX_REQUESTS 6
+/* The versions above this are corruptions, which no request has written. */
+#define CORRUPT (1u << 30)
 
 struct member {
     struct disk *disk;
@@ -26,6 +28,8 @@ struct member {
     bool is_lost;
     /* Operations that fail in a steady trial. */
     bool fails[CHILD_OPS];
+    /* One of these failures counts as the loss of its unflushed writes. */
+    bool may_lose_cache;
 };
 
 static struct trial {
@@ -38,7 +42,9 @@ static struct trial {
     /* In sectors. */
     unsigned length;
     struct versions sectors[SECTORS];
-    uint32_t last_version;
+    /* A write has failed there last, so any one child may be its only source. */
+    bool is_unsettled[SECTORS];
+    uint32_t last_version, last_corruption;
     struct loop *loops[2];
 } t;
 
@@ -74,15 +80,30 @@ static unsigned able(QbrChildOp op, unsigned end)
     return count;
 }
 
-/* Whether a flush has to succeed: enough whole children do it, or all. */
-static bool is_flush_sure(void)
+/* How many whole children do an operation. */
+static unsigned whole_and_able(QbrChildOp op)
 {
     unsigned i, count = 0;
 
     for (i = 0; i < t.count; i++) {
-        count += t.members[i].is_whole && !t.members[i].fails[QBR_CHILD_FLUSH];
+        count += t.members[i].is_whole && !t.members[i].fails[op];
     }
-    return count >= t.threshold || able(QBR_CHILD_FLUSH, 0) == t.count;
+    return count;
+}
+
+/* Whether a child does writes up to this sector, and no failure makes the quorum doubt that it keeps them. */
+static bool is_write_kept(unsigned end)
+{
+    const struct member *member;
+
+    for (member = t.members; member < t.members + t.count; member++) {
+        bool is_there = t.may_grow || end * SECTOR <= member->disk->length;
+
+        if (is_there && !member->is_lost && !member->fails[QBR_CHILD_WRITE] && !member->may_lose_cache) {
+            return true;
+        }
+    }
+    return false;
 }
 
 /* Whether a read of this sector has to succeed: enough whole children hold the same there, and can be read. */
@@ -91,7 +112,7 @@ static bool is_sure(unsigned sector)
     unsigned i, count = 0;
     uint32_t version = 0;
 
-    if (t.is_wild || t.sectors[sector].is_open) {
+    if (t.is_wild || t.sectors[sector].is_open || t.is_unsettled[sector]) {
         return false;
     }
     for (i = 0; i < t.count; i++) {
@@ -168,6 +189,18 @@ static void begin(struct job *job)
     job->rq = quorum_start(t.loops[chaos_below(2)], request);
 }
 
+/* A corrupt child is believed if it is the only source that answers. */
+static void check_sector(const struct job *job, unsigned index)
+{
+    const unsigned char *content = (unsigned char *)job->qiov->iov[0].iov_base + index * SECTOR;
+    unsigned sector = job->begin + index;
+    bool has_witness = whole_and_able(QBR_CHILD_READ) && !t.is_unsettled[sector] && job->allowed[sector].count == 1;
+
+    if (has_witness || sector_version(content) <= CORRUPT) {
+        sector_check(content, &job->allowed[sector], sector);
+    }
+}
+
 /* Whether a request has ended as it has to. */
 static void check_answer(const struct job *job)
 {
@@ -179,17 +212,17 @@ static void check_answer(const struct job *job)
         for (i = 0; i < job->count; i++) {
             must_succeed &= is_sure(job->begin + i) && job->allowed[job->begin + i].count == 1;
             if (job->ret == 0) {
-                sector_check((unsigned char *)job->qiov->iov[0].iov_base + i * SECTOR, &job->allowed[job->begin + i], job->begin + i);
+                check_sector(job, i);
             }
         }
         break;
     case Q_WRITE:
         must_fail = !t.is_wild && able(QBR_CHILD_WRITE, job->begin + job->count) < t.threshold;
-        must_succeed &= !must_fail;
+        must_succeed &= !must_fail && is_write_kept(job->begin + job->count);
         break;
     case Q_FLUSH:
         must_fail = !t.is_wild && able(QBR_CHILD_FLUSH, 0) < t.threshold;
-        must_succeed &= is_flush_sure();
+        must_succeed &= whole_and_able(QBR_CHILD_FLUSH) >= t.threshold;
         break;
     case Q_STATUS:
         CHECK(job->reach > 0 && job->reach <= job->count * SECTOR && job->reach % SECTOR == 0);
@@ -216,12 +249,14 @@ static void note_changes(const struct job *jobs, unsigned count, unsigned sector
             last = &jobs[i];
             changes++;
             versions_add(&t.sectors[sector], last->version);
+            t.is_unsettled[sector] |= last->ret != 0;
         }
     }
     if (changes > 1 || (changes && last->op == Q_DISCARD && t.count == 1)) {
         t.sectors[sector].is_open = true;
     } else if (changes && last->ret == 0 && last->op != Q_DISCARD) {
         versions_set(&t.sectors[sector], last->version);
+        t.is_unsettled[sector] = false;
     }
 }
 
@@ -346,7 +381,9 @@ static void fall_ill(void)
             disk_fail(member->disk, kinds[j].op, member->fails[kinds[j].op] ? kinds[j].error : 0);
         }
         disk_fail(member->disk, QBR_CHILD_WRITE_ZEROES, member->fails[QBR_CHILD_WRITE] ? ENOSPC : 0);
-        member->is_whole &= !member->fails[QBR_CHILD_WRITE] && !member->fails[QBR_CHILD_FLUSH];
+        member->may_lose_cache = member->fails[QBR_CHILD_FLUSH] ||
+            (member->disk->is_remote && (member->fails[QBR_CHILD_READ] || member->fails[QBR_CHILD_BLOCK_STATUS]));
+        member->is_whole &= !member->fails[QBR_CHILD_WRITE] && !member->may_lose_cache;
     }
 }
 
@@ -366,23 +403,13 @@ static void corrupt_one(void)
     unsigned i;
 
     /* A resync trusts a child that alone is in sync. */
-    if (t.is_fifo || t.threshold < 2 || t.resyncs) {
+    if (t.is_fifo || t.threshold < 2 || t.resyncs || t.is_wild) {
         return;
     }
     for (i = 0; i < 3; i++) {
-        sector_fill(member->disk->content + chaos_below(t.length) * SECTOR, ++t.last_version);
+        sector_fill(member->disk->content + chaos_below(t.length) * SECTOR, CORRUPT + ++t.last_corruption);
     }
     member->is_whole = false;
-}
-
-static unsigned whole(void)
-{
-    unsigned i, count = 0;
-
-    for (i = 0; i < t.count; i++) {
-        count += t.members[i].is_whole;
-    }
-    return count;
 }
 
 /* A copy of the image, as a mirror makes it, becomes another child or takes the place of one. */
@@ -391,7 +418,7 @@ static void add_one(void)
     QEMUIOVector *qiov = qiov_flat(t.length * SECTOR);
     struct member *member = &t.members[chaos_below(t.count)];
 
-    if (quorum_read(&t.bs, 0, qiov) < 0) {
+    if (t.last_corruption || quorum_read(&t.bs, 0, qiov) < 0) {
         qiov_free(qiov);
         return;
     }
@@ -410,44 +437,25 @@ static void add_one(void)
         member->disk->length = t.length * SECTOR;
         member->disk->image++;
     }
-    member->is_whole = !member->is_lost && !member->fails[QBR_CHILD_WRITE] && !member->fails[QBR_CHILD_FLUSH];
+    member->is_whole = !member->is_lost && !member->fails[QBR_CHILD_WRITE] && !member->may_lose_cache;
     qiov_copy_out(qiov, member->disk->content);
     qiov_free(qiov);
-}
-
-/* From here on any sector may be read as anything, until it is written. */
-static void forget_content(void)
-{
-    unsigned sector;
-
-    for (sector = 0; sector < SECTORS; sector++) {
-        t.sectors[sector].is_open = true;
-    }
 }
 
 static void remove_one(void)
 {
     unsigned victim = chaos_below(t.count);
+    Error *error = NULL;
 
-    /* Who takes away those that have everything must live with what is left. */
-    if (t.count > t.threshold && whole() - t.members[victim].is_whole > t.threshold) {
-        Error *error = NULL;
-
-        quorum.del_child(&t.bs, t.bs.children[victim], &error);
-        CHECK(!error);
-        /* In a wild trial each of the others may have missed something at the same place. A read gives what they have there. */
-        if (t.is_wild && warnings_reported()) {
-            /* A second warning follows if now no child has the newest data there. */
-            bool has_no_source = strstr(warnings_keep(warnings_reported()), "no child is known to have");
-
-            warnings_take(1 + has_no_source);
-            forget_content();
-        }
-        warnings_take(0);
-        disk_free(t.members[victim].disk);
-        t.count--;
-        memmove(&t.members[victim], &t.members[victim + 1], (t.count - victim) * sizeof(t.members[0]));
+    quorum.del_child(&t.bs, t.bs.children[victim], &error);
+    if (error) {
+        CHECK_CONTAINS(error->message, t.count > t.threshold ? "no other child that works" : "vote threshold");
+        error_free(error);
+        return;
     }
+    disk_free(t.members[victim].disk);
+    t.count--;
+    memmove(&t.members[victim], &t.members[victim + 1], (t.count - victim) * sizeof(t.members[0]));
 }
 
 static void resize(void)
@@ -585,7 +593,7 @@ CHAOS(quorum)
     char options[300] = "";
     unsigned i, rounds;
 
-    if (chaos_one_in(2)) {
+    if (!chaos_one_in(3)) {
         quorum_healing_trial();
         return;
     }

@@ -1,9 +1,12 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * Random trials of a quorum that heals: children fail, hang, lose their cache, come back and are exchanged, and the node is opened again,
- * beside a guest that reads and writes. As many children as the threshold are always left in sync, so every request must succeed with the
- * right data. At the end all children come back, and must become equal by themselves.
+ * Random trials of a quorum that heals: children fail, hang, lose their cache, come back and are exchanged, beside a guest that reads and
+ * writes. At the end all children come back, and must become equal, if need be after the operator has chosen one.
+ *
+ * Most trials are reckless: any number of children may fail, and so may any request. No read may give old data, and flushed data must stay
+ * durable on some disk. The other trials leave as many children as the threshold in sync, so every request must succeed. Only these open
+ * the node again, as children that fail store no records.
  *
  * All runs in one thread, and the trial chooses which operation of a child ends next. So a seed repeats a trial.
  */
@@ -30,7 +33,7 @@ struct member {
     enum fault fault;
     /* It works, and the quorum has said since its last fault that it is in sync. */
     bool is_trusted;
-    /* It has lost its cache, and no flush has shown that to the quorum yet. */
+    /* It is local and has lost its cache, and no flush has shown that to the quorum yet. */
     bool has_hidden_loss;
     bool is_removed;
 };
@@ -42,13 +45,24 @@ struct job {
     uint32_t version;
 };
 
+/* What the guest may expect of a sector. */
+struct sector {
+    /* What a read may give: the last write that has succeeded, and those that have failed since. */
+    struct versions readable;
+    /* What a power cut may leave: what was readable when the last good flush began, and all later writes. */
+    struct versions durable;
+    /* The same for the flush in flight. */
+    struct versions flushing;
+};
+
 static struct trial {
     BlockDriverState bs;
     struct member members[MAX_CHILDREN];
     unsigned count, threshold, disks;
     char options[100];
-    bool are_all_remote;
-    uint32_t sectors[SECTORS], last_version;
+    bool are_all_remote, is_reckless;
+    struct sector sectors[SECTORS];
+    uint32_t last_version;
     struct job jobs[MAX_JOBS];
     struct quorum_request *round;
     /* Ticks since all operations of working children had ended. Fewer than the timeout, so none of these children seems silent. */
@@ -91,6 +105,35 @@ static void start_job(enum quorum_op op)
     for (i = 0; i < count; i++) {
         sector_fill(memory_of(job, i), op == Q_WRITE ? job->version : ~0u);
     }
+    for (i = 0; i < SECTORS && op == Q_FLUSH; i++) {
+        t.sectors[i].flushing = t.sectors[i].readable;
+    }
+    for (i = begin; i < begin + count && is_change(op); i++) {
+        versions_add(&t.sectors[i].readable, job->version);
+        versions_add(&t.sectors[i].durable, job->version);
+        versions_add(&t.sectors[i].flushing, job->version);
+    }
+}
+
+/* Whether each sector's flushed data, or newer data, is durable on a disk besides that of @spared. The disk may be removed. */
+static bool is_flushed_data_safe(const struct member *spared)
+{
+    unsigned sector, i;
+
+    for (sector = 0; sector < SECTORS; sector++) {
+        for (i = 0; i < t.count; i++) {
+            uint32_t version;
+
+            memcpy(&version, t.members[i].disk->durable + sector * SECTOR, sizeof(version));
+            if (&t.members[i] != spared && versions_have(&t.sectors[sector].durable, version)) {
+                break;
+            }
+        }
+        if (i == t.count) {
+            return false;
+        }
+    }
+    return true;
 }
 
 static void end_job(struct job *job)
@@ -98,18 +141,24 @@ static void end_job(struct job *job)
     QEMUIOVector *qiov = job->rq->qiov;
     unsigned i;
 
-    if (job->rq->ret < 0) {
+    if (job->rq->ret < 0 && !t.is_reckless) {
         test_fail(__FILE__, __LINE__, "request %u of sectors %u+%u ends with %d; %s", job->rq->op, job->begin, job->count,
                   (int)job->rq->ret, quorum_query(&t.bs)->text);
     }
     for (i = 0; i < job->count; i++) {
-        if (is_change(job->rq->op)) {
-            t.sectors[job->begin + i] = job->version;
-        } else if (job->rq->op == Q_READ) {
-            CHECK_INT(sector_version(memory_of(job, i)), t.sectors[job->begin + i]);
+        if (is_change(job->rq->op) && job->rq->ret == 0) {
+            versions_set(&t.sectors[job->begin + i].readable, job->version);
+        } else if (job->rq->op == Q_READ && job->rq->ret == 0) {
+            sector_check(memory_of(job, i), &t.sectors[job->begin + i].readable, job->begin + i);
         }
         /* A child that still used this memory would get a version that nobody has written. */
         sector_fill(memory_of(job, i), ~0u);
+    }
+    if (job->rq->op == Q_FLUSH && job->rq->ret == 0) {
+        for (i = 0; i < SECTORS; i++) {
+            t.sectors[i].durable = t.sectors[i].flushing;
+        }
+        CHECK(is_flushed_data_safe(NULL));
     }
     quorum_finish(job->rq);
     qiov_free(qiov);
@@ -168,7 +217,7 @@ static bool may_lose(const struct member *member)
     for (i = 0; i < t.count; i++) {
         others += t.members[i].is_trusted && &t.members[i] != member;
     }
-    return others >= t.threshold;
+    return others >= t.threshold || t.is_reckless;
 }
 
 static void break_one(void)
@@ -186,12 +235,19 @@ static void break_one(void)
     } else if (member->fault == HUNG) {
         member->disk->is_stuck = true;
     } else {
-        member->has_hidden_loss = member->fault == CRASHED;
-        disk_crash(member->disk, member->has_hidden_loss);
+        /* Nothing shows the loss of a local disk but a failed flush, and the reads in between would give old data. */
+        bool loses_cache = member->fault == CRASHED && (member->disk->is_remote || !t.is_reckless);
+        unsigned sector;
+
+        for (sector = 0; sector < SECTORS && loses_cache; sector += 1 + chaos_below(8)) {
+            memcpy(member->disk->durable + sector * SECTOR, member->disk->content + sector * SECTOR, SECTOR);
+        }
+        member->has_hidden_loss = loses_cache && !member->disk->is_remote;
+        disk_crash(member->disk, loses_cache);
     }
 }
 
-/* Nobody could notice the loss of a child that came back before any flush had failed. */
+/* Nobody could notice the loss of a local child that came back before any flush had failed. */
 static void mend(struct member *member)
 {
     if (!member->has_hidden_loss && !member->disk->is_yanked) {
@@ -209,7 +265,7 @@ static void settle(bool all)
     while (turn() || (all && (t.round || t.bs.holds))) {
         ticks += step();
         if (ticks > PATIENCE) {
-            CHECK(!t.are_all_remote || !turn());
+            CHECK(t.is_reckless || !t.are_all_remote || !turn());
             CHECK(ticks < 2 * PATIENCE);
             for (i = 0; i < t.count; i++) {
                 if (t.members[i].fault == HUNG) {
@@ -249,7 +305,7 @@ static void renew_trust(void)
         snprintf(wanted, sizeof(wanted), "%s:in-sync:0 ", member->name);
         is_in_sync = strstr(quorum_query(&t.bs)->text, wanted);
         CHECK(is_in_sync || !member->is_trusted);
-        member->is_trusted = is_in_sync && !member->fault;
+        member->is_trusted = is_in_sync && !member->fault && !member->disk->has_lost_connection && !t.is_reckless;
     }
 }
 
@@ -267,9 +323,9 @@ static void new_disk(struct member *member, bool is_blank)
     disk->is_nbd = disk->is_remote && chaos_one_in(2);
     disk->stores_bitmaps = true;
     for (sector = 0; sector < SECTORS; sector++) {
-        sector_fill(disk->content + sector * SECTOR, is_blank ? ~1u : t.sectors[sector]);
+        sector_fill(disk->content + sector * SECTOR, is_blank ? ~1u : t.sectors[sector].readable.value[0]);
     }
-    disk->durable = memcpy(malloc(disk->length), disk->content, disk->length);
+    disk_add_cache(disk);
     disk_hang(disk);
 }
 
@@ -291,12 +347,19 @@ static void reconnect(struct member *member)
 
 static void remove_child(struct member *member)
 {
+    Error *error = NULL;
     unsigned i;
 
     drain();
     for (i = 0; child_disk(t.bs.children[i]) != member->disk; i++) {
     }
-    quorum.del_child(&t.bs, t.bs.children[i], NULL);
+    quorum.del_child(&t.bs, t.bs.children[i], &error);
+    if (error) {
+        CHECK(t.is_reckless);
+        error_free(error);
+        reconnect(member);
+        return;
+    }
     CHECK(!member->disk->attached);
     member->is_removed = true;
     member->is_trusted = member->has_hidden_loss = false;
@@ -309,6 +372,8 @@ static void add_child(struct member *member, bool is_blank)
     Error *error = NULL;
 
     drain();
+    /* The operator doesn't throw the last copy away. */
+    is_blank = is_blank && is_flushed_data_safe(member);
     if (is_blank) {
         disk_free(member->disk);
         new_disk(member, true);
@@ -339,6 +404,29 @@ static void exchange(void)
     }
     if (may_lose(member)) {
         remove_child(member);
+    }
+}
+
+/* Chooses a source if the quorum asks for one. What that child has may be read from now on. */
+static void choose(struct member *member)
+{
+    Error *error = NULL;
+    char value[32];
+    unsigned sector;
+
+    settle(true);
+    snprintf(value, sizeof(value), "source:%s", member->name);
+    qbr_quorum_request_resync(&t.bs, value, &error);
+    if (error) {
+        error_free(error);
+        return;
+    }
+    CHECK(t.is_reckless);
+    for (sector = 0; sector < SECTORS; sector++) {
+        uint32_t version = sector_version(member->disk->content + sector * SECTOR);
+
+        versions_add(&t.sectors[sector].readable, version);
+        versions_add(&t.sectors[sector].durable, version);
     }
 }
 
@@ -402,6 +490,8 @@ static void do_something(void)
         renew_trust();
     } else if (choice < 142) {
         exchange();
+    } else if (choice < 143 && t.is_reckless) {
+        choose(&t.members[chaos_below(t.count)]);
     } else if (choice < 143) {
         reopen();
     } else {
@@ -410,9 +500,20 @@ static void do_something(void)
     turn();
 }
 
+static void run_all_rounds(void)
+{
+    unsigned rounds;
+
+    for (rounds = 0; t.bs.has_round; rounds++) {
+        CHECK(rounds < 1000);
+        start_round();
+        settle(true);
+    }
+}
+
 static void bring_all_back(void)
 {
-    unsigned i, rounds;
+    unsigned i;
 
     flush_alone();
     for (i = 0; i < t.count; i++) {
@@ -428,14 +529,15 @@ static void bring_all_back(void)
         if (t.members[i].disk->is_yanked) {
             remove_child(&t.members[i]);
             mend(&t.members[i]);
+        }
+        if (t.members[i].is_removed) {
             add_child(&t.members[i], false);
         }
     }
-    for (rounds = 0; t.bs.has_round; rounds++) {
-        CHECK(rounds < 1000);
-        start_round();
-        settle(true);
-    }
+    flush_alone();
+    run_all_rounds();
+    choose(&t.members[chaos_below(t.count)]);
+    run_all_rounds();
 }
 
 void quorum_healing_trial(void)
@@ -444,13 +546,15 @@ void quorum_healing_trial(void)
 
     setenv("QBR_QUORUM_TIMEOUT", TIMEOUT, 1);
     t.count = 2 + chaos_below(MAX_CHILDREN - 1);
-    t.threshold = 1 + chaos_below(t.count - 1);
+    t.is_reckless = !chaos_one_in(4);
+    t.threshold = 1 + chaos_below(t.count - !t.is_reckless);
     t.are_all_remote = chaos_one_in(2);
     t.bs = (BlockDriverState) { .name = "q" };
     snprintf(t.options, sizeof(t.options), "vote-threshold=#%u,read-pattern=%s,rewrite-corrupted=?%s", t.threshold,
              chaos_one_in(3) ? "fifo" : "quorum", chaos_one_in(2) ? "on" : "off");
     for (sector = 0; sector < SECTORS; sector++) {
-        t.sectors[sector] = ++t.last_version;
+        versions_set(&t.sectors[sector].readable, ++t.last_version);
+        t.sectors[sector].durable = t.sectors[sector].readable;
     }
     for (i = 0; i < t.count; i++) {
         new_disk(&t.members[i], false);
@@ -460,13 +564,17 @@ void quorum_healing_trial(void)
     for (i = 300 + chaos_below(1500); i; i--) {
         do_something();
     }
+    CHECK(is_flushed_data_safe(NULL));
     bring_all_back();
+    /* From here on all requests must succeed. */
+    t.is_reckless = false;
     renew_trust();
     for (i = 0; i < t.count; i++) {
         CHECK(t.members[i].is_trusted);
-        for (sector = 0; sector < SECTORS; sector++) {
-            CHECK_INT(sector_version(t.members[i].disk->content + sector * SECTOR), t.sectors[sector]);
-        }
+        CHECK(!memcmp(t.members[i].disk->content, t.members[0].disk->content, SECTORS * SECTOR));
+    }
+    for (sector = 0; sector < SECTORS; sector++) {
+        sector_check(t.members[0].disk->content + sector * SECTOR, &t.sectors[sector].readable, sector);
     }
     close_node();
     for (i = 0; i < t.count; i++) {

@@ -97,7 +97,7 @@ TEST(child_that_has_missed_a_write_answers_for_nobody_else)
     qiov_free(qiov);
 }
 
-TEST(child_that_has_missed_a_write_counts_when_the_one_that_has_it_is_removed)
+TEST(only_child_that_has_a_write_is_removed_only_after_the_operator_has_given_it_up)
 {
     QEMUIOVector *qiov = qiov_flat(BYTES);
     struct voters voters;
@@ -106,41 +106,41 @@ TEST(child_that_has_missed_a_write_counts_when_the_one_that_has_it_is_removed)
     for (i = 0; i < 2; i++) {
         voters_open(&voters, 2, LENGTH, few_votes[i]);
         write_news(&voters, 0);
-        quorum.del_child(&voters.bs, voters.bs.children[1], NULL);
-        CHECK_CONTAINS(warning_take(), "children.1 (node 'disk1') was removed, and all other children have missed writes");
-        CHECK_INT(voters.bs.child_count, 1);
+        CHECK_INT(quorum_flush(&voters.bs), 0);
+        disk_lose(voters.disk[1]);
+        quorum_rounds(&voters.bs, 5);
+        CHECK_CONTAINS(voters_remove(&voters, 1), "has 4096 bytes of its data");
+        CHECK_CONTAINS(voters_remove(&voters, 1), "'qom-set /quorum/q resync lost:disk1'");
+        CHECK_TEXT(voters_resync(&voters, "lost:disk1"), "");
+        CHECK_TEXT(voters_remove(&voters, 1), "");
+        CHECK_INT(quorum_read(&voters.bs, BYTES, qiov), -EIO);
+        CHECK_TEXT(voters_resync(&voters, "source:disk0"), "");
         CHECK_INT(quorum_read(&voters.bs, BYTES, qiov), 0);
         CHECK(qiov_is_intact(qiov, BYTES));
+        messages_forget();
         end(&voters);
     }
     qiov_free(qiov);
 }
 
-TEST(child_that_was_left_alone_is_as_good_as_a_copy_that_is_added_later)
+TEST(copy_that_is_added_is_no_source_of_what_all_children_lack)
 {
+    struct disk *copy = disk_new("copy", LENGTH);
     QEMUIOVector *qiov = qiov_flat(BYTES);
     struct voters voters;
-    unsigned i;
 
-    for (i = 0; i < 2; i++) {
-        struct disk *copy = disk_new("copy", LENGTH);
-
-        voters_open(&voters, 2, LENGTH, few_votes[i]);
-        write_news(&voters, 0);
-        quorum.del_child(&voters.bs, voters.bs.children[1], NULL);
-        CHECK(warning_take());
-        quorum.add_child(&voters.bs, &copy->bs, NULL);
-        disk_lose(copy);
-        CHECK_INT(quorum_read(&voters.bs, BYTES, qiov), 0);
-        CHECK(qiov_is_intact(qiov, BYTES));
-        events_take();
-        voters_close(&voters);
-        disk_free(copy);
-    }
+    voters_open(&voters, 2, LENGTH, few_votes[0]);
+    write_news(&voters, 0);
+    disk_fail_some(voters.disk[1], QBR_CHILD_FLUSH, 0, 1, EIO);
+    CHECK_INT(quorum_flush(&voters.bs), -EIO);
+    quorum.add_child(&voters.bs, &copy->bs, NULL);
+    CHECK_INT(quorum_read(&voters.bs, BYTES, qiov), -EIO);
+    end(&voters);
+    disk_free(copy);
     qiov_free(qiov);
 }
 
-TEST(del_child_warns_only_if_no_other_child_has_all_writes)
+TEST(del_child_is_refused_only_if_no_other_child_has_all_writes)
 {
     struct voters voters;
     unsigned victim;
@@ -149,15 +149,13 @@ TEST(del_child_warns_only_if_no_other_child_has_all_writes)
     for (victim = 0; victim < 2; victim++) {
         voters_open(&voters, 3, LENGTH, "vote-threshold=#1");
         write_news(&voters, 0);
-        quorum.del_child(&voters.bs, voters.bs.children[victim], NULL);
-        CHECK_INT(warnings_reported(), 0);
+        CHECK_TEXT(voters_remove(&voters, victim), "");
         end(&voters);
     }
     /* The only other one has it. */
     voters_open(&voters, 2, LENGTH, "vote-threshold=#1");
     write_news(&voters, 0);
-    quorum.del_child(&voters.bs, voters.bs.children[0], NULL);
-    CHECK_INT(warnings_reported(), 0);
+    CHECK_TEXT(voters_remove(&voters, 0), "");
     end(&voters);
     /* What the other one has missed is behind the end. */
     voters_open(&voters, 2, LENGTH, "vote-threshold=#1");
@@ -165,8 +163,7 @@ TEST(del_child_warns_only_if_no_other_child_has_all_writes)
     disk_fail_some(voters.disk[0], QBR_CHILD_TRUNCATE, 2, 1, EIO);
     CHECK_INT(quorum_run((struct quorum_request) { .op = Q_TRUNCATE, .bs = &voters.bs, .offset = LENGTH / 2, .exact = true }), 0);
     voters.bs.length = LENGTH / 2;
-    quorum.del_child(&voters.bs, voters.bs.children[1], NULL);
-    CHECK_INT(warnings_reported(), 0);
+    CHECK_TEXT(voters_remove(&voters, 1), "");
     end(&voters);
 }
 
@@ -349,7 +346,10 @@ TEST(flush_fails_if_only_a_child_that_has_missed_a_write_is_flushed)
         CHECK_INT(quorum_flush(&voters.bs), -EIO);
         CHECK_INT(quorum_flush(&voters.bs), -EIO);
         CHECK_TEXT(events_take(), "bad(flush,disk1,EIO,0+0) failure(q,0+0) bad(flush,disk1,EIO,0+0) failure(q,0+0) ");
+        /* It may have lost the write, and no later flush shows that. */
         disk_fail(voters.disk[1], QBR_CHILD_FLUSH, 0);
+        CHECK_INT(quorum_flush(&voters.bs), -EIO);
+        CHECK_INT(quorum_write_news(&voters.bs, BYTES, BYTES), 0);
         CHECK_INT(quorum_flush(&voters.bs), 0);
         /* What was flushed once is durable. */
         disk_fail(voters.disk[1], QBR_CHILD_FLUSH, EIO);
@@ -376,14 +376,6 @@ TEST(flush_counts_a_child_for_the_writes_that_it_has)
     write_news(&voters, 0);
     CHECK_INT(quorum_write(&voters.bs, BYTES, news), 0);
     disk_fail(voters.disk[1], QBR_CHILD_FLUSH, EIO);
-    CHECK_INT(quorum_flush(&voters.bs), 0);
-    end(&voters);
-
-    /* The only one that has it is gone. */
-    voters_open(&voters, 2, LENGTH, "vote-threshold=#1");
-    write_news(&voters, 0);
-    quorum.del_child(&voters.bs, voters.bs.children[1], NULL);
-    CHECK(warning_take());
     CHECK_INT(quorum_flush(&voters.bs), 0);
     end(&voters);
     qiov_free(news);
@@ -501,15 +493,14 @@ TEST(child_whose_flush_has_failed_too_does_not_overwrite_another_one)
         disk_fail_some(voters.disk[0], QBR_CHILD_FLUSH, 0, 1, EIO);
         disk_fail_some(voters.disk[1], QBR_CHILD_FLUSH, 0, 3, EIO);
         CHECK_INT(quorum_flush(&voters.bs), -EIO);
-        check_news(&voters);
         lose_writes(&voters);
         if (is_flushed_again) {
-            CHECK_INT(quorum_flush(&voters.bs), 0);
+            CHECK_INT(quorum_flush(&voters.bs), -EIO);
         }
         CHECK(quorum_rounds(&voters.bs, 100) < 100);
         CHECK(disk_has_news(voters.disk[1], BYTES, BYTES));
-        CHECK_CONTAINS(warnings_take(3), "the children may differ");
-        qbr_quorum_request_resync(&voters.bs, "disk0", NULL);
+        CHECK_CONTAINS(warnings_take(3), "no child is known to have the newest data");
+        CHECK_TEXT(voters_resync(&voters, "source:disk1"), "");
         check_news(&voters);
         end(&voters);
     }
@@ -531,17 +522,16 @@ TEST(child_whose_flush_has_failed_is_a_source_of_later_writes)
     end(&voters);
 }
 
-TEST(writes_stay_unflushed_while_the_flushes_of_the_node_fail)
+TEST(flush_of_the_node_that_fails_still_counts_for_the_children_that_have_done_it)
 {
     struct voters voters;
 
-    voters_open(&voters, 3, LENGTH, "vote-threshold=#3,read-pattern=fifo");
+    voters_open(&voters, 2, LENGTH, "vote-threshold=#2,read-pattern=fifo");
     CHECK_INT(quorum_write_news(&voters.bs, BYTES, BYTES), 0);
-    disk_fail_some(voters.disk[1], QBR_CHILD_FLUSH, 0, 1, EIO);
-    CHECK_INT(quorum_flush(&voters.bs), -EIO);
-    check_news(&voters);
     lose_writes(&voters);
     disk_fail_some(voters.disk[0], QBR_CHILD_FLUSH, 0, 1, EIO);
+    CHECK_INT(quorum_flush(&voters.bs), -EIO);
+    disk_fail_some(voters.disk[1], QBR_CHILD_FLUSH, 0, 1, EIO);
     CHECK_INT(quorum_flush(&voters.bs), -EIO);
     check_news(&voters);
     end(&voters);

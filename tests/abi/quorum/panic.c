@@ -123,6 +123,12 @@ static int64_t call_query(struct scene *scene)
     return 0;
 }
 
+static int64_t call_set_resync_speed(struct scene *scene)
+{
+    qbr_quorum_set_resync_speed(&scene->voters.bs, 0, &scene->error);
+    return 0;
+}
+
 static int64_t call_request_resync(struct scene *scene)
 {
     qbr_quorum_request_resync(&scene->voters.bs, "disk0", &scene->error);
@@ -165,6 +171,7 @@ static const struct export known[] = {
     { "qbr_quorum_co_resync", call_co_resync, 0, false, POISONED },
     { "qbr_quorum_query", call_query, 0, true, POISONED },
     { "qbr_quorum_request_resync", call_request_resync, 0, true, POISONED },
+    { "qbr_quorum_set_resync_speed", call_set_resync_speed, 0, true, POISONED },
 };
 
 static unsigned calls(const struct scene *scene)

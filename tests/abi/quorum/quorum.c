@@ -208,6 +208,31 @@ void voters_miss(struct voters *voters, unsigned bad, int64_t offset, size_t byt
     CHECK_CONTAINS(events_take(), "bad(write");
 }
 
+static const char *message_of(Error *error)
+{
+    static char text[400];
+
+    snprintf(text, sizeof(text), "%s", error ? error->message : "");
+    error_free(error);
+    return text;
+}
+
+const char *voters_resync(struct voters *voters, const char *value)
+{
+    Error *error = NULL;
+
+    qbr_quorum_request_resync(&voters->bs, value, &error);
+    return message_of(error);
+}
+
+const char *voters_remove(struct voters *voters, unsigned index)
+{
+    Error *error = NULL;
+
+    quorum.del_child(&voters->bs, voters->bs.children[index], &error);
+    return message_of(error);
+}
+
 unsigned voters_calls(const struct voters *voters, QbrChildOp op)
 {
     unsigned i, calls = 0;

@@ -73,6 +73,10 @@ void voters_open_nbd(struct voters *voters, unsigned count, int64_t length, cons
 void voters_close(struct voters *voters);
 /* Writes news, which succeeds although child @bad fails it. The events are dropped. */
 void voters_miss(struct voters *voters, unsigned bad, int64_t offset, size_t bytes);
+/* Sets the property "resync". The message of the error, or ""; valid until the next call. */
+const char *voters_resync(struct voters *voters, const char *value);
+/* Removes the child at that place. The message of the error, or "", likewise. */
+const char *voters_remove(struct voters *voters, unsigned index);
 /* Operations of a kind that have begun, on all disks. */
 unsigned voters_calls(const struct voters *voters, QbrChildOp op);
 void voters_mode(struct voters *voters, QbrChildOp op, enum disk_mode mode);
@@ -82,7 +86,7 @@ bool voters_agree(const struct voters *voters);
 /* Opens a node; on success all options must be taken. */
 int quorum_open(BlockDriverState *bs, const char *options, Error **errp);
 
-/* A random trial of the resync (healing.c); half of the trials of the quorum are such. */
+/* A random trial of the resync (healing.c); two thirds of the trials of the quorum are such. */
 void quorum_healing_trial(void);
 
 /* Whether the vector has what a new disk has from an offset on. */

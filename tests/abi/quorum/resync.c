@@ -20,17 +20,6 @@ static void heal(struct voters *voters)
     events_take();
 }
 
-static const char *request_resync(struct voters *voters, const char *name)
-{
-    static char text[200];
-    Error *error = NULL;
-
-    qbr_quorum_request_resync(&voters->bs, name, &error);
-    strcpy(text, error ? error->message : "");
-    error_free(error);
-    return text;
-}
-
 static struct quorum_request *start_zeroes(struct voters *voters)
 {
     struct quorum_request *rq = quorum_start(loop_main(), (struct quorum_request) { .op = Q_ZERO, .bs = &voters->bs, .bytes = 512 });
@@ -251,7 +240,7 @@ TEST(resync_has_few_chunks_in_flight_and_pauses_for_a_drain)
     struct voters voters;
 
     voters_open(&voters, 2, 20 * MIB, FIFO);
-    CHECK_TEXT(request_resync(&voters, "children.1"), "");
+    CHECK_TEXT(voters_resync(&voters, "children.1"), "");
     disk_mode(voters.disk[0], QBR_CHILD_READ, DISK_WHEN_RELEASED);
     round = start_round(&voters);
     CHECK_INT(voters.disk[0]->calls[QBR_CHILD_READ], 8);
@@ -270,7 +259,7 @@ TEST(resync_pauses_after_a_small_batch_beside_a_busy_guest)
     struct voters voters;
 
     voters_open(&voters, 2, 8 * MIB, FIFO);
-    CHECK_TEXT(request_resync(&voters, "disk1"), "");
+    CHECK_TEXT(voters_resync(&voters, "disk1"), "");
     CHECK_INT(quorum_write_news(&voters.bs, 7 * MIB, BYTES), 0);
     quorum_rounds(&voters.bs, 1);
     CHECK_INT(quorum_query(&voters.bs)->copied_bytes, 2 * MIB);
@@ -286,7 +275,7 @@ TEST(resync_does_nothing_on_a_node_that_is_read_only_or_inactive)
 
     for (is_inactive = 0; is_inactive < 2; is_inactive++) {
         voters_open(&voters, 2, LENGTH, FIFO);
-        CHECK_TEXT(request_resync(&voters, "disk1"), "");
+        CHECK_TEXT(voters_resync(&voters, "disk1"), "");
         voters.bs.inactive = is_inactive;
         voters.bs.is_read_only = !is_inactive;
         CHECK_INT(quorum_rounds(&voters.bs, ENOUGH), 1);
@@ -354,8 +343,9 @@ TEST(chunk_on_which_the_children_in_sync_disagree_does_not_hold_up_the_others)
     voters_miss(&voters, 2, 2 * BYTES, BYTES);
     disk_corrupt(voters.disk[0], 100);
     quorum_rounds(&voters.bs, 10);
-    CHECK_CONTAINS(warnings_take(2), "can't get 4096 bytes at offset 0");
-    CHECK(disk_is_intact(voters.disk[2], 0, BYTES) && disk_has_news(voters.disk[2], 2 * BYTES, BYTES));
+    CHECK_CONTAINS(warnings_take(2), "can't get 512 bytes at offset 0");
+    CHECK(disk_is_intact(voters.disk[2], 0, 512) && !memcmp(voters.disk[2]->content + 512, voters.disk[1]->content + 512, BYTES - 512));
+    CHECK(disk_has_news(voters.disk[2], 2 * BYTES, BYTES));
     voters_close(&voters);
 }
 
@@ -396,7 +386,7 @@ TEST(resync_on_request_spares_what_only_that_child_has)
     quorum_rounds(&voters.bs, 2);
     disk_fail(voters.disk[2], QBR_CHILD_READ, 0);
     disk_corrupt(voters.disk[2], 2 * BYTES);
-    CHECK_TEXT(request_resync(&voters, "disk2"), "");
+    CHECK_TEXT(voters_resync(&voters, "disk2"), "");
     heal(&voters);
     CHECK(disk_has_news(voters.disk[0], 0, BYTES) && disk_is_intact(voters.disk[0], BYTES, LENGTH - BYTES));
     voters_close(&voters);
@@ -407,9 +397,9 @@ TEST(resync_on_request_is_refused_with_the_reason)
     struct voters voters;
 
     voters_open(&voters, 2, LENGTH, FIFO);
-    CHECK_TEXT(request_resync(&voters, "other"), "Cannot resync 'other': the quorum has no such child");
+    CHECK_TEXT(voters_resync(&voters, "other"), "Cannot resync 'other': the quorum has no such child");
     voters_miss(&voters, 1, 0, BYTES);
-    CHECK_TEXT(request_resync(&voters, "disk0"), "Cannot resync 'disk0': no other child works");
+    CHECK_TEXT(voters_resync(&voters, "disk0"), "Cannot resync 'disk0': no other child works");
     voters_close(&voters);
 }
 
@@ -422,7 +412,7 @@ TEST(blank_disk_that_is_named_before_it_is_added_is_no_source)
     voters_open(&voters, 3, LENGTH, MAJORITY);
     voters_miss(&voters, 1, 0, BYTES);
     quorum.del_child(&voters.bs, voters.bs.children[2], NULL);
-    CHECK_TEXT(request_resync(&voters, "new:blank"), "");
+    CHECK_TEXT(voters_resync(&voters, "new:blank"), "");
     quorum.add_child(&voters.bs, &blank->bs, NULL);
     CHECK_CONTAINS(quorum_query(&voters.bs)->text, "blank:resync:65536");
     heal(&voters);
@@ -438,13 +428,13 @@ TEST(other_node_than_the_blank_one_that_was_named_is_not_added)
     Error *error = NULL;
 
     voters_open(&voters, 2, LENGTH, FIFO);
-    CHECK_CONTAINS(request_resync(&voters, "new:disk1"), "is a child already");
-    CHECK_TEXT(request_resync(&voters, "new:blnak"), "");
+    CHECK_CONTAINS(voters_resync(&voters, "new:disk1"), "is a child already");
+    CHECK_TEXT(voters_resync(&voters, "new:blnak"), "");
     quorum.add_child(&voters.bs, &blank->bs, &error);
     CHECK(error);
     CHECK_CONTAINS(error->message, "as 'new:blnak' was named");
     error_free(error);
-    CHECK_TEXT(request_resync(&voters, "new:"), "");
+    CHECK_TEXT(voters_resync(&voters, "new:"), "");
     quorum.add_child(&voters.bs, &blank->bs, NULL);
     CHECK_CONTAINS(quorum_query(&voters.bs)->text, "blank:in-sync:0");
     voters_close(&voters);
@@ -454,9 +444,9 @@ TEST(other_node_than_the_blank_one_that_was_named_is_not_added)
 TEST(source_that_fails_in_a_resync_does_not_lack_what_was_copied_from_it)
 {
     struct voters voters;
-    int64_t at;
 
     voters_open(&voters, 2, 8 * MIB, FIFO);
+    disk_add_cache(voters.disk[0]);
     voters_miss(&voters, 0, 0, 4 * MIB);
     CHECK_INT(quorum_flush(&voters.bs), 0);
     /* Beside a busy guest the first round copies only a part, and doesn't flush it. */
@@ -464,13 +454,11 @@ TEST(source_that_fails_in_a_resync_does_not_lack_what_was_copied_from_it)
     CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:resync:3145728 disk1:in-sync:0 ");
     disk_crash(voters.disk[1], false);
     CHECK_INT(quorum_write_news(&voters.bs, 7 * MIB, BYTES), 0);
+    /* The target can't flush, and then loses the copies. */
+    disk_fail(voters.disk[0], QBR_CHILD_FLUSH, ENOSPC);
     quorum_rounds(&voters.bs, 1);
     CHECK_CONTAINS(quorum_query(&voters.bs)->text, "disk1:failed:4096 ");
-    /* The target loses the copies. */
-    for (at = 0; at < MIB; at++) {
-        voters.disk[0]->content[at] = disk_byte(at);
-    }
-    disk_crash(voters.disk[0], false);
+    disk_crash(voters.disk[0], true);
     CHECK_INT(quorum_flush(&voters.bs), -EIO);
     disk_restart(voters.disk[0]);
     disk_restart(voters.disk[1]);
@@ -506,7 +494,7 @@ static void open_with_one_good_child(struct voters *voters)
 
     voters_open(voters, 3, LENGTH, MAJORITY ",rewrite-corrupted=?on");
     qiov_copy_out(news, voters->disk[0]->content);
-    CHECK_TEXT(request_resync(voters, "disk2"), "");
+    CHECK_TEXT(voters_resync(voters, "disk2"), "");
     qiov_free(news);
 }
 
@@ -521,7 +509,7 @@ TEST(blank_child_does_not_break_a_tie)
     CHECK_INT(quorum_read(&voters.bs, 0, qiov), -EIO);
     CHECK(disk_has_news(voters.disk[0], 0, BYTES));
     CHECK_CONTAINS(warnings_take(2), "can't get");
-    CHECK_TEXT(request_resync(&voters, "disk1"), "");
+    CHECK_TEXT(voters_resync(&voters, "disk1"), "");
     heal(&voters);
     CHECK(disk_has_news(voters.disk[2], 0, BYTES));
     voters_close(&voters);

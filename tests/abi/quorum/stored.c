@@ -79,21 +79,24 @@ TEST(child_that_is_added_again_does_not_count_for_the_flush_of_what_it_has_misse
     disk_fail_some(voters.disk[1], QBR_CHILD_FLUSH, 0, 1, EIO);
     CHECK_INT(quorum_flush(&voters.bs), -EIO);
     events_take();
+    quorum_rounds(&voters.bs, ENOUGH);
+    CHECK_TEXT(voters_resync(&voters, "source:disk1"), "");
     heal_and_close(&voters);
 }
 
-TEST(child_that_was_removed_with_the_only_copy_of_a_write_brings_it_back)
+TEST(child_that_is_added_again_is_a_source_of_what_the_others_have_lost_meanwhile)
 {
     struct voters voters;
 
     open_degraded(&voters, 0);
-    voters_miss(&voters, 0, BYTES, BYTES);
-    remove_child(&voters, 1);
-    CHECK(warning_take());
-    CHECK_INT(quorum_run((struct quorum_request) { .op = Q_ZERO, .bs = &voters.bs, .offset = BYTES, .bytes = BYTES }), 0);
-    add_child(&voters, 1);
     CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
-    CHECK_INT(voters.disk[1]->content[BYTES], 0);
+    remove_child(&voters, 1);
+    disk_fail_some(voters.disk[0], QBR_CHILD_FLUSH, 0, 1, EIO);
+    CHECK_INT(quorum_flush(&voters.bs), -EIO);
+    CHECK_TEXT(voters_resync(&voters, "lost:disk0"), "");
+    memset(voters.disk[0]->content, 0, LENGTH);
+    add_child(&voters, 1);
+    events_take();
     heal_and_close(&voters);
 }
 
@@ -204,7 +207,7 @@ TEST(stale_child_is_found_under_another_file_name)
             voters.disk[0]->filename = is_swapped ? "disk1" : "moved";
             voters.disk[1]->filename = is_swapped ? "disk0" : NULL;
             CHECK_INT(quorum_open(&voters.bs, BOTH, NULL), 0);
-            CHECK_TEXT(states(&voters), "disk0:resync:65536 disk1:in-sync:0 ");
+            CHECK_CONTAINS(states(&voters), "disk0:resync:65536 disk1:in-sync:0 ");
             /* The record of a name that no child has stays, as that image may still come back. */
             heal_and_close_with(&voters, !is_swapped);
         }
@@ -371,13 +374,13 @@ TEST(children_that_are_all_stale_after_a_crash_are_not_overwritten_until_the_ope
     }
     messages_forget();
     CHECK_INT(quorum_open(&voters.bs, "children.0=disk0,children.1=disk1,vote-threshold=#1,rewrite-corrupted=?on", NULL), 0);
-    CHECK_CONTAINS(warning_take(), "nothing is resynced there until you name each child but the best one");
+    CHECK_CONTAINS(warning_take(), "no child is known to have all flushed data");
     CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
-    CHECK_INT(quorum_read(&voters.bs, 0, qiov), 0);
+    CHECK_INT(quorum_read(&voters.bs, 0, qiov), -EIO);
     CHECK(disk_has_news(voters.disk[1], 0, BYTES) && disk_has_news(voters.disk[0], BYTES, BYTES));
     CHECK_TEXT(states(&voters), "disk0:stale:262144 disk1:stale:262144 ");
-    qbr_quorum_request_resync(&voters.bs, "disk0", NULL);
-    CHECK_TEXT(states(&voters), "disk0:resync:262144 disk1:in-sync:0 ");
+    CHECK_TEXT(voters_resync(&voters, "source:disk1"), "");
+    CHECK_TEXT(states(&voters), "disk0:resync:262144 disk1:resync:0 ");
     events_take();
     heal_and_close(&voters);
     qiov_free(qiov);

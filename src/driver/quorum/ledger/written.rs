@@ -5,6 +5,7 @@
 //!
 //! The latest writes are logged exactly. A full log is folded into a bitmap, like the write-intent bitmap of Linux's md.
 
+use super::dated::Period;
 use crate::range::ByteRange;
 
 /// The capacity of the log.
@@ -15,8 +16,65 @@ const BITS: i64 = 64 * 4096;
 /// The smallest granularity, as a power of two: one sector.
 const MIN_SHIFT: u32 = 9;
 
-/// The ranges. Adding one allocates only when the granularity grows.
-#[derive(Debug)]
+/// The writes that no flush has covered, in two generations.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) struct Log {
+    /// The writes of the latest period that has any, and that period.
+    pub(super) recent: (Period, Written),
+    /// The writes of all earlier periods, and the latest of these periods.
+    pub(super) earlier: (Period, Written),
+}
+
+impl Log {
+    pub(super) fn new() -> Self {
+        Self { recent: (Period::default(), Written::new()), earlier: (Period::default(), Written::new()) }
+    }
+
+    #[inline]
+    pub(super) fn add(&mut self, period: Period, range: ByteRange) {
+        if self.recent.0 != period {
+            if !self.recent.1.is_empty() {
+                self.retire_recent();
+            }
+            self.recent.0 = period;
+        }
+        self.recent.1.add(range);
+    }
+
+    #[cold]
+    fn retire_recent(&mut self) {
+        if self.earlier.1.is_empty() {
+            std::mem::swap(&mut self.recent, &mut self.earlier);
+        } else {
+            self.recent.1.ranges().for_each(|range| self.earlier.1.add(range));
+            self.earlier.0 = self.recent.0;
+            self.recent.1.clear();
+        }
+    }
+
+    /// Removes the writes of `period` and of all earlier ones.
+    #[inline]
+    pub(super) fn forget(&mut self, period: Period) {
+        for (_, written) in
+            [&mut self.recent, &mut self.earlier].into_iter().filter(|(own, _)| *own <= period)
+        {
+            written.clear();
+        }
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.forget(Period(u64::MAX));
+    }
+
+    /// The writes with their periods, the oldest first.
+    pub(super) fn entries(&self) -> impl Iterator<Item = (Period, ByteRange)> + '_ {
+        let generations = [&self.earlier, &self.recent].into_iter();
+        generations.flat_map(|(period, written)| written.ranges().map(|range| (*period, range)))
+    }
+}
+
+/// The ranges. Adding one allocates only for the first bitmap, and when the granularity grows.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct Written {
     log: Vec<ByteRange>,
     words: Vec<u64>,
@@ -30,13 +88,7 @@ pub(super) struct Written {
 impl Written {
     /// No ranges.
     pub(super) fn new() -> Self {
-        Self {
-            log: Vec::with_capacity(LOG),
-            words: vec![0; WORDS],
-            shift: MIN_SHIFT,
-            has_bits: false,
-            end: 0,
-        }
+        Self { log: Vec::with_capacity(LOG), words: Vec::new(), shift: MIN_SHIFT, has_bits: false, end: 0 }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -64,11 +116,6 @@ impl Written {
         (self.shift, self.has_bits, self.end) = (MIN_SHIFT, false, 0);
     }
 
-    /// Forgets what lies beyond the new `length` of the disk.
-    pub(super) fn truncate(&mut self, length: i64) {
-        self.end = self.end.min(length);
-    }
-
     /// The ranges, in no order. They may overlap.
     pub(super) fn ranges(&self) -> impl Iterator<Item = ByteRange> + '_ {
         let all = self.log.iter().copied().chain(self.runs());
@@ -91,6 +138,7 @@ impl Written {
     /// Moves the log to the bitmap.
     #[cold]
     fn fold(&mut self) {
+        self.words.resize(WORDS, 0);
         let mut shift = self.shift;
         while self.end.saturating_sub(1) >> shift >= BITS {
             shift = shift.saturating_add(1);
@@ -125,7 +173,7 @@ fn set_bits(words: &mut [u64], shift: u32, range: ByteRange) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::driver::quorum::ranges::Ranges;
+    use crate::driver::quorum::ledger::ranges::Ranges;
     use proptest::prelude::*;
 
     fn range(offset: i64, bytes: i64) -> ByteRange {
@@ -139,8 +187,6 @@ mod tests {
             written.add(range(offset, 10));
         }
         assert_eq!(written.ranges().collect::<Vec<_>>(), [range(1 << 40, 10), range(10, 20)]);
-        written.truncate(15);
-        assert_eq!(written.ranges().collect::<Vec<_>>(), [range(10, 5)]);
         written.clear();
         assert!(written.is_empty() && written.ranges().next().is_none());
     }

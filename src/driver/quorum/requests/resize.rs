@@ -3,34 +3,33 @@
 
 //! Changing the length of all children, or of none.
 
-use super::error::Error;
-use super::io::event_of;
-use super::member::Member;
-use super::state::Quorum;
+use super::shared::{event_of, Requests};
+use crate::driver::quorum::error::Error;
+use crate::driver::quorum::ledger::{ChildId, Event};
+use crate::driver::quorum::mirror::Member;
 use crate::errno::Errno;
 use crate::host::graph::{Child, NewLength, QuorumOp};
-use crate::host::qemu::Bs;
 use crate::host::Request;
 use crate::range::ByteRange;
 
-impl Quorum {
+impl Requests {
     /// Resizes all children that have an image. If the resize fails, the children get their old length back.
     ///
     /// # Errors
     /// The error of the first child that failed, with the child's name.
     // DIVERGES: a quorum can be resized; the C driver can't.
-    pub async fn truncate(&self, rq: &Request, bs: Bs, length: NewLength) -> Result<(), Error> {
+    pub(crate) async fn truncate(&self, rq: &Request, length: NewLength) -> Result<(), Error> {
         // Use the node's length: a failed write may have grown some children.
-        let old = bs.known_length();
+        let (mirror, old) = (self.mirror(), self.mirror().bs().known_length());
         let is_shrink = length.bytes < old;
         let begin = length.bytes.min(old);
         let changed = ByteRange::new(begin, i64::MAX.saturating_sub(begin))?;
         // Exclude repairs, which could bring truncated data back on one child.
-        let _write = self.begin_write(rq, bs, changed).await?;
+        let _write = self.begin_write(rq, changed).await?;
 
         // A shrink can't be undone. So check first that all children can be resized.
         let (mut children, mut lost) = (Vec::new(), Vec::new());
-        for member in self.members() {
+        for member in mirror.members() {
             match prepare(member, old, is_shrink) {
                 Ok(()) => children.push(member.child),
                 Err(failure) if failure.errno == Errno::ENOMEDIUM => lost.push(failure),
@@ -38,33 +37,32 @@ impl Quorum {
             }
         }
         // A child that fails to shrink now stays longer, and is recorded as having missed the change.
-        let needed =
-            if is_shrink { self.options.threshold } else { children.len().max(self.options.threshold) };
+        let needed = if is_shrink {
+            mirror.options().threshold
+        } else {
+            children.len().max(mirror.options().threshold)
+        };
         let (done, failures) = resize_each(&children, length, needed);
         if done.len() < needed {
             if is_shrink {
                 // A child that reported an error may have shrunk nevertheless.
-                let cut = done.iter().copied().chain(failures.iter().map(|failure| failure.child));
-                self.missed.note(self.list(), changed, cut.map(|child| (child, false)));
-                self.wake_resync();
+                let doubtful =
+                    failures.iter().map(|failure| failure.child).filter(|child| child.length() != Ok(old));
+                for member in done.iter().copied().chain(doubtful).filter_map(|child| mirror.member(child)) {
+                    mirror.note_lack(member.id, changed);
+                }
             }
             let outcome = put_back(&done, &failures, length, old);
             let failure = failures.into_iter().chain(lost).next();
             return Err(failure.map_or(Errno::EIO.into(), |failure| failure.of(length, outcome)));
         }
 
-        self.missed.note_resize(length.bytes, changed);
+        let missing = mirror.members().iter().filter(|member| !done.contains(&member.child));
+        let failed: Vec<ChildId> = missing.map(|member| member.id).collect();
+        mirror.apply(Event::Resized { length: length.bytes, changed, failed: &failed });
         let event = event_of(QuorumOp::Write, ByteRange::EMPTY);
         for failure in failures.iter().chain(&lost) {
             event.bad(failure.child, Some(failure.errno));
-        }
-        if done.len() < self.list().len() || !self.missed.is_empty() {
-            self.missed.note(
-                self.list(),
-                changed,
-                self.list().iter().map(|child| (*child, done.contains(child))),
-            );
-            self.wake_resync();
         }
         Ok(())
     }

@@ -20,7 +20,7 @@ const TRACKING: usize = 1 << (usize::BITS - 1);
 
 /// The requests in flight of a node.
 #[derive(Debug, Default)]
-pub(super) struct Repairs {
+pub(crate) struct Repairs {
     requests: Mutex<Requests>,
     /// The number of writes in flight that are not in `requests`, and [`TRACKING`].
     untracked: AtomicUsize,
@@ -29,14 +29,14 @@ pub(super) struct Repairs {
 /// Keeps a write registered until it is dropped.
 #[derive(Debug)]
 #[expect(dead_code, reason = "the fields are guards")]
-pub(super) enum Writing<'a> {
+pub(crate) enum Writing<'a> {
     Counted(Counted<'a>),
     Tracked(Tracked<'a>),
 }
 
 /// Counts a write that is not tracked.
 #[derive(Debug)]
-pub(super) struct Counted<'a>(&'a AtomicUsize);
+pub(crate) struct Counted<'a>(&'a AtomicUsize);
 
 impl Drop for Counted<'_> {
     #[inline]
@@ -74,18 +74,18 @@ enum Kind {
 
 impl Repairs {
     /// Tracks all writes from now on. Returns whether the untracked ones have ended; no repair may begin before.
-    pub(super) fn start_tracking(&self) -> bool {
+    pub(crate) fn start_tracking(&self) -> bool {
         self.untracked.fetch_or(TRACKING, Ordering::AcqRel) & !TRACKING == 0
     }
 
     /// Only counts writes from now on. No repair may be in flight or begin.
-    pub(super) fn stop_tracking(&self) {
+    pub(crate) fn stop_tracking(&self) {
         self.untracked.fetch_and(!TRACKING, Ordering::AcqRel);
     }
 
     /// Registers a write, unless it has to go through [`Repairs::begin_write`].
     #[inline]
-    pub(super) fn try_count_write(&self) -> Option<Counted<'_>> {
+    pub(crate) fn try_count_write(&self) -> Option<Counted<'_>> {
         let count = |word: usize| (word & TRACKING == 0).then(|| word.saturating_add(1));
         self.untracked
             .fetch_update(Ordering::AcqRel, Ordering::Acquire, count)
@@ -94,7 +94,7 @@ impl Repairs {
     }
 
     /// Registers a read.
-    pub(super) fn begin_read(&self, range: ByteRange) -> Tracked<'_> {
+    pub(crate) fn begin_read(&self, range: ByteRange) -> Tracked<'_> {
         let mut requests = self.lock();
         let overlapped = requests.overlapping(range).any(|active| matches!(active.kind, Kind::Write));
         self.track(&mut requests, range, Kind::Read { overlapped })
@@ -104,7 +104,7 @@ impl Repairs {
     ///
     /// # Errors
     /// `ENOMEM`.
-    pub(super) async fn begin_write(&self, rq: &Request, range: ByteRange) -> Result<Tracked<'_>, Errno> {
+    pub(crate) async fn begin_write(&self, rq: &Request, range: ByteRange) -> Result<Tracked<'_>, Errno> {
         loop {
             let mut tracked = None;
             let repaired = rq.submit(|token| {
@@ -163,14 +163,14 @@ impl Active {
 
 /// Keeps a request registered until it is dropped.
 #[derive(Debug)]
-pub(super) struct Tracked<'a> {
+pub(crate) struct Tracked<'a> {
     repairs: &'a Repairs,
     id: u64,
 }
 
 impl Tracked<'_> {
     /// Turns a read into a repair. Returns false if a write has overlapped the read, as the repair could bring old data back.
-    pub(super) fn begin_repair(&self) -> bool {
+    pub(crate) fn begin_repair(&self) -> bool {
         let mut requests = self.repairs.lock();
         let Some(active) = requests.active.iter_mut().find(|active| active.id == self.id) else {
             return false;

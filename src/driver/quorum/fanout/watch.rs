@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::member::Overdue;
+use crate::driver::quorum::ledger::ChildId;
 use crate::host::graph::{Abandoned, NodeHold, QuorumNode, Watchlist};
 
 /// The interval of the timer. It runs only while requests wait for children, or abandoned operations are in flight. Timeouts count
@@ -19,7 +19,7 @@ pub(super) const TICK: Duration = Duration::from_millis(100);
 struct Orphan {
     operations: Abandoned,
     /// The operations in flight, by the index of their child.
-    overdue: Vec<(usize, Overdue)>,
+    overdue: Vec<(usize, ChildId)>,
     /// Keeps the children attached, and their indices valid.
     _hold: NodeHold,
 }
@@ -44,23 +44,30 @@ impl Watch {
     }
 
     /// Keeps abandoned operations until they end. Only in the request that has abandoned them.
-    pub(super) fn adopt(&self, node: &QuorumNode, operations: Abandoned, overdue: Vec<(usize, Overdue)>) {
+    pub(super) fn adopt(&self, node: &QuorumNode, operations: Abandoned, overdue: Vec<(usize, ChildId)>) {
         let orphan = Orphan { operations, overdue, _hold: node.hold() };
         self.lock().push(orphan);
         self.schedule(node);
     }
 
-    /// Wakes the waiting requests, and frees the abandoned operations that have ended. Returns whether operations were in flight,
-    /// in which case no change of the block graph is under way. Main loop.
-    pub(super) fn tick(&self, node: &QuorumNode) -> bool {
+    /// Wakes the waiting requests, and frees the abandoned operations that have ended. Calls `answered` for each of these, while it
+    /// still keeps the children attached. Returns whether operations were in flight, in which case no change of the block graph is under
+    /// way. Main loop.
+    pub(super) fn tick(&self, node: &QuorumNode, answered: impl Fn(ChildId)) -> bool {
         // A request that falls asleep after this either is woken below, or schedules the next tick.
         self.is_scheduled.store(false, Ordering::SeqCst);
         let has_woken = self.waiting.interrupt_all();
         let mut orphans = self.lock();
         let had_orphans = !orphans.is_empty();
         orphans.retain_mut(|orphan| {
-            orphan.overdue.retain(|(index, _)| orphan.operations.is_pending(*index));
-            !orphan.operations.has_ended()
+            // Look at the whole first: an operation may end at any time.
+            let has_ended = orphan.operations.has_ended();
+            let overdue = std::mem::take(&mut orphan.overdue).into_iter();
+            let (pending, ended): (Vec<_>, Vec<_>) =
+                overdue.partition(|(index, _)| orphan.operations.is_pending(*index));
+            orphan.overdue = pending;
+            ended.into_iter().for_each(|(_, child)| answered(child));
+            !has_ended
         });
         if !orphans.is_empty() {
             self.schedule(node);

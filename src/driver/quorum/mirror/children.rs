@@ -3,11 +3,11 @@
 
 //! The list of children and their names.
 
-use super::error::Error;
 use super::member::Member;
 use crate::abi::{
     QBR_REQ_FUA, QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK, QBR_REQ_WRITE_UNCHANGED, QBR_REQ_ZERO_WRITE,
 };
+use crate::driver::quorum::error::Error;
 use crate::host::graph::Child;
 use crate::host::Flags;
 
@@ -23,7 +23,7 @@ pub struct Children {
 
 /// A child that has left the list, and is still attached.
 #[derive(Debug)]
-pub struct Removed(pub(super) Member);
+pub struct Removed(pub(crate) Member);
 
 impl Children {
     /// All children.
@@ -33,6 +33,7 @@ impl Children {
     }
 
     /// The state of all children.
+    #[inline]
     pub(super) fn members(&self) -> &[Member] {
         &self.members
     }

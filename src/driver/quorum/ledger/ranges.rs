@@ -8,32 +8,69 @@ use std::collections::BTreeMap;
 use crate::range::ByteRange;
 
 /// Ranges that neither overlap nor touch, as a map from start to end.
-#[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub(super) struct Ranges(BTreeMap<i64, i64>);
+#[derive(Debug, Default, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Ranges(BTreeMap<i64, i64>);
 
 impl Ranges {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// The number of ranges.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 
     /// Where the first range begins.
-    pub(super) fn first_offset(&self) -> Option<i64> {
+    pub(crate) fn first_offset(&self) -> Option<i64> {
         self.0.keys().next().copied()
     }
 
     /// The gaps between the ranges, in ascending order.
-    pub(super) fn gaps(&self) -> impl Iterator<Item = ByteRange> + '_ {
+    fn gaps(&self) -> impl Iterator<Item = ByteRange> + '_ {
         let ends_and_starts = self.0.values().zip(self.0.keys().skip(1));
         ends_and_starts.filter_map(|(end, start)| ByteRange::new(*end, start.saturating_sub(*end)).ok())
     }
 
+    /// Closes the smallest gaps that `may_close`, until the number of ranges is an eighth below `limit`.
+    pub(super) fn close_gaps(&mut self, limit: usize, may_close: impl Fn(ByteRange) -> bool) {
+        let excess = self.len().saturating_sub(limit.saturating_sub(limit / 8));
+        let mut gaps: Vec<ByteRange> = self.gaps().filter(|gap| may_close(*gap)).collect();
+        if excess < gaps.len() {
+            gaps.select_nth_unstable_by_key(excess, |gap| gap.bytes());
+            gaps.truncate(excess);
+        }
+        self.extend(gaps);
+    }
+
+    /// The ranges, in ascending order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = ByteRange> + '_ {
+        self.0.iter().map(|(start, end)| ByteRange::between(*start, *end))
+    }
+
+    /// The bytes that are in both sets. Takes time in proportion to `self`, and to the result.
+    pub(crate) fn intersection(&self, other: &Self) -> Self {
+        self.iter().flat_map(|range| other.within(range)).collect()
+    }
+
+    /// Removes the bytes of `other`.
+    pub(crate) fn subtract(&mut self, other: &Self) {
+        self.intersection(other).iter().for_each(|range| self.remove(range));
+    }
+
+    /// The set without the bytes of `other`.
+    pub(crate) fn without(mut self, other: &Self) -> Self {
+        self.subtract(other);
+        self
+    }
+
+    /// Whether the set contains all bytes of `range`, which is not empty.
+    pub(crate) fn covers(&self, range: ByteRange) -> bool {
+        matches!(self.at(range.offset()), (true, end) if end >= range.end())
+    }
+
     /// The parts of the set that lie within `range`, in ascending order.
-    pub(super) fn within(&self, range: ByteRange) -> impl Iterator<Item = ByteRange> + '_ {
+    pub(crate) fn within(&self, range: ByteRange) -> impl Iterator<Item = ByteRange> + '_ {
         let first = self.last_before(range.offset()).map_or(range.offset(), |(start, _)| start);
         let cut = move |(start, end): (&i64, &i64)| {
             ByteRange::between(range.offset().max(*start), range.end().min(*end))
@@ -42,16 +79,16 @@ impl Ranges {
     }
 
     /// How many bytes of `range` the set contains.
-    pub(super) fn bytes_within(&self, range: ByteRange) -> i64 {
+    pub(crate) fn bytes_within(&self, range: ByteRange) -> i64 {
         self.within(range).map(ByteRange::bytes).sum()
     }
 
-    /// Whether the set contains a byte of `range`, which is not empty.
-    pub(super) fn overlaps(&self, range: ByteRange) -> bool {
-        self.last_before(range.end()).is_some_and(|(_, end)| end > range.offset())
+    /// Whether the set contains a byte of `range`.
+    pub(crate) fn overlaps(&self, range: ByteRange) -> bool {
+        !range.is_empty() && self.last_before(range.end()).is_some_and(|(_, end)| end > range.offset())
     }
 
-    pub(super) fn add(&mut self, range: ByteRange) {
+    pub(crate) fn add(&mut self, range: ByteRange) {
         if range.is_empty() {
             return;
         }
@@ -65,7 +102,7 @@ impl Ranges {
         self.0.insert(start, end);
     }
 
-    pub(super) fn remove(&mut self, range: ByteRange) {
+    pub(crate) fn remove(&mut self, range: ByteRange) {
         if range.is_empty() {
             return;
         }
@@ -87,7 +124,7 @@ impl Ranges {
     }
 
     /// Whether the set contains `offset`, and the offset at which that answer changes.
-    pub(super) fn at(&self, offset: i64) -> (bool, i64) {
+    pub(crate) fn at(&self, offset: i64) -> (bool, i64) {
         match self.last_before(offset.saturating_add(1)) {
             Some((_, end)) if end > offset => (true, end),
             _ => (false, self.0.range(offset..).next().map_or(i64::MAX, |(start, _)| *start)),
@@ -95,10 +132,16 @@ impl Ranges {
     }
 }
 
+impl Extend<ByteRange> for Ranges {
+    fn extend<I: IntoIterator<Item = ByteRange>>(&mut self, ranges: I) {
+        ranges.into_iter().for_each(|range| self.add(range));
+    }
+}
+
 impl FromIterator<ByteRange> for Ranges {
     fn from_iter<I: IntoIterator<Item = ByteRange>>(ranges: I) -> Self {
         let mut set = Self::default();
-        ranges.into_iter().for_each(|range| set.add(range));
+        set.extend(ranges);
         set
     }
 }
@@ -134,6 +177,15 @@ mod tests {
             [range(12, 3), range(20, 5), range(40, 2)]
         );
         assert_eq!(ranges.within(range(25, 15)).count(), 0);
+    }
+
+    #[test]
+    fn close_gaps_takes_the_smallest_of_those_that_are_allowed() {
+        let mut ranges: Ranges =
+            [0, 100, 200, 202, 300, 400, 403, 500, 504].map(|at| range(at, 1)).into_iter().collect();
+        ranges.close_gaps(8, |gap| gap.offset() != 201);
+        let wide: Vec<_> = ranges.iter().filter(|range| range.bytes() > 1).collect();
+        assert_eq!((ranges.len(), wide), (7, vec![range(400, 4), range(500, 5)]));
     }
 
     proptest! {

@@ -1,0 +1,142 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The operator's commands: which children may be added and removed, and the values of the property `resync`. Main loop.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use super::error::Error;
+use super::ledger::{ChildId, Event, Ranges};
+use super::mirror::{Member, Mirror};
+use crate::host::graph::Child;
+use crate::host::qemu::Bs;
+
+/// What one command leaves for the next.
+#[derive(Debug, Default)]
+pub(super) struct Commands {
+    /// The name of a node that the operator is going to add, and that has to be resynced completely.
+    blank_node: Mutex<Option<String>>,
+}
+
+impl Commands {
+    /// Checks that `node` may become a child, and returns the name for the child.
+    // DIVERGES: a shorter child is not added; the C driver adds it, and QEMU aborts when a request goes beyond its end.
+    pub(super) fn check_addition(&self, mirror: &Mirror, node: Bs) -> Result<String, Error> {
+        if mirror.options().blkverify {
+            return Err(Error::AddToBlkverify);
+        }
+        // The caller holds the graph lock, so I/O on a child is impossible. Cached lengths suffice, as the block layer checks
+        // requests against them.
+        let (bytes, wanted) = (node.known_length(), mirror.bs().known_length());
+        if bytes < wanted {
+            return Err(Error::TooShort { node: node.name(), bytes, wanted });
+        }
+        let other = self.blank_node().clone().filter(|blank| *blank != node.name());
+        if let Some(blank) = other {
+            return Err(Error::OtherNodeAnnounced { node: node.name(), blank });
+        }
+        mirror.children().get().next_name()
+    }
+
+    /// Whether the operator has announced the child that was just added as blank.
+    pub(super) fn take_is_blank(&self) -> bool {
+        self.blank_node().take().is_some()
+    }
+
+    /// Carries out a value of the property `resync`. `CHILD` is the name of a child, or of its node.
+    ///
+    /// - `CHILD`: the resync overwrites the child, except where no other working child has the data.
+    /// - `new:NODE`: the node that is added next is blank. `new:` takes that back.
+    /// - `source:CHILD`: the child's data is right where no child is known to have the newest data.
+    /// - `lost:CHILD`: the child has nothing any more, so it can be removed. A removed child is no longer waited for.
+    pub(super) fn resync(&self, mirror: &Mirror, value: &str) -> Result<(), Error> {
+        let result = match value.split_once(':') {
+            Some(("new", node)) => self.announce(mirror, node),
+            Some(("source", name)) => named(mirror, name).and_then(|member| choose(mirror, member)),
+            Some(("lost", name)) => give_up(mirror, name),
+            _ => named(mirror, value).and_then(|member| overwrite(mirror, member)),
+        };
+        result.map_err(|reason| Error::Resync { child: value.to_owned(), reason })
+    }
+
+    fn announce(&self, mirror: &Mirror, node: &str) -> Result<(), &'static str> {
+        if mirror.members().iter().any(|member| member.child.node_name() == node) {
+            return Err("that node is a child already");
+        }
+        *self.blank_node() = (!node.is_empty()).then(|| node.to_owned());
+        Ok(())
+    }
+
+    fn blank_node(&self) -> MutexGuard<'_, Option<String>> {
+        self.blank_node.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Checks that the node can do without `child`.
+// DIVERGES: the only child that has a write is not removed; the C driver removes it, and reads give the old data.
+pub(super) fn check_removal(mirror: &Mirror, child: Child) -> Result<(), Error> {
+    let member = mirror.member(child).ok_or(Error::NoSuchChild)?;
+    let (threshold, whole) = (mirror.options().threshold, mirror.bs().whole());
+    if mirror.members().len() <= threshold {
+        return Err(Error::TooFewChildren(threshold));
+    }
+    let bytes = mirror.ledger().irreplaceable(member.id, whole).bytes_within(whole);
+    if bytes > 0 {
+        return Err(Error::LastSource {
+            child: member.label(),
+            node: child.node_name(),
+            quorum: mirror.bs().name(),
+            bytes,
+        });
+    }
+    Ok(())
+}
+
+fn named<'a>(mirror: &'a Mirror, name: &str) -> Result<&'a Member, &'static str> {
+    let is_named = |member: &&Member| member.child.name() == name || member.child.node_name() == name;
+    mirror.members().iter().find(is_named).ok_or("the quorum has no such child")
+}
+
+fn overwrite(mirror: &Mirror, member: &Member) -> Result<(), &'static str> {
+    let whole = mirror.bs().whole();
+    if mirror.leads_to_secondary(member) {
+        return Err("it leads to a secondary of COLO, which may have failed over");
+    }
+    if !mirror.ledger().unknown(whole).is_empty() {
+        return Err("no child is known to have the newest data; choose one with 'source:CHILD' first");
+    }
+    let others = mirror.members().iter().filter(|other| other.id != member.id && other.works());
+    let witnesses: Vec<ChildId> = others.map(|other| other.id).collect();
+    if witnesses.is_empty() {
+        return Err("no other child works");
+    }
+    mirror.apply(Event::Distrusted {
+        child: member.id,
+        ranges: &Ranges::from_iter([whole]),
+        witnesses: &witnesses,
+    });
+    Ok(())
+}
+
+fn choose(mirror: &Mirror, member: &Member) -> Result<(), &'static str> {
+    let within = mirror.bs().whole().truncate(member.child.known_length());
+    if mirror.ledger().unknown(within).is_empty() {
+        return Err("the quorum knows which children have the newest data, so there is nothing to choose");
+    }
+    if !member.works() {
+        return Err("that child does not work");
+    }
+    mirror.apply(Event::Chosen { child: member.id, within });
+    Ok(())
+}
+
+fn give_up(mirror: &Mirror, name: &str) -> Result<(), &'static str> {
+    match named(mirror, name) {
+        Ok(member) => {
+            mirror.note_lack(member.id, mirror.bs().whole());
+            Ok(())
+        }
+        Err(_) if mirror.close_vacancy(name) => Ok(()),
+        Err(reason) => Err(reason),
+    }
+}

@@ -1,0 +1,222 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Runs a job on the children, and goes on without those that are silent.
+//!
+//! A child is silent if it has not answered within the timeout after enough others have. The request then abandons the child's
+//! operation, unless that uses guest memory. So remote children get bounce buffers. Local ones don't by default, as the copy would
+//! cost more than all else that the driver does.
+
+mod repair;
+mod tally;
+mod watch;
+
+use watch::{Watch, TICK};
+
+pub(crate) use repair::{Repairs, Tracked, Writing};
+pub(crate) use tally::{Tally, WINNER};
+
+use super::ledger::{ChildId, Event};
+use super::mirror::{Member, Mirror};
+use super::settings::Settings;
+use crate::errno::Errno;
+use crate::host::graph::{ChildOperations, Job, Op, Running, Target};
+use crate::host::qemu::report_warning;
+use crate::host::{Pool, PoolGuard, Request};
+
+/// The way to the children of a node. Any thread.
+#[derive(Debug)]
+pub(crate) struct Fanout {
+    settings: Settings,
+    pool: Pool<ChildOperations>,
+    repairs: Repairs,
+    watch: Watch,
+    mirror: Mirror,
+}
+
+/// How late the children of one job are.
+#[derive(Debug, Default)]
+struct Lateness {
+    /// The ticks since enough children have answered.
+    ticks: u32,
+    /// The operations that have timed out, by the index of their child.
+    overdue: Vec<(usize, ChildId)>,
+}
+
+impl Fanout {
+    pub(crate) fn new(mirror: Mirror, settings: Settings) -> Self {
+        let repairs = Repairs::default();
+        if mirror.options().rewrite_corrupted {
+            repairs.start_tracking();
+        }
+        Self { settings, pool: Pool::new(), repairs, watch: Watch::default(), mirror }
+    }
+
+    #[inline]
+    pub(crate) fn mirror(&self) -> &Mirror {
+        &self.mirror
+    }
+
+    /// Keeps copies and writes apart.
+    #[inline]
+    pub(crate) fn repairs(&self) -> &Repairs {
+        &self.repairs
+    }
+
+    /// Acquires a slot without a buffer for each child.
+    #[inline]
+    pub(crate) fn slots(&self) -> Result<PoolGuard<'_, ChildOperations>, Errno> {
+        self.pool.acquire_empty(self.mirror.members().len())
+    }
+
+    /// Acquires a buffer of `bytes` bytes for each child. Waits while other requests use too much memory.
+    #[inline]
+    pub(crate) async fn buffers(
+        &self,
+        rq: &Request,
+        bytes: usize,
+    ) -> Result<PoolGuard<'_, ChildOperations>, Errno> {
+        let count = self.mirror.members().len();
+        match self.pool.try_acquire(count, bytes)? {
+            Some(operations) => Ok(operations),
+            None => self.pool.acquire(rq, count, bytes).await,
+        }
+    }
+
+    /// Whether the child gets a bounce buffer in the place of guest memory, so that its operation can be abandoned.
+    #[inline]
+    pub(crate) fn bounces(&self, member: &Member) -> bool {
+        (self.settings.bounces_all || member.is_remote()) && self.has_timeout()
+    }
+
+    /// Whether writes go through a bounce buffer.
+    #[inline]
+    pub(crate) fn bounces_writes(&self) -> bool {
+        (self.settings.bounces_all || self.mirror.members().iter().any(Member::is_remote))
+            && self.has_timeout()
+    }
+
+    /// Whether a job can ever go on without a child.
+    #[inline]
+    fn has_timeout(&self) -> bool {
+        self.settings.timeout.is_some() && self.mirror.members().len() > self.mirror.options().threshold
+    }
+
+    /// Runs a job on the children whose index is `wanted`, and waits for them. A child that gets no requests fails at once. Once the
+    /// node can do without the children that have not answered, they fail with `ETIMEDOUT` after the timeout.
+    ///
+    /// Each failure reaches the mirror when it happens. The caller gives the mirror the chance to look before its request ends.
+    #[inline]
+    pub(crate) async fn run(
+        &self,
+        rq: &Request,
+        operations: &mut ChildOperations,
+        job: Job<'_>,
+        wanted: impl Fn(usize) -> bool,
+    ) -> Result<(), Errno> {
+        let members = self.mirror.members();
+        let target = |index: usize| match members.get(index).filter(|_| wanted(index)).map(Member::refusal) {
+            None => Target::Skipped,
+            Some(Some(errno)) => Target::Refused(errno),
+            Some(None) => Target::Chosen,
+        };
+        // A request that waits for all children anyway runs the last operation in its own coroutine.
+        let needs_all = !self.has_timeout();
+        operations.report_to(self.mirror.failures());
+        let mut running =
+            operations.start(rq, self.mirror.children().get().list(), job, needs_all, target)?;
+        if running.has_ended() {
+            return Ok(());
+        }
+        let mut lateness = Lateness::default();
+        let schedule_tick = || {
+            if !needs_all {
+                self.watch.schedule(self.mirror.node());
+            }
+        };
+        loop {
+            running.wait(&self.watch.waiting, schedule_tick).await;
+            if running.has_ended() {
+                break;
+            }
+            self.look_for_silence(&mut running, job, &wanted, &mut lateness);
+            if running.has_ended() {
+                break;
+            }
+        }
+        lateness.overdue.iter().for_each(|(_, child)| self.mirror.apply(Event::Answered(*child)));
+        Ok(())
+    }
+
+    /// Counts a tick of a job that has not ended. Marks the children that have timed out, and abandons their operations if no
+    /// others are in flight.
+    // DIVERGES: a child that is silent while enough others have answered counts as failed after a timeout; the C driver waits for
+    // it without a limit.
+    #[cold]
+    fn look_for_silence(
+        &self,
+        running: &mut Running<'_>,
+        job: Job<'_>,
+        wanted: &dyn Fn(usize) -> bool,
+        lateness: &mut Lateness,
+    ) {
+        let Lateness { ticks, overdue } = lateness;
+        let (mut late, mut usable) = (Vec::new(), Vec::new());
+        for (index, member) in self.mirror.members().iter().enumerate() {
+            let is_overdue = overdue.contains(&(index, member.id));
+            match running.outcome(index) {
+                None if is_overdue => {}
+                None => late.push((index, member)),
+                Some(_) if is_overdue => {
+                    overdue.retain(|(other, _)| *other != index);
+                    self.mirror.apply(Event::Answered(member.id));
+                }
+                Some(_) if !wanted(index) => usable.extend(member.works().then_some(member.id)),
+                // A refusal of fast zeroes is an answer, after which the child writes slow ones.
+                Some(Err(Errno::ENOTSUP)) if matches!(job.op, Op::WriteZeroes(_)) => usable.push(member.id),
+                Some(result) => usable.extend(result.ok().map(|_| member.id)),
+            }
+        }
+        let ids: Vec<ChildId> =
+            late.iter().map(|(_, member)| member.id).chain(overdue.iter().map(|(_, child)| *child)).collect();
+        let can_go_on = self.mirror.ledger().can_do_without(&ids, &usable, self.mirror.bs().whole());
+        let Some(timeout) = self.settings.timeout.filter(|_| can_go_on) else { return };
+        // The first tick may come right after the last answer.
+        let has_timed_out = TICK.saturating_mul(*ticks) >= timeout;
+        *ticks = ticks.saturating_add(1);
+        let (due, waiting): (Vec<_>, Vec<_>) =
+            late.into_iter().partition(|(_, member)| has_timed_out || member.is_silent());
+        let members: Vec<&Member> = due.iter().map(|(_, member)| *member).collect();
+        if !members.is_empty() && !self.mirror.time_out(&members, &usable, timeout) {
+            return;
+        }
+        for (index, member) in due {
+            overdue.push((index, member.id));
+            job.event.inspect(|event| event.bad(member.child, Some(Errno::ETIMEDOUT)));
+        }
+        if !waiting.is_empty() || overdue.is_empty() {
+            return;
+        }
+        if let Some(operations) = running.abandon(Errno::ETIMEDOUT) {
+            self.watch.adopt(self.mirror.node(), operations, std::mem::take(overdue));
+        }
+    }
+
+    /// One tick of the node's timer. If a drain waits for a silent NBD child, ends that child's connection. Main loop.
+    pub(crate) fn tick(&self) {
+        if !self.watch.tick(self.mirror.node(), |child| self.mirror.apply(Event::Answered(child))) {
+            return;
+        }
+        for member in self.mirror.members() {
+            member.refresh_location();
+            if member.is_silent() && self.mirror.node().is_quiesced() && member.yank() {
+                report_warning(&format!(
+                    "quorum node '{}': {} is silent, and QEMU has to wait for all requests, so its NBD connection was ended; to use \
+                     the child again, restart its server, remove the child, and add a new node for it",
+                    self.mirror.bs().name(),
+                    member.label()
+                ));
+            }
+        }
+    }
+}

@@ -1,0 +1,101 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The ledger's vote, applied to the buffers that children have read.
+
+use crate::driver::quorum::ledger::{ChildId, Ranges, Section};
+use crate::driver::quorum::mirror::Member;
+use crate::host::graph::ChildOperations;
+use crate::range::ByteRange;
+
+/// The slot whose memory gets the winning version of each sector.
+pub(crate) const WINNER: usize = 0;
+
+/// The result of the votes on all sectors of a read.
+#[derive(Debug)]
+pub(crate) struct Tally {
+    /// Whether the guest may get all sectors.
+    pub(crate) may_return: bool,
+    /// Whether `rewrite-corrupted` may write all sectors.
+    pub(crate) may_repair: bool,
+    /// The sectors that the resync may write.
+    pub(crate) copyable: Ranges,
+    /// The indices of the children that differ from a winner, in ascending order.
+    pub(crate) losers: Vec<usize>,
+    /// Whether a source of a settled sector is among the losers.
+    pub(crate) is_disputed: bool,
+}
+
+impl Tally {
+    /// Votes on each sector of consecutive `sections`, and copies the winning versions to the slot [`WINNER`]. `answered` has the children
+    /// whose slots have the data, with their indices.
+    // DIVERGES: each sector is voted on, so children that are wrong in different sectors don't fail the read; the C driver votes
+    // on the whole range, on which no two children may agree.
+    pub(crate) fn count(
+        operations: &mut ChildOperations,
+        answered: &[(usize, &Member)],
+        sections: &[Section],
+    ) -> Self {
+        let mut tally = Self {
+            may_return: true,
+            may_repair: true,
+            copyable: Ranges::default(),
+            losers: Vec::new(),
+            is_disputed: false,
+        };
+        let mut at: usize = 0;
+        for section in sections {
+            let is_unanimous = {
+                let answers = answers(operations, answered, at, section.range);
+                let mut of_sources = answers.iter().filter(|(child, _)| section.sources.contains(child));
+                of_sources.next().is_none_or(|(_, first)| of_sources.all(|(_, other)| other == first))
+            };
+            // One vote does for all sectors then.
+            let pieces: Vec<ByteRange> =
+                if is_unanimous { vec![section.range] } else { section.range.sectors().collect() };
+            for piece in pieces {
+                tally.add(operations, answered, section, at, piece);
+                at = at.saturating_add(piece.len());
+            }
+        }
+        tally.losers.sort_unstable();
+        tally
+    }
+
+    /// Votes on one piece of a section, which is at `at` in the buffers.
+    fn add(
+        &mut self,
+        operations: &mut ChildOperations,
+        answered: &[(usize, &Member)],
+        section: &Section,
+        at: usize,
+        piece: ByteRange,
+    ) {
+        let answers = answers(operations, answered, at, piece);
+        let winner = section.elect(&answers);
+        self.may_return &= winner.is_some_and(|winner| winner.may_return);
+        self.may_repair &= winner.is_some_and(|winner| winner.may_repair);
+        let Some(winner) = winner else { return };
+        self.is_disputed |= !winner.is_unanimous && !section.is_unsettled;
+        self.copyable.extend(winner.may_copy.then_some(piece));
+        let Some(((from, _), (_, right))) = answered.iter().zip(&answers).nth(winner.answer) else { return };
+        for ((index, _), (_, data)) in answered.iter().zip(&answers) {
+            if data != right && !self.losers.contains(index) {
+                self.losers.push(*index);
+            }
+        }
+        operations.copy(*from, WINNER, at, piece.len());
+    }
+}
+
+/// What each child has returned for a piece, which is at `at` in the buffers.
+fn answers<'a>(
+    operations: &'a ChildOperations,
+    answered: &[(usize, &Member)],
+    at: usize,
+    piece: ByteRange,
+) -> Vec<(ChildId, &'a [u8])> {
+    let data =
+        |index: usize| operations.bytes(index, at.saturating_add(piece.len())).get(at..).unwrap_or_default();
+    answered.iter().map(|(index, member)| (member.id, data(*index))).collect()
+}

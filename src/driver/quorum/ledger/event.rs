@@ -1,0 +1,74 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! What the ledger is told, apart from writes and flushes.
+
+use super::ranges::Ranges;
+use crate::errno::Errno;
+use crate::range::ByteRange;
+
+/// Identifies a child from its attach on, also after its removal. A later child has a greater number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct ChildId(pub(crate) u64);
+
+/// The ledger's time. It advances with each failure and each revision, so a stamp tells what has happened during an operation.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Stamp(pub(crate) u64);
+
+impl Stamp {
+    pub(super) fn next(self) -> Self {
+        Self(self.0.saturating_add(1))
+    }
+}
+
+/// What is known about the data of a new child.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The node is opened with the child. Such children are taken to be equal.
+    Open,
+    /// The operator vouches that the child is a copy of the node.
+    Copy,
+    /// The child has none of the node's data.
+    Blank,
+    /// The child has the image of this removed child.
+    Returned(ChildId),
+}
+
+/// Something that happens to the children. `whole` is the range of the node.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Event<'a> {
+    /// An operation has failed on the child.
+    Failed { child: ChildId, errno: Errno, has_lost_cache: bool },
+    /// An operation of the child has timed out. Only if [`super::Ledger::can_do_without`] the child.
+    TimedOut { child: ChildId, suspends: bool },
+    /// An operation that had timed out has ended.
+    Answered(ChildId),
+    /// The child's suspension is over.
+    Readmitted(ChildId),
+    /// A probe has found the child working.
+    Recovered { child: ChildId, began: Stamp },
+    /// The winner of [`super::Section::elect`] was written to the child. `began` is the time before the children that have `answered` were read.
+    Copied { child: ChildId, range: ByteRange, began: Stamp, answered: &'a [ChildId], has_succeeded: bool },
+    /// A child was attached.
+    Added { child: ChildId, origin: Origin, whole: ByteRange },
+    /// A child was detached. Only if nothing is [`super::Ledger::irreplaceable`].
+    Removed(ChildId),
+    /// A stored record tells of a removed child.
+    Restored { child: ChildId, lacks: &'a Ranges },
+    /// A removed child won't be recognised when it returns.
+    Forgotten(ChildId),
+    /// A copy of the node has replaced the child's image.
+    Replaced(ChildId),
+    /// All children but the `failed` ones have the new `length`. `changed` begins at the old or the new length, whichever is smaller.
+    Resized { length: i64, changed: ByteRange, failed: &'a [ChildId] },
+    /// The child is known to lack these ranges, even if it was their last source.
+    Lacks { child: ChildId, ranges: &'a Ranges },
+    /// The child is known to have the range.
+    Trusted { child: ChildId, range: ByteRange },
+    /// The child is to be overwritten in these ranges, where one of the `witnesses` is a source.
+    Distrusted { child: ChildId, ranges: &'a Ranges, witnesses: &'a [ChildId] },
+    /// The operator takes the child's data for right in the unknown ranges. The child works.
+    Chosen { child: ChildId, within: ByteRange },
+    /// Another open takes over, which learns only what each child lacks.
+    HandedOver,
+}

@@ -1,0 +1,635 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Decides which child has the newest data of each byte. No I/O, no lock, no type of QEMU.
+//!
+//! For each byte a child is in one of three states. A child that is `Durable` or `Unflushed` is a *source* of the byte. Only sources
+//! decide a read, and only their data is copied. This table has all transitions.
+//!
+//! | state | event | next state |
+//! | --- | --- | --- |
+//! | any | a write succeeds, and the child has done it | `Unflushed` |
+//! | any | a write succeeds, and the child has failed it, or may have lost its cache meanwhile | `Lacks` |
+//! | `Unflushed` | the child completes a flush that began later | `Durable` |
+//! | `Unflushed` | the child may have lost its cache: [`Event::Failed`], [`Event::TimedOut`] | `Lacks` |
+//! | `Unflushed` | a flush of the node succeeds without the child, and another source exists | `Lacks` |
+//! | `Lacks` | [`Event::Copied`], [`Event::Chosen`] | `Unflushed` |
+//! | source | the byte is unsettled, and another source is the first to complete a flush | `Lacks` |
+//! | source | [`Event::Distrusted`], if another source exists; [`Event::Lacks`] | `Lacks` |
+//! | `Lacks` | [`Event::Trusted`], [`Event::Replaced`], [`Event::Resized`] | `Durable` |
+//!
+//! A byte is *unsettled* after a failed write: each source has the old or the new data, and both are valid. It is not copied until one
+//! source is left.
+//!
+//! A byte without a source is *unknown*. The ledger never guesses: reads of the byte and all flushes fail, and no child is overwritten,
+//! until the guest writes the byte again or the operator chooses a child.
+//!
+//! Apart from its data, a child has a link, which [`Health`] shows:
+//!
+//! | state | event | next state |
+//! | --- | --- | --- |
+//! | works | [`Event::Failed`] | failed |
+//! | failed | [`Event::Recovered`], without a failure since the probe began | works |
+//! | any | [`Event::TimedOut`] | silent |
+//! | silent | [`Event::Answered`] for the last late operation | failed, or suspended after repeated timeouts |
+//! | suspended | [`Event::Readmitted`]; another child fails or is removed, and the node may need this one | failed |
+//!
+//! The ledger relies on three things:
+//!
+//! - After a child has lost its cache, one of its operations fails before any succeeds, and the ledger gets that event first.
+//! - No write overlaps a copy, from its read to [`Event::Copied`].
+//! - A child that is silent or suspended gets no new operation.
+
+mod absent;
+mod account;
+mod dated;
+mod event;
+mod ranges;
+mod section;
+mod written;
+
+use absent::Absent;
+use account::Account;
+use dated::{Dated, Period};
+use written::Log;
+
+pub(crate) use account::Health;
+pub(crate) use event::{ChildId, Event, Origin, Stamp};
+pub(crate) use ranges::Ranges;
+pub(crate) use section::{Rules, Section};
+
+use crate::errno::Errno;
+use crate::range::ByteRange;
+
+/// What a node knows about its children.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Ledger {
+    rules: Rules,
+    /// The children, in the order in which they vote.
+    accounts: Vec<Account>,
+    /// The children that were removed.
+    absent: Vec<Absent>,
+    /// The writes that are `Unflushed` on all children. It spares a healthy node the accounts, and is moved to them before any other change.
+    log: Log,
+    unsettled: Dated,
+    /// No byte before this offset is lacked or unsettled.
+    first: i64,
+    period: Period,
+    now: Stamp,
+    /// The latest `lost_at` of all accounts.
+    lost_at: Stamp,
+    /// When a suspension last ended early.
+    readmitted_at: Stamp,
+}
+
+/// A flush in flight.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Flush {
+    began: Stamp,
+    /// The flush covers this period and all earlier ones.
+    period: Period,
+    /// The sources of each range that was durable on none. One child of each set has to be flushed.
+    needs: Vec<Vec<ChildId>>,
+    /// The children that lacked data.
+    incomplete: Vec<ChildId>,
+}
+
+/// Events.
+impl Ledger {
+    /// The ledger of a node without children.
+    pub(crate) fn new(rules: Rules) -> Self {
+        Self {
+            rules,
+            accounts: Vec::new(),
+            absent: Vec::new(),
+            log: Log::new(),
+            unsettled: Dated::default(),
+            first: i64::MAX,
+            period: Period::default(),
+            now: Stamp::default(),
+            lost_at: Stamp::default(),
+            readmitted_at: Stamp::default(),
+        }
+    }
+
+    /// The short way of [`Ledger::end_write`] for a write that all children have done. Returns false and records nothing if the write would
+    /// change the answer to a question.
+    #[inline]
+    pub(crate) fn end_healthy_write(&mut self, range: ByteRange, began: Stamp) -> bool {
+        let is_healthy = self.lost_at <= began && range.end() <= self.first;
+        if is_healthy {
+            self.absent.iter_mut().for_each(|absent| absent.note_write(range));
+            self.log.add(self.period, range);
+        }
+        is_healthy
+    }
+
+    /// Records a write that all children but the `failed` ones have done. Returns whether the write has succeeded.
+    // DIVERGES: what a child has where it has missed a change does not win a vote; the C driver counts such a child like any other.
+    #[cold]
+    pub(crate) fn end_write(&mut self, range: ByteRange, began: Stamp, failed: &[ChildId]) -> bool {
+        self.absent.iter_mut().for_each(|absent| absent.note_write(range));
+        self.move_log();
+        let has_succeeded = self.are_enough(began, failed);
+        if has_succeeded {
+            self.unsettled.remove(range);
+            for account in &mut self.accounts {
+                if account.has_kept(began, failed) {
+                    account.receive(self.period, range);
+                } else {
+                    account.lack(range);
+                }
+            }
+        } else {
+            self.unsettled.add(self.period, range);
+        }
+        self.end_event();
+        has_succeeded
+    }
+
+    /// Begins a flush of all children of a node with the range `whole`.
+    // DIVERGES: a flush needs children that have what was written; the C driver also counts children that have missed the writes.
+    #[inline]
+    pub(crate) fn begin_flush(&mut self, whole: ByteRange) -> Flush {
+        let mut flush = self.begin_child_flush();
+        if self.first < whole.end() || self.accounts.iter().any(|account| !account.unflushed.is_empty()) {
+            flush.needs = self.needs(whole);
+            flush.incomplete = self.ids(|account| account.lacks.overlaps(whole));
+        }
+        flush
+    }
+
+    /// The short way of [`Ledger::end_flush`] for a flush that all children have done. Returns false and records nothing unless the children
+    /// were equal all the time.
+    #[inline]
+    pub(crate) fn end_healthy_flush(&mut self, flush: &Flush) -> bool {
+        let is_healthy = self.lost_at <= flush.began && self.first == i64::MAX && flush.incomplete.is_empty();
+        if is_healthy {
+            self.log.forget(flush.period);
+            for account in &mut self.accounts {
+                account.note_flush(flush.period);
+                account.has_flushed_data = true;
+            }
+        }
+        is_healthy
+    }
+
+    /// Ends a flush that all children but the `failed` ones have done. Returns whether all earlier writes are durable.
+    #[cold]
+    pub(crate) fn end_flush(&mut self, flush: &Flush, failed: &[ChildId]) -> bool {
+        self.move_log();
+        for child in self.ids(|account| !failed.contains(&account.id)) {
+            self.note_flush(child, flush);
+        }
+        let kept = self.ids(|account| account.has_kept(flush.began, failed));
+        let is_durable = flush.needs.iter().all(|sources| sources.iter().any(|source| kept.contains(source)));
+        let has_succeeded = is_durable && self.are_enough(flush.began, failed);
+        if has_succeeded {
+            for account in &mut self.accounts {
+                account.has_flushed_data =
+                    kept.contains(&account.id) && !flush.incomplete.contains(&account.id);
+            }
+            // A child that has no space may keep its cache, or not.
+            for child in failed {
+                let unflushed = self.account(*child).map(|account| account.unflushed.until(flush.period));
+                self.distrust(*child, &unflushed.unwrap_or_default(), |_| true);
+            }
+        }
+        self.end_event();
+        has_succeeded
+    }
+
+    /// Begins a flush of one child. [`Ledger::end_child_flush`] ends it.
+    #[inline]
+    pub(crate) fn begin_child_flush(&mut self) -> Flush {
+        let period = self.period;
+        self.period = period.next();
+        Flush { began: self.now, period, needs: Vec::new(), incomplete: Vec::new() }
+    }
+
+    /// Records a successful flush of one child.
+    pub(crate) fn end_child_flush(&mut self, child: ChildId, flush: &Flush) {
+        self.move_log();
+        self.note_flush(child, flush);
+        self.end_event();
+    }
+
+    /// Records any other event.
+    pub(crate) fn apply(&mut self, event: Event<'_>) {
+        self.move_log();
+        match event {
+            Event::Failed { child, errno, has_lost_cache } => self.fail(child, errno, has_lost_cache),
+            Event::TimedOut { child, suspends } => {
+                // If the child reconnects by itself, no operation fails to show that its host has crashed.
+                self.fail(child, Errno::ETIMEDOUT, true);
+                self.change(child, |account| account.time_out(suspends));
+            }
+            Event::Answered(child) => {
+                self.change(child, |account| account.late = account.late.saturating_sub(1))
+            }
+            Event::Readmitted(child) => self.change(child, |account| account.is_suspended = false),
+            Event::Recovered { child, began } => self.change(child, |account| account.recover(began)),
+            Event::Copied { child, range, began, answered, has_succeeded } => {
+                if self.has_revised(answered, began) {
+                    self.note_void_copy(child, range);
+                } else if has_succeeded {
+                    self.note_copy(child, range, began);
+                }
+            }
+            Event::Added { child, origin, whole } => self.add(child, origin, whole),
+            Event::Removed(child) => self.remove(child),
+            Event::Restored { child, lacks } => self.absent.push(Absent::new(child, lacks.clone())),
+            Event::Forgotten(child) => self.absent.retain(|absent| absent.id != child),
+            Event::Replaced(child) => self.take_for_copy(child),
+            Event::Resized { length, changed, failed } => self.resize(length, changed, failed),
+            Event::Lacks { child, ranges } => {
+                self.change(child, |account| ranges.iter().for_each(|range| account.forfeit(range)));
+                self.revise(child);
+            }
+            Event::Trusted { child, range } => self.change(child, |account| account.lacks.remove(range)),
+            Event::Distrusted { child, ranges, witnesses } => {
+                self.distrust(child, ranges, |account| witnesses.contains(&account.id));
+                self.change(child, |account| account.has_flushed_data = false);
+            }
+            Event::Chosen { child, within } => self.choose(child, within),
+            Event::HandedOver => self.hand_over(),
+        }
+        self.end_event();
+    }
+
+    // DIVERGES: a child that may have lost its cache counts as having missed all writes since its last good flush; the C driver goes on
+    // reading from it.
+    fn fail(&mut self, child: ChildId, errno: Errno, has_lost_cache: bool) {
+        if self.works(child)
+            || self.accounts.iter().filter(|account| account.works()).count() < self.rules.threshold
+        {
+            self.end_suspensions();
+        }
+        let now = self.tick();
+        self.change(child, |account| account.failure = Some((errno, now)));
+        if has_lost_cache {
+            self.lost_at = now;
+            if self.account_mut(child).is_some_and(|account| account.lose_cache(now)) {
+                self.revise(child);
+            }
+        }
+    }
+
+    /// Lets all suspended children take operations again, as the node may need them now.
+    fn end_suspensions(&mut self) {
+        if self.accounts.iter().any(|account| account.is_suspended) {
+            self.accounts.iter_mut().for_each(|account| account.is_suspended = false);
+            self.readmitted_at = self.tick();
+        }
+    }
+
+    fn note_flush(&mut self, child: ChildId, flush: &Flush) {
+        let Some(account) = self.account_mut(child).filter(|account| account.lost_at <= flush.began) else {
+            return;
+        };
+        account.note_flush(flush.period);
+        let unflushed = account.unflushed.all();
+        let mut settled = self.unsettled.until(flush.period);
+        settled.subtract(&unflushed);
+        self.settle(child, settled);
+    }
+
+    /// Makes `child` the only source of those unsettled `ranges` of which it is a source. Returns these ranges.
+    // DIVERGES: a write that has failed is evened out; with the C driver the children differ for good.
+    fn settle(&mut self, child: ChildId, ranges: Ranges) -> Ranges {
+        let settled = self.account(child).map(|account| ranges.without(&account.lacks)).unwrap_or_default();
+        for range in settled.iter() {
+            self.unsettled.remove(range);
+            self.accounts.iter_mut().filter(|other| other.id != child).for_each(|other| other.lack(range));
+        }
+        settled
+    }
+
+    fn note_copy(&mut self, child: ChildId, range: ByteRange, began: Stamp) {
+        let period = self.period;
+        let Some(account) = self.account_mut(child).filter(|account| account.lost_at <= began) else {
+            return;
+        };
+        let lacked: Ranges = account.lacks.within(range).collect();
+        lacked.iter().for_each(|part| account.receive_copy(period, part));
+    }
+
+    /// Records a copy from a child that is no source any more. Its data may differ from that of the sources of now.
+    fn note_void_copy(&mut self, child: ChildId, range: ByteRange) {
+        let (period, changed) =
+            (self.period, Ranges::from_iter([range]).without(&self.lacking(child, range)));
+        self.change(child, |account| changed.iter().for_each(|part| account.receive_copy(period, part)));
+        self.distrust(child, &changed, |_| true);
+    }
+
+    // DIVERGES: a child that is removed and added again lacks what it has missed; the C driver takes it for up to date.
+    fn add(&mut self, child: ChildId, origin: Origin, whole: ByteRange) {
+        let mut account = Account::new(child, origin == Origin::Open);
+        let returning = self.absent.iter().position(|absent| origin == Origin::Returned(absent.id));
+        match (origin, returning) {
+            (Origin::Open, _) => {}
+            (_, Some(index)) => account.lacks = self.absent.remove(index).lacks().within(whole).collect(),
+            (Origin::Copy | Origin::Blank | Origin::Returned(_), None) => account.lack(whole),
+        }
+        self.accounts.push(account);
+        if origin == Origin::Copy {
+            self.take_for_copy(child);
+        }
+    }
+
+    /// Records that the child's image is a copy of the node. It is no more durable than the sources, and knows no more than they do.
+    fn take_for_copy(&mut self, child: ChildId) {
+        let unflushed: Ranges = self.accounts.iter().flat_map(|account| account.unflushed.iter()).collect();
+        let (period, unknown) = (self.period, self.unknown(ByteRange::ALL));
+        self.change(child, |account| {
+            unflushed.iter().for_each(|range| account.receive(period, range));
+            account.lacks = unknown;
+            account.has_flushed_data = false;
+        });
+    }
+
+    fn remove(&mut self, child: ChildId) {
+        let Some(index) = self.accounts.iter().position(|account| account.id == child) else { return };
+        let Account { mut lacks, unflushed, .. } = self.accounts.remove(index);
+        // No flush reaches the child any more, so nothing shows that it keeps its cache.
+        lacks.extend(unflushed.iter().chain(self.unsettled.iter()));
+        self.absent.push(Absent::new(child, lacks));
+        self.end_suspensions();
+    }
+
+    fn resize(&mut self, length: i64, changed: ByteRange, failed: &[ChildId]) {
+        self.absent.iter_mut().for_each(|absent| absent.note_change(changed));
+        self.unsettled.remove(changed);
+        for account in &mut self.accounts {
+            account.unflushed.remove(ByteRange::ALL.advance(length));
+            if failed.contains(&account.id) {
+                account.forfeit(changed);
+            } else {
+                account.lacks.remove(changed);
+            }
+        }
+    }
+
+    /// Makes `child` lack the parts of `ranges` of which a witness is a source.
+    fn distrust(&mut self, child: ChildId, ranges: &Ranges, is_witness: impl Fn(&Account) -> bool) {
+        let unwitnessed = self.lacked_by(ranges.clone(), |other| other.id != child && is_witness(other));
+        let Some(account) = self.account_mut(child) else { return };
+        let redundant = ranges.clone().without(&unwitnessed).without(&account.lacks);
+        redundant.iter().for_each(|range| account.lack(range));
+        if !redundant.is_empty() {
+            self.revise(child);
+        }
+    }
+
+    fn choose(&mut self, child: ChildId, within: ByteRange) {
+        let (period, unknown) = (self.period, self.unknown(within));
+        for range in unknown.iter() {
+            self.change(child, |account| account.receive_copy(period, range));
+            self.unsettled.remove(range);
+            self.absent.iter_mut().for_each(|absent| absent.note_change(range));
+        }
+    }
+
+    fn hand_over(&mut self) {
+        let period = self.period;
+        for child in [self.ids(Account::works), self.ids(|_| true)].concat() {
+            for range in self.settle(child, self.unsettled.all()).iter() {
+                self.change(child, |account| account.receive(period, range));
+            }
+        }
+        for child in self.ids(|account| account.copied_in.is_some()) {
+            let unflushed = self.account(child).map(|account| account.unflushed.all());
+            self.distrust(child, &unflushed.unwrap_or_default(), |_| true);
+        }
+    }
+
+    fn move_log(&mut self) {
+        for (period, range) in self.log.entries() {
+            self.accounts.iter_mut().for_each(|account| account.unflushed.add(period, range));
+        }
+        self.log.clear();
+    }
+
+    /// Limits the memory, and updates `first`.
+    fn end_event(&mut self) {
+        while let Some(index) = self.accounts.iter().position(Account::has_too_many_ranges) {
+            let mut account = self.accounts.remove(index);
+            account.join_ranges(|gap| self.accounts.iter().any(|other| !other.lacks.overlaps(gap)));
+            self.accounts.insert(index, account);
+        }
+        let lacked = self.accounts.iter().filter_map(|account| account.lacks.first_offset());
+        self.first = lacked.chain(self.unsettled.first_offset()).min().unwrap_or(i64::MAX);
+    }
+
+    fn tick(&mut self) -> Stamp {
+        self.now = self.now.next();
+        self.now
+    }
+
+    fn revise(&mut self, child: ChildId) {
+        let now = self.tick();
+        self.change(child, |account| account.revised_at = now);
+    }
+
+    fn change(&mut self, child: ChildId, change: impl FnOnce(&mut Account)) {
+        if let Some(account) = self.account_mut(child) {
+            change(account);
+        }
+    }
+
+    fn account_mut(&mut self, child: ChildId) -> Option<&mut Account> {
+        self.accounts.iter_mut().find(|account| account.id == child)
+    }
+}
+
+/// Questions.
+impl Ledger {
+    /// The time. Take it before a write, a read, a copy or a probe begins.
+    pub(crate) fn now(&self) -> Stamp {
+        self.now
+    }
+
+    /// Whether data that was read from these children after `began` may be old, as one of them has stopped being a source. Such data is
+    /// neither returned nor copied.
+    pub(crate) fn has_revised(&self, children: &[ChildId], began: Stamp) -> bool {
+        children.iter().filter_map(|child| self.account(*child)).any(|account| account.revised_at > began)
+    }
+
+    /// Whether a suspension has ended early after `began`. A request that has failed is worth another attempt then.
+    pub(crate) fn has_readmitted(&self, began: Stamp) -> bool {
+        self.readmitted_at > began
+    }
+
+    /// All children are sources of each byte before this offset, and have the same data.
+    pub(crate) fn first_difference(&self) -> i64 {
+        self.first
+    }
+
+    /// The state of a child of a node with the range `whole`.
+    pub(crate) fn health(&self, child: ChildId, whole: ByteRange) -> Health {
+        match self.account(child).map_or(Health::Stale, Account::link) {
+            Health::InSync if self.lacks(child, whole) || self.needs_flush(child) => Health::Stale,
+            health => health,
+        }
+    }
+
+    /// Whether the child has not failed, and is neither silent nor suspended.
+    pub(crate) fn works(&self, child: ChildId) -> bool {
+        self.account(child).is_some_and(Account::works)
+    }
+
+    /// Why the child counts as failed.
+    pub(crate) fn error(&self, child: ChildId) -> Option<Errno> {
+        self.account(child)?.failure.map(|(errno, _)| errno)
+    }
+
+    /// Whether the child lacks a part of the range.
+    pub(crate) fn lacks(&self, child: ChildId, range: ByteRange) -> bool {
+        self.account(child).is_some_and(|account| account.lacks.overlaps(range))
+    }
+
+    /// The parts of the range that a child lacks. It may be a removed child.
+    pub(crate) fn lacking(&self, child: ChildId, range: ByteRange) -> Ranges {
+        let present = self.account(child).map(|account| account.lacks.within(range).collect());
+        let absent = || self.absent.iter().find(|absent| absent.id == child);
+        present.or_else(|| absent().map(|absent| absent.lacks().within(range).collect())).unwrap_or_default()
+    }
+
+    /// How many bytes of the range a child lacks. It may be a removed child.
+    pub(crate) fn lacking_bytes(&self, child: ChildId, range: ByteRange) -> i64 {
+        let present = self.account(child).map(|account| account.lacks.bytes_within(range));
+        present.unwrap_or_else(|| self.lacking(child, range).bytes_within(range))
+    }
+
+    /// Whether the child has unflushed copies, or its flush would settle a range.
+    pub(crate) fn needs_flush(&self, child: ChildId) -> bool {
+        let settles = |account: &Account| self.unsettled.iter().any(|range| !account.lacks.covers(range));
+        self.account(child).is_some_and(|account| account.copied_in.is_some() || settles(account))
+    }
+
+    /// The parts of the range that have no source.
+    pub(crate) fn unknown(&self, range: ByteRange) -> Ranges {
+        self.lacked_by(Ranges::from_iter([range]), |_| true)
+    }
+
+    /// The children that are known to have all that the last successful flush has covered. [`Event::Chosen`] with one of them loses only
+    /// unflushed writes.
+    pub(crate) fn with_flushed_data(&self) -> Vec<ChildId> {
+        self.ids(|account| account.has_flushed_data)
+    }
+
+    /// Splits a range into sections, in each of which the same children are sources.
+    pub(crate) fn sections(&self, range: ByteRange) -> impl Iterator<Item = Section> + '_ {
+        let mut rest = range;
+        std::iter::from_fn(move || {
+            let section = (!rest.is_empty()).then(|| self.first_section(rest))?;
+            rest = rest.advance(section.range.bytes());
+            Some(section)
+        })
+    }
+
+    /// The first of [`Ledger::sections`].
+    pub(crate) fn first_section(&self, range: ByteRange) -> Section {
+        let (is_unsettled, mut end) = self.unsettled.at(range.offset());
+        let mut sources = Vec::new();
+        for account in &self.accounts {
+            let (is_lacked, until) = account.lacks.at(range.offset());
+            end = end.min(until);
+            sources.extend((!is_lacked).then_some(account.id));
+        }
+        let range = ByteRange::between(range.offset(), range.end().min(end));
+        Section { range, sources, is_unsettled, rules: self.rules }
+    }
+
+    /// The section of a range that lay before [`Ledger::first_difference`] when its read began.
+    pub(crate) fn section_of_all(&self, range: ByteRange) -> Section {
+        Section { range, sources: self.ids(|_| true), is_unsettled: false, rules: self.rules }
+    }
+
+    /// The first section within the range that the child lacks, and that has a source.
+    pub(crate) fn first_lacking(&self, child: ChildId, range: ByteRange) -> Option<Section> {
+        let mut sections = self.account(child)?.lacks.within(range).flat_map(|part| self.sections(part));
+        sections.find(|section| !section.sources.is_empty())
+    }
+
+    /// Whether enough sources of the section work for a copy.
+    pub(crate) fn can_copy(&self, section: &Section) -> bool {
+        let working = section.sources.iter().filter(|source| self.works(**source));
+        !section.is_unsettled && working.count() >= section.sources_for_copy()
+    }
+
+    /// Whether requests to the range `whole` can go on with the `usable` children, so that the `late` ones may time out.
+    pub(crate) fn can_do_without(&self, late: &[ChildId], usable: &[ChildId], whole: ByteRange) -> bool {
+        let counts = |account: &Account| usable.contains(&account.id) && account.takes_operations();
+        let usable = self.ids(counts);
+        let fullest =
+            self.accounts.iter().filter(|account| counts(account)).min_by_key(|account| account.lacks.len());
+        let needs_late = |section: Section| {
+            let has_source_in =
+                |children: &[ChildId]| section.sources.iter().any(|source| children.contains(source));
+            has_source_in(late) && !has_source_in(&usable)
+        };
+        usable.len() >= self.rules.threshold
+            && fullest.is_some_and(|account| {
+                !account.lacks.within(whole).flat_map(|range| self.sections(range)).any(needs_late)
+            })
+    }
+
+    /// The parts of the range for which no other child could stand in. A substitute works if the child does, and has flushed its copies.
+    pub(crate) fn irreplaceable(&self, child: ChildId, range: ByteRange) -> Ranges {
+        let Some(own) = self.account(child) else { return Ranges::default() };
+        let mut alone = Ranges::from_iter([range]).without(&own.lacks);
+        for other in self.accounts.iter().filter(|other| other.id != child && (other.works() || !own.works()))
+        {
+            let mut weaker = other
+                .copied_in
+                .map(|_| other.unflushed.all().without(&own.unflushed.all()))
+                .unwrap_or_default();
+            weaker.extend(other.lacks.iter());
+            alone = alone.intersection(&weaker);
+        }
+        alone
+    }
+
+    /// Whether as many children as the threshold have done an operation, and one of them has certainly kept its cache since.
+    fn are_enough(&self, began: Stamp, failed: &[ChildId]) -> bool {
+        self.accounts.len().saturating_sub(failed.len()) >= self.rules.threshold
+            && self.accounts.iter().any(|account| account.has_kept(began, failed))
+    }
+
+    /// See [`Flush::needs`]. An unknown range has the empty set.
+    #[cold]
+    fn needs(&self, whole: ByteRange) -> Vec<Vec<ChildId>> {
+        if !self.unknown(whole).is_empty() {
+            return vec![Vec::new()];
+        }
+        let mut volatile: Ranges =
+            self.accounts.iter().flat_map(|account| account.unflushed.iter()).collect();
+        for account in &self.accounts {
+            let durable = volatile.clone().without(&account.lacks).without(&account.unflushed.all());
+            volatile.subtract(&durable);
+        }
+        let sections = volatile.within(whole).flat_map(|range| self.sections(range));
+        let mut needs: Vec<Vec<ChildId>> = sections.map(|section| section.sources).collect();
+        needs.sort_unstable();
+        needs.dedup();
+        needs
+    }
+
+    /// The parts of `ranges` that all `chosen` children lack.
+    fn lacked_by(&self, ranges: Ranges, chosen: impl Fn(&Account) -> bool) -> Ranges {
+        let mut lacks: Vec<&Ranges> =
+            self.accounts.iter().filter(|own| chosen(own)).map(|own| &own.lacks).collect();
+        // The smallest set comes first, so one complete child ends the work.
+        lacks.sort_unstable_by_key(|lacks| lacks.len());
+        lacks.into_iter().fold(ranges, |common, lacks| common.intersection(lacks))
+    }
+
+    fn ids(&self, chosen: impl Fn(&Account) -> bool) -> Vec<ChildId> {
+        self.accounts.iter().filter(|account| chosen(account)).map(|account| account.id).collect()
+    }
+
+    fn account(&self, child: ChildId) -> Option<&Account> {
+        self.accounts.iter().find(|account| account.id == child)
+    }
+}

@@ -1,0 +1,72 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Whose data counts in a range: the vote among its sources.
+
+use super::event::ChildId;
+use crate::driver::quorum::vote;
+use crate::range::ByteRange;
+
+/// The options of a node that the ledger depends on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Rules {
+    /// How many children have to agree, or succeed.
+    pub(crate) threshold: usize,
+    /// Whether the first source that answers is right.
+    pub(crate) is_fifo: bool,
+}
+
+/// A range in which the same children are sources.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Section {
+    pub(crate) range: ByteRange,
+    /// The children that have the newest data, in the order in which they vote. Empty if the range is unknown.
+    pub(crate) sources: Vec<ChildId>,
+    /// Whether the sources may differ, because a write has failed.
+    pub(crate) is_unsettled: bool,
+    pub(super) rules: Rules,
+}
+
+/// The version that most sources have, and what may be done with it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Winner {
+    /// The position of an answer that has this version.
+    pub(crate) answer: usize,
+    /// Whether all sources that have answered have this version.
+    pub(crate) is_unanimous: bool,
+    /// Whether the guest may get the data.
+    pub(crate) may_return: bool,
+    /// Whether `rewrite-corrupted` may write the data to the children that differ.
+    pub(crate) may_repair: bool,
+    /// Whether the resync may write the data to a child. Unlike a repair, it doesn't break a tie.
+    pub(crate) may_copy: bool,
+}
+
+impl Section {
+    /// How many sources must agree before their data is written to another child, which gives the data one more vote.
+    pub(super) fn sources_for_copy(&self) -> usize {
+        let needed = if self.rules.is_fifo { 1 } else { self.rules.threshold };
+        needed.min(self.sources.len()).max(1)
+    }
+
+    /// Votes on the data that children have returned for a part of the section. `None` if no source has answered.
+    ///
+    /// A child that is no source counts for the threshold of answers, but has no vote.
+    // DIVERGES: a read succeeds if the children that differ are known to be outdated; in the C driver they keep it from the threshold.
+    pub(crate) fn elect(&self, answers: &[(ChildId, &[u8])]) -> Option<Winner> {
+        let of_sources = answers.iter().enumerate().filter(|(_, (child, _))| self.sources.contains(child));
+        let voters = if self.rules.is_fifo { 1 } else { answers.len() };
+        let votes = vote::on_content(of_sources.map(|(position, (_, data))| (position, *data)).take(voters));
+        let winner = votes.winner()?;
+        let (count, is_unanimous) = (winner.children.len(), votes.bad_children(winner).next().is_none());
+        let is_accepted = is_unanimous || self.is_unsettled || count >= self.rules.threshold;
+        let may_repair = !self.is_unsettled && count >= self.sources_for_copy();
+        Some(Winner {
+            answer: *winner.children.first()?,
+            is_unanimous,
+            may_return: self.rules.is_fifo || (is_accepted && answers.len() >= self.rules.threshold),
+            may_repair,
+            may_copy: may_repair && !votes.is_tie(),
+        })
+    }
+}

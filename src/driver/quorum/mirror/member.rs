@@ -1,0 +1,192 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! One attached child: its handle, its role, and what requests need to know of it without the ledger's mutex.
+
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use sha2::{Digest, Sha256};
+
+use crate::driver::quorum::ledger::{ChildId, Health, Ledger, Ranges};
+use crate::errno::Errno;
+use crate::host::graph::Child;
+use crate::range::ByteRange;
+
+/// The longest file name that is used as a key. A migration takes names of bitmaps of up to 255 bytes.
+const MAX_KEY: usize = 200;
+
+/// How many failed reads of a child are remembered. A child that is unreachable fails all reads.
+const UNREADABLE_RANGES: usize = 16;
+
+/// The longest suspension, in timeouts. A child without a timeout for twice as long starts anew.
+const MAX_SUSPENSION: u32 = 256;
+
+/// Identifies a child's image across a removal or a close: its file name or URI, or the SHA-256 of a long one. Main loop.
+pub(crate) fn key_of(child: Child) -> String {
+    let name = child.filename();
+    if name.len() <= MAX_KEY {
+        return name;
+    }
+    format!("{:x}", Sha256::digest(name))
+}
+
+/// A number that no child has had.
+pub(super) fn new_id() -> ChildId {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    ChildId(NEXT.fetch_add(1, Ordering::Relaxed))
+}
+
+/// The state of one child, from attach to detach. Any thread.
+#[derive(Debug)]
+pub(crate) struct Member {
+    pub(crate) id: ChildId,
+    pub(crate) child: Child,
+    /// The [`key_of`] the child when it was attached.
+    pub(crate) key: String,
+    /// Copies of the ledger's answers; see [`Member::publish`].
+    refusal: AtomicI32,
+    works: AtomicBool,
+    is_silent: AtomicBool,
+    /// Whether COLO has started with this child as a secondary's disk. It stays set after a stop.
+    is_secondary: AtomicBool,
+    /// The last answer of [`Child::is_remote`], which requests can't ask themselves.
+    is_remote: AtomicBool,
+    history: Mutex<History>,
+}
+
+/// What a child's failures leave to do.
+#[derive(Debug, Default)]
+struct History {
+    /// The ranges of failed reads.
+    unreadable: Ranges,
+    /// How often the child has fallen silent, and when last.
+    timeouts: Option<(u32, Instant)>,
+    /// What is left of the child's suspension.
+    suspension: Duration,
+    /// Whether the driver has ended the child's NBD connection.
+    is_yanked: bool,
+}
+
+impl Member {
+    /// A child that works. Main loop.
+    pub(super) fn new(child: Child) -> Self {
+        Self {
+            id: new_id(),
+            child,
+            key: key_of(child),
+            refusal: AtomicI32::new(0),
+            works: AtomicBool::new(true),
+            is_silent: AtomicBool::new(false),
+            is_secondary: AtomicBool::new(false),
+            is_remote: AtomicBool::new(child.is_remote()),
+            history: Mutex::default(),
+        }
+    }
+
+    /// How messages name the child.
+    pub(crate) fn label(&self) -> String {
+        format!("{} (node '{}')", self.child.name(), self.child.node_name())
+    }
+
+    /// Copies the state of the child's link from the ledger. The caller holds the ledger's mutex.
+    // DIVERGES: a secondary that has failed once gets no further request; the C driver goes on writing when the connection is back,
+    // although the secondary may have failed over meanwhile.
+    pub(super) fn publish(&self, ledger: &Ledger) {
+        let health = ledger.health(self.id, ByteRange::EMPTY);
+        let refusal = match health {
+            // A late write must not overwrite a newer one.
+            Health::Silent | Health::Suspended => Errno::ETIMEDOUT.code(),
+            Health::Failed(errno) if self.is_secondary() => errno.code(),
+            Health::Failed(_) | Health::InSync | Health::Stale => 0,
+        };
+        self.refusal.store(refusal, Ordering::Release);
+        self.works.store(ledger.works(self.id), Ordering::Release);
+        self.is_silent.store(health == Health::Silent, Ordering::Release);
+    }
+
+    /// The error with which operations fail without reaching the child; `None` if they reach it.
+    #[inline]
+    pub(crate) fn refusal(&self) -> Option<Errno> {
+        let code = self.refusal.load(Ordering::Acquire);
+        (code != 0).then(|| Errno::from_code(code))
+    }
+
+    /// See [`Ledger::works`].
+    #[inline]
+    pub(crate) fn works(&self) -> bool {
+        self.works.load(Ordering::Acquire)
+    }
+
+    /// Whether an operation that has timed out is still in flight.
+    pub(crate) fn is_silent(&self) -> bool {
+        self.is_silent.load(Ordering::Acquire)
+    }
+
+    /// Whether COLO has started with this child as a secondary's disk.
+    pub(crate) fn is_secondary(&self) -> bool {
+        self.is_secondary.load(Ordering::Acquire)
+    }
+
+    /// Makes the child a secondary's disk for as long as it is attached.
+    pub(crate) fn become_secondary(&self) {
+        self.is_secondary.store(true, Ordering::Release);
+    }
+
+    /// Whether the child's data is on another host.
+    #[inline]
+    pub(crate) fn is_remote(&self) -> bool {
+        self.is_remote.load(Ordering::Relaxed)
+    }
+
+    /// Updates [`Member::is_remote`], as a block job may have replaced the child's node. Main loop.
+    pub(crate) fn refresh_location(&self) {
+        self.is_remote.store(self.child.is_remote(), Ordering::Relaxed);
+    }
+
+    /// Ends the child's NBD connection. Returns whether it had one, and this is the first time. Main loop.
+    pub(crate) fn yank(&self) -> bool {
+        self.child.yank() && !std::mem::replace(&mut self.history().is_yanked, true)
+    }
+
+    pub(super) fn note_unreadable(&self, range: ByteRange) {
+        let mut history = self.history();
+        if history.unreadable.len() < UNREADABLE_RANGES {
+            history.unreadable.add(range);
+        }
+    }
+
+    /// Whether a read has failed since [`Member::take_unreadable`].
+    pub(crate) fn has_unreadable(&self) -> bool {
+        !self.history().unreadable.is_empty()
+    }
+
+    /// The ranges of the failed reads since the last call.
+    pub(crate) fn take_unreadable(&self) -> Ranges {
+        std::mem::take(&mut self.history().unreadable)
+    }
+
+    /// Records that the child has fallen silent. Returns whether it is suspended: for 4 timeouts the second time, then for 8, and so on.
+    pub(super) fn count_timeout(&self, timeout: Duration) -> bool {
+        let mut history = self.history();
+        let is_recent =
+            |(_, last): &(u32, Instant)| last.elapsed() < timeout.saturating_mul(2 * MAX_SUSPENSION);
+        let count = history.timeouts.filter(is_recent).map_or(1, |(count, _)| count.saturating_add(1));
+        history.timeouts = Some((count, Instant::now()));
+        history.suspension = timeout.saturating_mul(2_u32.saturating_pow(count).min(MAX_SUSPENSION));
+        count > 1
+    }
+
+    /// Counts `elapsed` against the child's suspension. Returns whether the suspension is over.
+    pub(crate) fn serve_suspension(&self, elapsed: Duration) -> bool {
+        let mut history = self.history();
+        history.suspension = history.suspension.saturating_sub(elapsed);
+        history.suspension.is_zero()
+    }
+
+    /// Locks the history. No other lock is taken meanwhile.
+    fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

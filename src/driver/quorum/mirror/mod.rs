@@ -1,0 +1,393 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The children of a node, and their ledger under a mutex.
+//!
+//! This is the only way to the ledger. Whoever takes the mutex first gives the ledger the failures that operations have reported, so no
+//! answer misses a failure that has happened. After each change the mirror updates the atomics that spare reads the mutex, and wakes the
+//! resync.
+
+mod children;
+mod member;
+mod vacancies;
+
+use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use vacancies::Vacancies;
+
+pub use children::{Children, Removed};
+pub(crate) use member::{key_of, Member};
+pub(crate) use vacancies::Vacancy;
+
+use super::ledger::{ChildId, Event, Flush, Ledger, Origin, Ranges, Rules, Stamp};
+use super::options::{Options, ReadPattern};
+use crate::errno::Errno;
+use crate::host::graph::{Child, FailedOp, Failure, Failures, GraphLocked, ImageId, QuorumNode};
+use crate::host::qemu::Bs;
+use crate::range::ByteRange;
+
+/// The time from a change to the round of the resync that it starts. It also limits the rate of messages about a child that comes and goes.
+pub(crate) const FIRST_DELAY: Duration = Duration::from_millis(100);
+
+/// The children of a node, and what is known about them. Any thread.
+#[derive(Debug)]
+pub(crate) struct Mirror {
+    options: Options,
+    children: GraphLocked<Children>,
+    state: Mutex<State>,
+    failures: Arc<Failures>,
+    /// Copies of [`Ledger::first_difference`] and [`Ledger::now`].
+    first_difference: AtomicI64,
+    now: AtomicU64,
+    /// Whether a round of the resync is scheduled or running.
+    has_round: AtomicBool,
+    node: QuorumNode,
+}
+
+#[derive(Debug)]
+struct State {
+    ledger: Ledger,
+    vacancies: Vacancies,
+    /// The child that a copy of the node is about to replace, and the image that it has until then.
+    replacing: Option<(Child, ImageId)>,
+}
+
+/// The locked ledger, for questions.
+#[derive(Debug)]
+pub(crate) struct LedgerGuard<'a>(MutexGuard<'a, State>);
+
+impl Deref for LedgerGuard<'_> {
+    type Target = Ledger;
+
+    fn deref(&self) -> &Ledger {
+        &self.0.ledger
+    }
+}
+
+impl Mirror {
+    /// The mirror of the node `bs`, which has no children yet. Main loop.
+    pub(crate) fn new(bs: Bs, options: Options) -> Self {
+        let ledger = Ledger::new(Rules {
+            threshold: options.threshold,
+            is_fifo: options.pattern == ReadPattern::Fifo,
+        });
+        Self {
+            options,
+            children: GraphLocked::default(),
+            state: Mutex::new(State { ledger, vacancies: Vacancies::default(), replacing: None }),
+            failures: Arc::default(),
+            first_difference: AtomicI64::new(i64::MAX),
+            now: AtomicU64::new(0),
+            has_round: AtomicBool::new(false),
+            node: QuorumNode::register(bs),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn options(&self) -> &Options {
+        &self.options
+    }
+
+    /// The node's timers.
+    #[inline]
+    pub(crate) fn node(&self) -> &QuorumNode {
+        &self.node
+    }
+
+    #[inline]
+    pub(crate) fn bs(&self) -> Bs {
+        self.node.bs()
+    }
+
+    #[inline]
+    pub(crate) fn children(&self) -> &GraphLocked<Children> {
+        &self.children
+    }
+
+    /// The children. A child's index is that of its slot in a job.
+    #[inline]
+    pub(crate) fn members(&self) -> &[Member] {
+        self.children.get().members()
+    }
+
+    pub(crate) fn member(&self, child: Child) -> Option<&Member> {
+        self.members().iter().find(|member| member.child == child)
+    }
+
+    /// Whether a child is the way to a secondary of COLO, or is about to be.
+    pub(crate) fn leads_to_secondary(&self, member: &Member) -> bool {
+        let is_first = self.members().first().is_some_and(|first| first.id == member.id);
+        member.is_secondary() || (!is_first && member.child.is_replication())
+    }
+
+    /// Where operations report their failures.
+    #[inline]
+    pub(crate) fn failures(&self) -> &Arc<Failures> {
+        &self.failures
+    }
+
+    /// Locks the ledger. Don't call the mirror while the guard lives.
+    pub(crate) fn ledger(&self) -> LedgerGuard<'_> {
+        LedgerGuard(self.lock())
+    }
+
+    /// Gives the ledger the failures that it has not seen.
+    #[inline]
+    pub(crate) fn catch_up(&self) {
+        if self.failures.are_pending() {
+            self.take_failures();
+        }
+    }
+
+    /// See [`Ledger::now`].
+    #[inline]
+    pub(crate) fn now(&self) -> Stamp {
+        self.catch_up();
+        Stamp(self.now.load(Ordering::Acquire))
+    }
+
+    /// See [`Ledger::has_revised`]. `has_answered` gets the index of a child.
+    #[inline]
+    pub(crate) fn has_revised(&self, has_answered: impl Fn(usize) -> bool, began: Stamp) -> bool {
+        self.now() > began && self.has_revised_any(&has_answered, began)
+    }
+
+    #[cold]
+    fn has_revised_any(&self, has_answered: &dyn Fn(usize) -> bool, began: Stamp) -> bool {
+        let answered = self.members().iter().enumerate().filter(|(index, _)| has_answered(*index));
+        let children: Vec<ChildId> = answered.map(|(_, member)| member.id).collect();
+        self.ledger().has_revised(&children, began)
+    }
+
+    /// Whether the children may differ in the range. The excess of a longer child lies beyond all requests, so it doesn't take them off
+    /// the fast path.
+    #[inline]
+    pub(crate) fn may_differ(&self, range: ByteRange) -> bool {
+        range.end() > self.first_difference.load(Ordering::Acquire)
+    }
+
+    /// See [`Ledger::end_write`].
+    #[inline]
+    pub(crate) fn end_write(&self, range: ByteRange, began: Stamp, failed: &[ChildId]) -> bool {
+        let mut state = self.lock();
+        if failed.is_empty() && state.ledger.end_healthy_write(range, began) {
+            return true;
+        }
+        let has_succeeded = state.ledger.end_write(range, began, failed);
+        self.publish(&state.ledger);
+        has_succeeded
+    }
+
+    /// See [`Ledger::begin_flush`].
+    #[inline]
+    pub(crate) fn begin_flush(&self) -> Flush {
+        let whole = self.bs().whole();
+        self.lock().ledger.begin_flush(whole)
+    }
+
+    /// See [`Ledger::end_flush`].
+    #[inline]
+    pub(crate) fn end_flush(&self, flush: &Flush, failed: &[ChildId]) -> bool {
+        let mut state = self.lock();
+        if failed.is_empty() && state.ledger.end_healthy_flush(flush) {
+            return true;
+        }
+        let has_succeeded = state.ledger.end_flush(flush, failed);
+        self.publish(&state.ledger);
+        has_succeeded
+    }
+
+    /// See [`Ledger::begin_child_flush`].
+    pub(crate) fn begin_child_flush(&self) -> Flush {
+        self.lock().ledger.begin_child_flush()
+    }
+
+    /// See [`Ledger::end_child_flush`].
+    pub(crate) fn end_child_flush(&self, child: ChildId, flush: &Flush) {
+        self.change(|state| state.ledger.end_child_flush(child, flush));
+    }
+
+    /// Gives the ledger an event.
+    pub(crate) fn apply(&self, event: Event<'_>) {
+        self.change(|state| state.ledger.apply(event));
+    }
+
+    /// Records that a child lacks a range, even if it was the last source.
+    pub(crate) fn note_lack(&self, child: ChildId, range: ByteRange) {
+        if !range.is_empty() {
+            self.apply(Event::Lacks { child, ranges: &Ranges::from_iter([range]) });
+        }
+    }
+
+    /// Makes the `late` children silent, if the `usable` ones can do without them. Returns whether they can.
+    pub(crate) fn time_out(&self, late: &[&Member], usable: &[ChildId], timeout: Duration) -> bool {
+        let ids: Vec<ChildId> = late.iter().map(|member| member.id).collect();
+        self.change(|state| {
+            let can = state.ledger.can_do_without(&ids, usable, self.bs().whole());
+            for member in late.iter().filter(|_| can) {
+                let suspends = !member.is_silent() && member.count_timeout(timeout);
+                state.ledger.apply(Event::TimedOut { child: member.id, suspends });
+            }
+            can
+        })
+    }
+
+    /// Records the children with which the node was opened.
+    pub(crate) fn note_open(&self) {
+        let mut state = self.lock();
+        for member in self.members() {
+            state.ledger.apply(Event::Added {
+                child: member.id,
+                origin: Origin::Open,
+                whole: ByteRange::EMPTY,
+            });
+        }
+    }
+
+    /// Records a child that was added to the open node. Unless it `is_blank` or was removed earlier, it counts as a copy of the node.
+    pub(crate) fn note_addition(&self, member: &Member, is_blank: bool) {
+        self.change(|state| {
+            let earlier = state.vacancies.note_addition(member.id, &member.key);
+            let origin =
+                if is_blank { Origin::Blank } else { earlier.map_or(Origin::Copy, Origin::Returned) };
+            state.ledger.apply(Event::Added { child: member.id, origin, whole: self.bs().whole() });
+            earlier.into_iter().for_each(|child| state.ledger.apply(Event::Forgotten(child)));
+        });
+    }
+
+    /// Records the removal of a child that has left the list. Main loop.
+    pub(crate) fn note_removal(&self, member: &Member) {
+        let Member { id, child, .. } = *member;
+        // A secondary may fail over, so it must not be resynced if it comes back.
+        let vacancy = (!member.is_secondary() && !child.is_replication()).then(|| Vacancy {
+            id,
+            key: key_of(child),
+            name: child.name(),
+            node: child.node_name(),
+        });
+        self.change(|state| {
+            state.ledger.apply(Event::Removed(id));
+            let forgotten = vacancy.map_or(Some(id), |vacancy| state.vacancies.note_removal(vacancy));
+            forgotten.into_iter().for_each(|child| state.ledger.apply(Event::Forgotten(child)));
+        });
+    }
+
+    /// Records a child that was removed before the open, from a stored record.
+    pub(crate) fn restore_vacancy(&self, key: &str, lacks: &Ranges) {
+        let id = member::new_id();
+        self.change(|state| {
+            state.ledger.apply(Event::Restored { child: id, lacks });
+            let vacancy = Vacancy { id, key: key.to_owned(), name: String::new(), node: key.to_owned() };
+            let forgotten = state.vacancies.note_removal(vacancy);
+            forgotten.into_iter().for_each(|child| state.ledger.apply(Event::Forgotten(child)));
+        });
+    }
+
+    /// The removed children that are neither back nor replaced.
+    pub(crate) fn vacancies(&self) -> Vec<Vacancy> {
+        self.lock().vacancies.open().cloned().collect()
+    }
+
+    /// Stops waiting for the removed child whose node was called `node`. Returns whether there is one.
+    pub(crate) fn close_vacancy(&self, node: &str) -> bool {
+        self.change(|state| state.vacancies.close(node))
+    }
+
+    /// Forgets the removed children.
+    pub(crate) fn forget_vacancies(&self) {
+        self.change(|state| {
+            state.vacancies.clear().into_iter().for_each(|id| state.ledger.apply(Event::Forgotten(id)))
+        });
+    }
+
+    /// Records that a new image of this child is a copy of the whole node, if the child gets it before the ledger is next used. Any other
+    /// new image is an overlay on the old one, or a copy of the old one, and lacks the same ranges.
+    pub(crate) fn expect_copy(&self, child: Child) {
+        self.change(|state| state.replacing = Some((child, child.image_id())));
+    }
+
+    /// Schedules a round of the resync, unless one is scheduled or running.
+    pub(crate) fn wake_resync(&self) {
+        if !self.has_round.swap(true, Ordering::SeqCst) {
+            self.node.schedule_resync(FIRST_DELAY);
+        }
+    }
+
+    /// Ends a round without scheduling another. The caller then has to look for work once more, which may have come meanwhile.
+    pub(crate) fn end_rounds(&self) {
+        self.has_round.swap(false, Ordering::SeqCst);
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.lock();
+        let result = change(&mut state);
+        self.publish(&state.ledger);
+        result
+    }
+
+    #[inline]
+    fn lock(&self) -> MutexGuard<'_, State> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.failures.are_pending() || state.replacing.is_some() {
+            self.update(&mut state);
+        }
+        state
+    }
+
+    #[cold]
+    fn take_failures(&self) {
+        drop(self.lock());
+    }
+
+    /// Gives the ledger what has happened without it.
+    #[cold]
+    fn update(&self, state: &mut State) {
+        let replaced = state.replacing.take().and_then(|(child, image)| Some((self.member(child)?, image)));
+        let replaced = replaced.filter(|(member, image)| member.child.image_id() != *image);
+        self.failures.take(|failures| {
+            let events = failures.iter().filter_map(|failure| self.event_of(failure));
+            let events: Vec<Event<'_>> =
+                replaced.map(|(member, _)| Event::Replaced(member.id)).into_iter().chain(events).collect();
+            events.iter().for_each(|event| state.ledger.apply(*event));
+            if !events.is_empty() {
+                self.publish(&state.ledger);
+            }
+        });
+    }
+
+    /// What a failed operation means for the ledger.
+    fn event_of(&self, failure: &Failure) -> Option<Event<'static>> {
+        let Failure { child, op, range, errno } = *failure;
+        let member = self.member(child)?;
+        let is_expected = match op {
+            // The replication node of a primary answers no read.
+            FailedOp::Read => child.is_replication(),
+            FailedOp::BlockStatus => child.is_replication() || !member.is_remote(),
+            FailedOp::Change => errno == Errno::ENOTSUP,
+            FailedOp::Flush => false,
+        };
+        if is_expected {
+            return None;
+        }
+        if op == FailedOp::Read {
+            member.note_unreadable(range);
+        }
+        // One failed operation is all that shows a restart of a server. A server that has no space has not restarted.
+        let has_space = ![Errno::ENOSPC, Errno::EDQUOT, Errno::EFBIG].contains(&errno);
+        let has_lost_cache = has_space && (op == FailedOp::Flush || member.is_remote());
+        Some(Event::Failed { child: member.id, errno, has_lost_cache })
+    }
+
+    /// Updates the atomics, and wakes the resync. The caller holds the mutex.
+    #[cold]
+    fn publish(&self, ledger: &Ledger) {
+        self.members().iter().for_each(|member| member.publish(ledger));
+        // A read that sees the new time must see the new state too.
+        self.first_difference.store(ledger.first_difference(), Ordering::Release);
+        self.now.store(ledger.now().0, Ordering::Release);
+        self.wake_resync();
+    }
+}

@@ -1,0 +1,14 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The guest's requests. They run in coroutines, on any thread.
+
+mod read;
+mod resize;
+mod shared;
+mod slow_zeroes;
+mod status;
+mod write;
+
+pub(crate) use shared::Requests;
+pub use status::BlockStatus;

@@ -1,0 +1,333 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Reads. The vote uses private buffers, so a guest that changes its memory meanwhile can't affect a vote, an event or a repair.
+
+use std::sync::atomic::Ordering;
+
+use super::shared::{event_of, Requests};
+use crate::driver::quorum::error::Error;
+use crate::driver::quorum::fanout::{Tally, Tracked, WINNER};
+use crate::driver::quorum::ledger::{ChildId, Event, Section, Stamp};
+use crate::driver::quorum::mirror::Member;
+use crate::driver::quorum::options::ReadPattern;
+use crate::errno::Errno;
+use crate::host::graph::{ChildOperations, FailedOp, Failure, Job, Op, QuorumEvent, QuorumOp};
+use crate::host::qemu::exit_with;
+use crate::host::{PoolGuard, Request};
+use crate::iov::GuestIov;
+use crate::range::ByteRange;
+
+/// Buffers are compared and copied in pieces of this size, so that the pieces of all children fit in the L1 cache.
+const PIECE: usize = 8 << 10;
+
+/// One attempt at a read.
+#[derive(Debug, Clone, Copy)]
+struct Read<'a> {
+    iov: &'a GuestIov<'a>,
+    range: ByteRange,
+    event: QuorumEvent,
+    began: Stamp,
+}
+
+/// Why an attempt has not delivered the data.
+#[derive(Debug, Clone, Copy)]
+enum Miss {
+    /// A child has answered, and has turned out not to be a source.
+    Revised,
+    /// The children have failed, or disagree.
+    Children(Errno),
+    /// The driver has failed.
+    Own(Errno),
+}
+
+impl From<Errno> for Miss {
+    fn from(errno: Errno) -> Self {
+        Self::Own(errno)
+    }
+}
+
+/// The results of reading all children.
+#[derive(Debug)]
+struct Answers<'a> {
+    operations: PoolGuard<'a, ChildOperations>,
+    /// Tracks overlapping writes. Only with `rewrite-corrupted`.
+    reading: Option<Tracked<'a>>,
+    /// The sources when the read began; `None` if the children were equal in the range.
+    sections: Option<Vec<Section>>,
+}
+
+impl Requests {
+    /// Reads a range.
+    ///
+    /// # Errors
+    /// The most frequent error of the children, if fewer than the threshold succeeded; `EIO` if the sources don't agree, or there is none.
+    #[inline]
+    pub(crate) async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
+        range.check_memory(iov.bytes())?;
+        let (mirror, event) = (self.mirror(), event_of(QuorumOp::Read, range));
+        loop {
+            let read = Read { iov, range, event, began: mirror.now() };
+            let result = match mirror.options().pattern {
+                ReadPattern::Quorum => self.read_all(rq, &read).await,
+                ReadPattern::Fifo => self.read_first(rq, &read).await,
+            };
+            match result {
+                Ok(()) => return Ok(()),
+                Err(Miss::Revised) => {}
+                // A child that was suspended may stand in.
+                Err(Miss::Children(_)) if mirror.ledger().has_readmitted(read.began) => {}
+                Err(Miss::Children(errno)) => {
+                    // DIVERGES: that no child could be read is a QUORUM_FAILURE too; the C driver does not send one in fifo mode.
+                    event.failure(mirror.bs());
+                    return Err(errno.into());
+                }
+                Err(Miss::Own(errno)) => return Err(errno.into()),
+            }
+        }
+    }
+
+    /// Reads all children, and copies the majority's data to the guest.
+    #[inline]
+    async fn read_all(&self, rq: &Request, read: &Read<'_>) -> Result<(), Miss> {
+        self.let_waiting_reads_go_first();
+        let mut answers = self.ask_all(rq, read.range, Some(read.event)).await?;
+        self.check_answers(&answers.operations, read)?;
+        let count = self.mirror().members().len();
+        if answers.sections.is_none() && copy_if_equal(&answers.operations, count, read.iov, read.range.len())
+        {
+            return Ok(());
+        }
+        // Children that are known to be outdated explain a difference.
+        let explained = answers.sections.is_some().then(|| self.tally(&mut answers, read.range));
+        let tally = match explained.filter(|tally| !tally.is_disputed) {
+            Some(tally) => tally,
+            None => {
+                answers = self.ask_again(rq, read, answers).await?;
+                self.check_answers(&answers.operations, read)?;
+                if self.mirror().options().blkverify {
+                    verify(&answers.operations, read.range);
+                }
+                self.tally(&mut answers, read.range)
+            }
+        };
+        if !tally.may_return {
+            return Err(Miss::Children(Errno::EIO));
+        }
+        read.iov.writer().write(answers.operations.bytes(WINNER, read.range.len()));
+        for member in tally.losers.iter().filter_map(|index| self.mirror().members().get(*index)) {
+            read.event.bad(member.child, None);
+        }
+        self.repair(rq, &mut answers, &tally, read).await;
+        Ok(())
+    }
+
+    /// Checks that enough children have answered, and that their answers still count.
+    #[inline]
+    fn check_answers(&self, operations: &ChildOperations, read: &Read<'_>) -> Result<(), Miss> {
+        let mirror = self.mirror();
+        if succeeded(operations, mirror.members().len()).count() < mirror.options().threshold {
+            return Err(Miss::Children(self.error_of(operations)));
+        }
+        if mirror.has_revised(|index| operations.result(index).is_ok(), read.began) {
+            return Err(Miss::Revised);
+        }
+        Ok(())
+    }
+
+    /// Reads all children. With an `event`, each failure of a child is reported.
+    #[inline]
+    async fn ask_all(
+        &self,
+        rq: &Request,
+        range: ByteRange,
+        event: Option<QuorumEvent>,
+    ) -> Result<Answers<'_>, Errno> {
+        let mirror = self.mirror();
+        let reading = mirror.options().rewrite_corrupted.then(|| self.fanout.repairs().begin_read(range));
+        // Look this up before reading: a write that reaches a child during the read may be missing from the child's result.
+        let sections = mirror.may_differ(range).then(|| mirror.ledger().sections(range).collect());
+        let mut operations = self.fanout.buffers(rq, range.len()).await?;
+        self.fanout.run(rq, &mut operations, Job { op: Op::Read, range, event }, |_| true).await?;
+        Ok(Answers { operations, reading, sections })
+    }
+
+    /// Reads all children again, with no write of the range in flight.
+    // DIVERGES: children that differ are read again, without a write beside it; in the C driver a write that has reached only
+    // some children makes the read fail, or healthy children seem bad.
+    async fn ask_again<'a>(
+        &'a self,
+        rq: &Request,
+        read: &Read<'_>,
+        first: Answers<'a>,
+    ) -> Result<Answers<'a>, Errno> {
+        let had_answered = self.answered(&first.operations);
+        // Release the buffers first, to avoid a deadlock: this read will wait for other reads, which may be waiting for memory.
+        drop(first);
+        // New requests wait for this read from here on. Otherwise they could starve it.
+        self.waiting_reads.fetch_add(1, Ordering::Relaxed);
+        let is_alone = self.mirror().bs().serialise(1);
+        self.waiting_reads.fetch_sub(1, Ordering::Relaxed);
+        is_alone?;
+        let answers = self.ask_all(rq, read.range, None).await?;
+        // Children that failed the first read have been reported already.
+        for (index, member) in had_answered {
+            if let Err(errno) = answers.operations.result(index) {
+                read.event.bad(member.child, Some(errno));
+            }
+        }
+        Ok(answers)
+    }
+
+    /// The children whose read has succeeded, with their indices.
+    fn answered(&self, operations: &ChildOperations) -> Vec<(usize, &Member)> {
+        self.mirror()
+            .members()
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| operations.result(*index).is_ok())
+            .collect()
+    }
+
+    fn tally(&self, answers: &mut Answers<'_>, range: ByteRange) -> Tally {
+        let sections =
+            answers.sections.take().unwrap_or_else(|| vec![self.mirror().ledger().section_of_all(range)]);
+        let answered = self.answered(&answers.operations);
+        Tally::count(&mut answers.operations, &answered, &sections)
+    }
+
+    /// With `rewrite-corrupted`, writes the winning data to the losers, unless a write has overlapped the read.
+    // DIVERGES: a repair writes what has won, from private memory, and is skipped if the guest has written the range meanwhile;
+    // the C driver writes the guest's buffer, which the guest may have changed by then.
+    async fn repair(&self, rq: &Request, answers: &mut Answers<'_>, tally: &Tally, read: &Read<'_>) {
+        let Read { range, began, .. } = *read;
+        let losers =
+            || tally.losers.iter().filter_map(|index| Some((*index, self.mirror().members().get(*index)?)));
+        // While a node is inactive, and for a moment after that, it may not write to its children. A secondary that differs may
+        // have failed over.
+        let may_write = losers().all(|(_, member)| member.child.may_be_written() && !member.is_secondary());
+        if tally.losers.is_empty() || !tally.may_repair || !may_write {
+            return;
+        }
+        if !answers.reading.as_ref().is_some_and(Tracked::begin_repair) {
+            return;
+        }
+        let answered: Vec<ChildId> =
+            self.answered(&answers.operations).iter().map(|(_, member)| member.id).collect();
+        // The read has succeeded whatever becomes of this.
+        let job = Job { op: Op::Copy { from: WINNER, flags: 0 }, range, event: None };
+        if self
+            .fanout
+            .run(rq, &mut answers.operations, job, |index| tally.losers.contains(&index))
+            .await
+            .is_ok()
+        {
+            for (index, member) in losers() {
+                let has_succeeded = answers.operations.result(index).is_ok();
+                self.mirror().apply(Event::Copied {
+                    child: member.id,
+                    range,
+                    began,
+                    answered: &answered,
+                    has_succeeded,
+                });
+            }
+        }
+    }
+
+    /// Reads each section from the first of its sources that succeeds.
+    #[inline]
+    async fn read_first(&self, rq: &Request, read: &Read<'_>) -> Result<(), Miss> {
+        if !self.mirror().may_differ(read.range) {
+            return self.first_answer(rq, read, read.range, None).await;
+        }
+        let sections: Vec<Section> = self.mirror().ledger().sections(read.range).collect();
+        for section in &sections {
+            self.first_answer(rq, read, section.range, Some(&section.sources)).await?;
+        }
+        Ok(())
+    }
+
+    /// Tries the `sources` of a part of the read, or all children, until one succeeds. A child reads directly into guest memory, unless
+    /// the request has to be able to go on without it.
+    #[inline]
+    async fn first_answer(
+        &self,
+        rq: &Request,
+        read: &Read<'_>,
+        range: ByteRange,
+        sources: Option<&[ChildId]>,
+    ) -> Result<(), Miss> {
+        let Read { iov, event, .. } = *read;
+        let at = ByteRange::between(read.range.offset(), range.offset()).len();
+        let is_source = |member: &Member| sources.is_none_or(|sources| sources.contains(&member.id));
+        let mut candidates =
+            self.mirror().members().iter().enumerate().filter(|(_, member)| is_source(member));
+        let mut result = Err(Errno::EIO);
+        while let Some((index, member)) = candidates.next() {
+            if self.fanout.bounces(member) && candidates.clone().any(|(_, other)| other.works()) {
+                let mut operations = self.fanout.buffers(rq, range.len()).await?;
+                let job = Job { op: Op::Read, range, event: Some(event) };
+                self.fanout.run(rq, &mut operations, job, |other| other == index).await?;
+                let copy = |_| iov.copy_in(at, operations.bytes(index, range.len()), range.len());
+                result = operations.result(index).map(copy);
+            } else {
+                let child = member.child;
+                let note = |errno: &Errno| {
+                    self.mirror().failures().push(Failure { child, op: FailedOp::Read, range, errno: *errno })
+                };
+                result = member
+                    .refusal()
+                    .map_or_else(|| child.read(iov.part().after(at), range).inspect_err(note), Err);
+                if let Err(errno) = result {
+                    event.bad(child, Some(errno));
+                }
+            }
+            if result.is_ok() {
+                return if self.mirror().has_revised(|other| other == index, read.began) {
+                    Err(Miss::Revised)
+                } else {
+                    Ok(())
+                };
+            }
+        }
+        result.map_err(Miss::Children)
+    }
+}
+
+/// The indices of the children whose read succeeded.
+fn succeeded(operations: &ChildOperations, count: usize) -> impl Iterator<Item = usize> + Clone + '_ {
+    (0..count).filter(|index| operations.result(*index).is_ok())
+}
+
+/// Copies the data to the guest if all successful children agree. After a return of false the guest's memory may hold a prefix on
+/// which they agree.
+fn copy_if_equal(operations: &ChildOperations, count: usize, iov: &GuestIov<'_>, bytes: usize) -> bool {
+    let mut others = succeeded(operations, count).map(|index| operations.bytes(index, bytes).chunks(PIECE));
+    let Some(first) = others.next() else { return false };
+    let mut writer = iov.writer();
+    for (number, piece) in first.enumerate() {
+        let same = |mut other: std::slice::Chunks<'_, u8>| other.nth(number) == Some(piece);
+        if !others.clone().all(same) {
+            return false;
+        }
+        writer.write(piece);
+    }
+    true
+}
+
+/// Ends the process if the two children differ, as blkverify promises.
+fn verify(operations: &ChildOperations, range: ByteRange) {
+    let (one, two) = (operations.bytes(0, range.len()), operations.bytes(1, range.len()));
+    if one == two {
+        return;
+    }
+    let differs = one.iter().zip(two).position(|(one, two)| one != two).unwrap_or(0);
+    let at = range.offset().saturating_add(i64::try_from(differs).unwrap_or(0));
+    // Tests match this message.
+    exit_with(&format!(
+        "quorum: offset={} bytes={} contents mismatch at offset {at}",
+        range.offset(),
+        range.bytes()
+    ));
+}

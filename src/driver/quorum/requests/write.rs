@@ -1,0 +1,189 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Writes, write-zeroes, discards and flushes. Each goes to all children concurrently, and succeeds if enough children succeed.
+//!
+//! Runs in coroutines, on any thread.
+
+use super::shared::{event_of, Requests};
+use crate::abi::{QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK};
+use crate::driver::quorum::error::Error;
+use crate::driver::quorum::ledger::Stamp;
+use crate::errno::Errno;
+use crate::host::graph::{ChildOperations, Job, Op, QuorumOp};
+use crate::host::Request;
+use crate::iov::GuestIov;
+use crate::range::ByteRange;
+
+/// Discards are split at multiples of this many bytes. It is a multiple of all cluster sizes, so a split creates no unaligned end
+/// that a child would refuse.
+const PIECE: i64 = 16 << 20;
+
+impl Requests {
+    /// Writes a range.
+    ///
+    /// # Errors
+    /// The most frequent error of the children, if fewer than the threshold succeeded.
+    #[inline]
+    pub(crate) async fn write(
+        &self,
+        rq: &Request,
+        iov: &GuestIov<'_>,
+        range: ByteRange,
+        flags: u32,
+    ) -> Result<(), Error> {
+        range.check_memory(iov.bytes())?;
+        self.change(rq, Op::Write(iov, flags), range).await
+    }
+
+    /// Writes zeroes.
+    ///
+    /// # Errors
+    /// As for [`Requests::write`]. `ENOTSUP` if `flags` ask for fast zeroes and no child supports them; the caller then writes the
+    /// zeroes itself.
+    // DIVERGES: a child that has no quick zeroes writes slow ones if another child has succeeded; in the C driver that child
+    // counts as failed, and keeps its old data if enough others succeed.
+    pub(crate) async fn write_zeroes(&self, rq: &Request, range: ByteRange, flags: u32) -> Result<(), Error> {
+        if flags & QBR_REQ_NO_FALLBACK == 0 {
+            return self.change(rq, Op::WriteZeroes(flags), range).await;
+        }
+        let _write = self.begin_write(rq, range).await?;
+        self.zero_quickly(rq, range, flags, || false).await
+    }
+
+    /// Discards a range.
+    ///
+    /// # Errors
+    /// As for [`Requests::write`]. `ENOTSUP`, which the block layer ignores, if the discard could make the children differ.
+    // DIVERGES: discards reach the children; the C driver drops them.
+    pub(crate) async fn discard(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
+        // A single child can't differ from another.
+        if self.mirror().members().len() == 1 {
+            return self.change(rq, Op::Discard, range).await;
+        }
+        // After a real discard each child may return other data, and a child that ignores the discard reports success. Then no
+        // version would have enough votes; with `fifo` the old data would come back from the next child, or after a failover. So
+        // write zeroes that unmap, which read the same on all children. If a child can't unmap, the zeroes would allocate space:
+        // refuse.
+        let quick = QBR_REQ_MAY_UNMAP | QBR_REQ_NO_FALLBACK;
+        let (bs, children) = (self.mirror().bs(), self.mirror().children().get());
+        if children.flags().zero & quick != quick || !children.list().iter().all(|child| child.unmaps()) {
+            return Err(Errno::ENOTSUP.into());
+        }
+        // Zeroes beyond the end would grow the children, which a discard must not do.
+        let range = range.truncate(bs.known_length().saturating_sub(range.offset()));
+        // A child zeroes the whole clusters of a range and refuses the unaligned ends, so children with different cluster sizes
+        // would differ. The end of the image counts as aligned.
+        let inner = range.shrink_to(children.zero_alignment().into());
+        let end = if range.end() >= bs.known_length() { range.end() } else { inner.end() };
+        let mut rest = ByteRange::new(inner.offset(), end.saturating_sub(inner.offset()))?;
+        if rest.is_empty() && !range.is_empty() {
+            return Err(Errno::ENOTSUP.into());
+        }
+        let _write = self.begin_write(rq, rest).await?;
+        while !rest.is_empty() {
+            if !self.slow_zeroes.are_allowed() {
+                return Err(Errno::ENOTSUP.into());
+            }
+            let piece = rest.truncate(PIECE.saturating_sub(rest.offset().rem_euclid(PIECE)));
+            self.zero_quickly(rq, piece, quick, || {
+                self.slow_zeroes.add(piece);
+                true
+            })
+            .await?;
+            rest = rest.advance(piece.bytes());
+        }
+        Ok(())
+    }
+
+    /// Writes fast zeroes (`flags` has `QBR_REQ_NO_FALLBACK`) to all children. A child that refuses writes slow zeroes instead,
+    /// if another child has succeeded or `or_slowly` returns true.
+    async fn zero_quickly(
+        &self,
+        rq: &Request,
+        range: ByteRange,
+        flags: u32,
+        or_slowly: impl FnOnce() -> bool,
+    ) -> Result<(), Error> {
+        let event = event_of(QuorumOp::Write, range);
+        let children = self.mirror().children().get().list();
+        let mut operations = self.fanout.slots()?;
+        let began = self.mirror().now();
+        let fast = Job { op: Op::WriteZeroes(flags), range, event: None };
+        self.fanout.run(rq, &mut operations, fast, |_| true).await?;
+        let unable: Vec<bool> =
+            (0..children.len()).map(|index| operations.result(index) == Err(Errno::ENOTSUP)).collect();
+        if (0..children.len()).any(|index| operations.result(index).is_ok()) {
+            self.slow_zeroes.reset();
+        } else if unable.contains(&true) && !or_slowly() {
+            return Err(Errno::ENOTSUP.into());
+        }
+        // Some children may have zeroed all or a part of the range, so all children must.
+        let slow = Job { op: Op::WriteZeroes(flags & !QBR_REQ_NO_FALLBACK), range, event: None };
+        self.fanout.run(rq, &mut operations, slow, |index| unable.get(index) == Some(&true)).await?;
+        for (index, child) in children.iter().enumerate() {
+            // A child that has refused is reported only if it has failed to write slow zeroes too.
+            if let Err(errno) = operations.result(index) {
+                event.bad(*child, Some(errno));
+            }
+        }
+        if self.end_change(&operations, range, began) {
+            return Ok(());
+        }
+        Err(self.fail(&operations, event))
+    }
+
+    /// Makes everything that was acknowledged durable.
+    ///
+    /// # Errors
+    /// As for [`Requests::write`].
+    // DIVERGES: children are flushed at the same time; the C driver flushes one after the other.
+    pub(crate) async fn flush(&self, rq: &Request) -> Result<(), Error> {
+        let event = event_of(QuorumOp::Flush, ByteRange::EMPTY);
+        let mut operations = self.fanout.slots()?;
+        let flush = self.mirror().begin_flush();
+        let job = Job { op: Op::Flush, range: ByteRange::EMPTY, event: Some(event) };
+        self.fanout.run(rq, &mut operations, job, |_| true).await?;
+        if self.mirror().end_flush(&flush, &self.failed_children(&operations)) {
+            return Ok(());
+        }
+        // DIVERGES: a flush that fails sends QUORUM_FAILURE too; in the C driver it does not.
+        Err(self.fail(&operations, event))
+    }
+
+    /// Applies one change to all children.
+    async fn change(&self, rq: &Request, op: Op<'_>, range: ByteRange) -> Result<(), Error> {
+        let event = event_of(QuorumOp::Write, range);
+        let _write = self.begin_write(rq, range).await?;
+        let bounced = if let Op::Write(iov, flags) = op {
+            self.fanout.bounces_writes().then_some((iov, flags))
+        } else {
+            None
+        };
+        let mut operations = match bounced {
+            Some(_) => self.fanout.buffers(rq, range.len()).await?,
+            None => self.fanout.slots()?,
+        };
+        let op = bounced.map_or(op, |(_, flags)| Op::Copy { from: 0, flags });
+        loop {
+            if let Some((iov, _)) = bounced {
+                operations.fill(0, iov);
+            }
+            let began = self.mirror().now();
+            self.fanout.run(rq, &mut operations, Job { op, range, event: Some(event) }, |_| true).await?;
+            if self.end_change(&operations, range, began) {
+                return Ok(());
+            }
+            // A child that was suspended may have to stand in.
+            if !self.mirror().ledger().has_readmitted(began) {
+                return Err(self.fail(&operations, event));
+            }
+        }
+    }
+
+    /// Gives the ledger the results of a change. Returns whether the change has succeeded.
+    #[inline]
+    fn end_change(&self, operations: &ChildOperations, range: ByteRange, began: Stamp) -> bool {
+        self.mirror().end_write(range, began, &self.failed_children(operations))
+    }
+}

@@ -1,0 +1,219 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Brings children that have failed back, and copies to each stale child what it has missed, in the background.
+//!
+//! A resync runs in *rounds*, which a timer starts while the node is not drained; `pace.rs` has the pauses between them. A round
+//! begins in the main loop with [`Resync::prepare`], and continues in the node's event loop with [`Resync::run`]. It counts as a request
+//! in flight. It first probes the children that have failed, and then gives each working child a *turn*.
+//!
+//! Each copy is a repair in the sense of `fanout/repair.rs`, so it never puts old data over a newer write.
+
+mod pace;
+mod permission;
+mod progress;
+mod steps;
+mod turn;
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use pace::{Pace, MIN_SPEED};
+use permission::Permission;
+use progress::Progress;
+use steps::Target;
+use turn::Turn;
+
+pub use permission::permissions;
+
+use super::error::Error;
+use super::fanout::Fanout;
+use super::ledger::{ChildId, Event, Health};
+use super::mirror::{Member, Mirror, FIRST_DELAY};
+use super::report::Resynced;
+use crate::host::graph::{Child, Permissions};
+use crate::host::Request;
+use crate::range::ByteRange;
+
+/// The resync of a node. Only one round is scheduled or running at a time.
+#[derive(Debug, Default)]
+pub(super) struct Resync {
+    pace: Pace,
+    permission: Permission,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// A turn works on a copy of its child's progress.
+    progress: BTreeMap<ChildId, Progress>,
+    /// The pause before the next round, if the last round has chosen it. Delays count pauses instead of time, as timeouts count ticks.
+    pause: Option<Duration>,
+    /// Whether the operator has changed something since the last round, so that stalled ranges are worth another attempt.
+    has_changed: bool,
+}
+
+impl Resync {
+    /// Records a read or a write of the guest.
+    #[inline]
+    pub(super) fn note_guest(&self) {
+        self.pace.note_guest();
+    }
+
+    /// Records that the operator has added, removed or named a child.
+    pub(super) fn note_command(&self) {
+        self.lock().has_changed = true;
+    }
+
+    /// Sets the speed in bytes per second, or with 0 lets the resync yield to the guest.
+    pub(super) fn set_speed(&self, speed: u64) -> Result<(), Error> {
+        if (1..MIN_SPEED).contains(&speed) {
+            return Err(Error::SpeedTooLow(MIN_SPEED));
+        }
+        self.pace.set_speed(speed);
+        Ok(())
+    }
+
+    /// The permissions that the node takes on a child, given the permissions of the node's parents.
+    pub(super) fn permissions(
+        &self,
+        mirror: &Mirror,
+        child: Option<Child>,
+        parents: Permissions,
+    ) -> Permissions {
+        if !mirror.bs().is_inactive()
+            && (mirror.may_differ(ByteRange::ALL) || !mirror.members().iter().all(Member::works))
+        {
+            // The node may have become active, or a short child may grow now.
+            mirror.wake_resync();
+        }
+        self.permission.on_child(mirror, child, parents)
+    }
+
+    /// What the status says of a child's resync.
+    pub(super) fn status(&self, fanout: &Fanout, member: &Member) -> Resynced {
+        let has_work =
+            Target::all(fanout).any(|target| target.member.id == member.id && self.needs_turn(target));
+        Resynced {
+            has_work,
+            copied_bytes: self.lock().progress.get(&member.id).map_or(0, |progress| progress.copied),
+        }
+    }
+
+    /// Whether bad sectors are being searched for, which makes a child fail again and again.
+    pub(super) fn is_searching(&self) -> bool {
+        self.lock().progress.values().any(Progress::is_searching)
+    }
+
+    /// Begins a round, and takes the permission to write. Returns whether [`Resync::run`] has to follow; otherwise [`Resync::stop`] has to.
+    /// In a coroutine of the main loop.
+    pub(super) fn prepare(&self, fanout: &Fanout) -> bool {
+        let mirror = fanout.mirror();
+        self.count_pause(mirror);
+        let has_work = self.has_work(fanout);
+        if has_work && mirror.bs().is_writable() {
+            self.permission.begin_round(mirror);
+        } else if !has_work {
+            if !mirror.options().rewrite_corrupted {
+                fanout.repairs().stop_tracking();
+            }
+            self.permission.give_back(mirror);
+        }
+        has_work
+    }
+
+    /// Ends the rounds, unless work has come meanwhile.
+    pub(super) fn stop(&self, fanout: &Fanout) {
+        self.pace.stop();
+        fanout.mirror().end_rounds();
+        if self.has_work(fanout) {
+            fanout.mirror().wake_resync();
+        }
+    }
+
+    /// The rest of a round. Schedules the next one. In a coroutine of the node's event loop.
+    // DIVERGES: a child that has missed writes gets them in the background; with the C driver it stays stale.
+    pub(super) async fn run(&self, rq: &Request, fanout: &Fanout) {
+        let (began, node) = (Instant::now(), fanout.mirror().node());
+        let mut failed = Vec::new();
+        for target in Target::all(fanout).filter(|target| target.has_failed()) {
+            if !node.is_quiesced() {
+                failed.push(target.member.id);
+                target.probe(rq).await;
+            }
+        }
+        let mut copied: i64 = 0;
+        if self.permission.is_in_use() && fanout.repairs().start_tracking() {
+            for target in
+                Target::all(fanout).filter(|target| target.member.works() && self.needs_turn(*target))
+            {
+                copied = copied
+                    .saturating_add(self.take_turn(rq, target, failed.contains(&target.member.id)).await);
+            }
+        }
+        self.permission.end_round();
+        let pause = self.pace.pause(copied, began.elapsed());
+        self.lock().pause = Some(pause);
+        node.schedule_resync(pause);
+    }
+
+    /// Returns how many bytes were copied.
+    async fn take_turn(&self, rq: &Request, target: Target<'_>, has_failed: bool) -> i64 {
+        let child = target.member.id;
+        let mut progress = self.lock().progress.get(&child).cloned().unwrap_or_default();
+        let before = progress.copied;
+        Turn { target, pace: &self.pace, progress: &mut progress }.run(rq, has_failed).await;
+        if !target.fanout.mirror().ledger().lacks(child, ByteRange::ALL) {
+            progress.forget_stalls();
+        }
+        let after = progress.copied;
+        self.lock().progress.insert(child, progress);
+        after.saturating_sub(before)
+    }
+
+    /// Lets the pause before this round pass for suspensions, flushes and retries.
+    fn count_pause(&self, mirror: &Mirror) {
+        let mut state = self.lock();
+        let (pause, has_changed) =
+            (state.pause.take().unwrap_or(FIRST_DELAY), std::mem::take(&mut state.has_changed));
+        let is_present = |child: &ChildId| mirror.members().iter().any(|member| member.id == *child);
+        state.progress.retain(|child, _| is_present(child));
+        for progress in state.progress.values_mut() {
+            progress.note_pause(pause);
+            if has_changed {
+                progress.forget_stalls();
+            }
+        }
+        drop(state);
+        for member in mirror.members() {
+            let is_suspended = mirror.ledger().health(member.id, ByteRange::EMPTY) == Health::Suspended;
+            if is_suspended && member.serve_suspension(pause) {
+                mirror.apply(Event::Readmitted(member.id));
+            }
+        }
+    }
+
+    /// Whether a round has something to do, or a child to wait for.
+    fn has_work(&self, fanout: &Fanout) -> bool {
+        fanout.mirror().catch_up();
+        !fanout.mirror().bs().is_inactive()
+            && Target::all(fanout).any(|target| !target.member.works() || self.needs_turn(target))
+    }
+
+    /// Whether something is to be written to a child, or flushed.
+    fn needs_turn(&self, target: Target<'_>) -> bool {
+        let (mirror, child, range) = (target.fanout.mirror(), target.member.id, target.writable_range());
+        let may_have_bad_sectors = target.member.has_unreadable()
+            || self.lock().progress.get(&child).is_some_and(Progress::is_searching);
+        let ledger = mirror.ledger();
+        mirror.bs().is_writable()
+            && (may_have_bad_sectors
+                || ledger.needs_flush(child)
+                || ledger.first_lacking(child, range).is_some())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

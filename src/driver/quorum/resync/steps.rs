@@ -1,0 +1,216 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The I/O of the resync: probe a child, flush it, and copy one chunk to it.
+
+use crate::abi::QBR_REQ_MAY_UNMAP;
+use crate::driver::quorum::fanout::{Fanout, Tally, WINNER};
+use crate::driver::quorum::ledger::{ChildId, Event, Ranges, Section};
+use crate::driver::quorum::mirror::Member;
+use crate::errno::Errno;
+use crate::host::graph::{ChildOperations, Job, Op};
+use crate::host::Request;
+use crate::range::ByteRange;
+
+/// The unit in which a disk fails to read, and is voted on.
+pub(super) const SECTOR: i64 = 512;
+
+/// Why a range is copied to a child.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reason {
+    Lacked,
+    /// The child is a source, but can't read the range.
+    Unreadable,
+}
+
+/// What has become of a chunk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// That many bytes were written.
+    Copied(i64),
+    /// A write or a failure has come in between, or memory is short. A later pass tries again.
+    Postponed,
+    /// Too few sources could read the range.
+    Unreadable(ByteRange),
+    /// The sources agree only on these parts of the range.
+    Disputed(ByteRange, Ranges),
+    /// The target has failed the write.
+    Failed,
+}
+
+/// One child, as the resync works on it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Target<'a> {
+    pub(super) fanout: &'a Fanout,
+    pub(super) index: usize,
+    pub(super) member: &'a Member,
+}
+
+impl<'a> Target<'a> {
+    /// All children that the resync may use. A secondary may have failed over, so it is left alone.
+    pub(super) fn all(fanout: &'a Fanout) -> impl Iterator<Item = Self> {
+        let targets = fanout.mirror().members().iter().enumerate().map(move |(index, member)| Self {
+            fanout,
+            index,
+            member,
+        });
+        targets.filter(|target| !target.fanout.mirror().leads_to_secondary(target.member))
+    }
+
+    /// The part of the node that can be written to the child: a short child grows only if the node's users may resize.
+    pub(super) fn writable_range(self) -> ByteRange {
+        let (whole, child) = (self.fanout.mirror().bs().whole(), self.member.child);
+        if child.may_grow() {
+            whole
+        } else {
+            whole.truncate(child.known_length())
+        }
+    }
+
+    /// Whether the child has failed, and takes operations.
+    pub(super) fn has_failed(self) -> bool {
+        !self.member.works() && self.member.refusal().is_none()
+    }
+
+    /// Finds out whether a child that has failed works again.
+    pub(super) async fn probe(self, rq: &Request) {
+        let began = self.fanout.mirror().now();
+        if !self.flush(rq).await {
+            return;
+        }
+        // QEMU passes no flush on to a server that was not written since the last one.
+        if self.member.is_remote() || self.member.has_unreadable() {
+            // Each probe takes another sector, as any one of them may be bad.
+            let all = ByteRange::ALL.truncate(self.member.child.known_length());
+            let number = i64::try_from(began.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16).unwrap_or(0);
+            let offset = number.checked_rem(all.bytes() / SECTOR).unwrap_or(0).saturating_mul(SECTOR);
+            if !self.can_read(rq, all.advance(offset).truncate(SECTOR)).await {
+                return;
+            }
+        }
+        self.fanout.mirror().apply(Event::Recovered { child: self.member.id, began });
+    }
+
+    /// Flushes the child. Returns whether that has succeeded.
+    pub(super) async fn flush(self, rq: &Request) -> bool {
+        let Ok(mut operations) = self.fanout.slots() else { return false };
+        let flush = self.fanout.mirror().begin_child_flush();
+        let has_succeeded = self.run(rq, &mut operations, Op::Flush, ByteRange::EMPTY).await.is_ok();
+        if has_succeeded {
+            self.fanout.mirror().end_child_flush(self.member.id, &flush);
+        }
+        has_succeeded
+    }
+
+    /// Whether the child can read the range.
+    pub(super) async fn can_read(self, rq: &Request, range: ByteRange) -> bool {
+        let Ok(mut operations) = self.fanout.buffers(rq, range.len()).await else { return false };
+        self.run(rq, &mut operations, Op::Read, range).await.is_ok()
+    }
+
+    /// The first section of `range` with the children from which it is copied; `None` if that section is not to be copied now.
+    pub(super) fn section(self, range: ByteRange, reason: Reason) -> Option<Section> {
+        let ledger = self.fanout.mirror().ledger();
+        let mut section = ledger.first_section(range);
+        let is_source = section.sources.contains(&self.member.id);
+        section.sources.retain(|source| *source != self.member.id);
+        (is_source == (reason == Reason::Unreadable) && !section.is_unsettled).then_some(section)
+    }
+
+    /// Copies the first section of a chunk to the child. Zeroes are written as such, so that the child stays thin.
+    pub(super) async fn copy(self, rq: &Request, chunk: ByteRange, reason: Reason) -> Outcome {
+        let mirror = self.fanout.mirror();
+        let (reading, began) = (self.fanout.repairs().begin_read(chunk), mirror.now());
+        // Writes that have ended since the chunk was chosen may have changed the ledger.
+        let Some(section) = self.section(chunk, reason) else { return Outcome::Postponed };
+        let range = section.range;
+        let Ok(mut operations) = self.fanout.buffers(rq, range.len()).await else {
+            return Outcome::Postponed;
+        };
+        let mut sources: Vec<(usize, &Member)> = mirror
+            .members()
+            .iter()
+            .enumerate()
+            .filter(|(_, member)| section.sources.contains(&member.id))
+            .collect();
+        let (count, is_source) = (sources.len(), |index| sources.iter().any(|(source, _)| *source == index));
+        if self
+            .fanout
+            .run(rq, &mut operations, Job { op: Op::Read, range, event: None }, is_source)
+            .await
+            .is_err()
+        {
+            return Outcome::Postponed;
+        }
+        sources.retain(|(index, _)| operations.result(*index).is_ok());
+        let Tally { copyable, is_disputed, .. } = Tally::count(&mut operations, &sources, &[section]);
+        if !reading.begin_repair() {
+            return Outcome::Postponed;
+        }
+        if !copyable.covers(range) {
+            return if is_disputed && sources.len() == count {
+                Outcome::Disputed(range, copyable)
+            } else {
+                Outcome::Unreadable(range)
+            };
+        }
+        let answered: Vec<ChildId> = sources.iter().map(|(_, member)| member.id).collect();
+        if mirror.ledger().has_revised(&answered, began) {
+            return Outcome::Postponed;
+        }
+        let is_zero = is_zero(operations.bytes(WINNER, range.len()));
+        let op =
+            if is_zero { Op::WriteZeroes(QBR_REQ_MAY_UNMAP) } else { Op::Copy { from: WINNER, flags: 0 } };
+        let has_succeeded = self.run(rq, &mut operations, op, range).await.is_ok();
+        mirror.apply(Event::Copied {
+            child: self.member.id,
+            range,
+            began,
+            answered: &answered,
+            has_succeeded,
+        });
+        if has_succeeded {
+            Outcome::Copied(range.bytes())
+        } else {
+            Outcome::Failed
+        }
+    }
+
+    /// Runs an operation on the child alone.
+    async fn run(
+        self,
+        rq: &Request,
+        operations: &mut ChildOperations,
+        op: Op<'_>,
+        range: ByteRange,
+    ) -> Result<i64, Errno> {
+        self.fanout.run(rq, operations, Job { op, range, event: None }, |index| index == self.index).await?;
+        self.fanout.mirror().catch_up();
+        operations.result(self.index)
+    }
+}
+
+/// Splits a range at a multiple of `unit` near its middle; `None` if it lies within one unit.
+pub(super) fn halve(range: ByteRange, unit: i64) -> Option<[ByteRange; 2]> {
+    let wide = range.widen_to(unit);
+    let middle = wide.truncate(wide.bytes() / 2).widen_to(unit).end();
+    (middle < range.end())
+        .then(|| [ByteRange::between(range.offset(), middle), ByteRange::between(middle, range.end())])
+}
+
+fn is_zero(bytes: &[u8]) -> bool {
+    static ZEROES: [u8; 4096] = [0; 4096];
+    bytes.chunks(ZEROES.len()).all(|piece| ZEROES.starts_with(piece))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn halve_splits_at_a_boundary_until_one_unit_is_left() {
+        let halves = |start, end| halve(ByteRange::between(start, end), 512).map(|[first, _]| first.end());
+        assert_eq!([halves(0, 4096), halves(0, 1536), halves(511, 513)], [Some(2048), Some(1024), Some(512)]);
+        assert_eq!([halves(0, 512), halves(513, 1000)], [None, None]);
+    }
+}
