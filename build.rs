@@ -21,6 +21,7 @@ fn main() {
     println!("cargo:rerun-if-changed=adapter/qbr-host.h");
     println!("cargo:rustc-check-cfg=cfg(loom)");
     println!("cargo:rustc-check-cfg=cfg(luks)");
+    println!("cargo:rustc-check-cfg=cfg(search)");
     // Cargo shows it only if this fails, and bindgen's own message doesn't say where libclang comes from.
     eprintln!("The headers of C are read by libclang; if it isn't found: apt-get install libclang-dev");
 

@@ -2,7 +2,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # The checks that cargo runs.
 #
-# Usage: rust.sh [--in SUITE] format|clippy|doc|fuzz-targets|loom|test [ARGUMENT-OF-THE-TEST-PROGRAMS...]
+# Usage: rust.sh [--in SUITE] format|clippy|doc|fuzz-targets|loom|search|test [ARGUMENT-OF-THE-TEST-PROGRAMS...]
 # --in: with the Rust of that private tree, which is the oldest that is promised.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
@@ -38,5 +38,6 @@ loom)
     # Each model maps and unmaps stacks all the time. Two at once take twice the processor time for that.
     CARGO_TARGET_DIR=$QBR_BUILD/cargo-loom cargo test --locked --manifest-path tests/loom/Cargo.toml -- --test-threads=1
     ;;
+search) CARGO_TARGET_DIR=$QBR_BUILD/cargo-search cargo run --locked --manifest-path tests/search/Cargo.toml -- "${@:2}" ;;
 *) die "$(sed -n '5s/^# U/u/p' "$QBR_TOP/scripts/test/rust.sh")" ;;
 esac

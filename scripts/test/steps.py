@@ -61,6 +61,7 @@ def quick(driver):
     yield Step("unit", QUICK, 1.5, f"scripts/test/rust.sh test {skipped}", wants=("archive-dev",))
     yield Step("clippy", QUICK, 1.5, "scripts/test/rust.sh clippy", wants=("archive-dev",))
     yield Step("chaos-dev", QUICK, 1, f"{ABI} --dev --chaos 10 {driver or ''}", ("archive-dev",))
+    yield Step("search", QUICK, 1, "scripts/test/rust.sh search", drivers=("quorum",))
     yield Step("shellcheck", QUICK, 1, "scripts/test/shellcheck.sh", drivers=())
     for path in sorted(glob.glob("tests/scripts/test-*.py", root_dir=TOP)):
         name = os.path.basename(path).removeprefix("test-").removesuffix(".py")

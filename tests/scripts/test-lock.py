@@ -12,7 +12,7 @@ import sys
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 # The packages that `make check` builds. fuzz/ needs a nightly compiler anyway.
-MANIFESTS = ("Cargo.toml", "tests/loom/Cargo.toml")
+MANIFESTS = ("Cargo.toml", "tests/loom/Cargo.toml", "tests/search/Cargo.toml")
 NAME = "every locked crate builds with the oldest Rust that is promised"
 
 

@@ -39,6 +39,8 @@
 //! - After a child has lost its cache, one of its operations fails before any succeeds, and the ledger gets that event first.
 //! - No write overlaps a copy, from its read to [`Event::Copied`].
 //! - A child that is silent or suspended gets no new operation.
+//!
+//! `tests/search` checks these rules against model disks.
 
 mod absent;
 mod account;
@@ -47,6 +49,10 @@ mod event;
 mod ranges;
 mod section;
 mod written;
+
+#[cfg(search)]
+#[path = "../../../../tests/search/inside.rs"]
+pub(crate) mod inside;
 
 use absent::Absent;
 use account::Account;
