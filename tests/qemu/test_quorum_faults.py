@@ -3,27 +3,30 @@
 
 import contextlib
 import errno
+import threading
+import time
 
 from lib.harness import Skip, check, check_equal, test, wait_for
-from lib.nbd import Client
+from lib.nbd import WRITE, Client
 from lib.nbd_server import Server
-from lib.qmp import Daemon
+from lib.qmp import Daemon, Machine, QmpError
 from lib.quorum import answer, is_self, quorum_node
 
 MIB = 1 << 20
 NEW = b"n" * 4096
 FIFO = {"read-pattern": "fifo"}
+QUICK = {"QBR_QUORUM_TIMEOUT": "1"}
 REPAIRS = {"rewrite-corrupted": True}
 
 
 @contextlib.contextmanager
-def cluster(t, names, size=4 * MIB, variables=None, **more):
+def cluster(t, names, size=4 * MIB, variables=None, program=Daemon, **more):
     """A daemon, and a server for each name."""
     if is_self():
         raise Skip("the C driver heals no child")
     with contextlib.ExitStack() as stack:
         servers = [stack.enter_context(Server(t, name, size, **more)) for name in names]
-        yield stack.enter_context(Daemon(t.cell, t.work, variables=variables)), *servers
+        yield stack.enter_context(program(t.cell, t.work, variables=variables)), *servers
 
 
 def guest_of(t, daemon):
@@ -35,6 +38,21 @@ def children(daemon):
     return {child["node-name"]: child for child in daemon.command("qom-get", path="/quorum/q", property="children")}
 
 
+def states(daemon):
+    return {name: child["state"] for name, child in children(daemon).items()}
+
+
+def add_blank(daemon, server):
+    node = server.node()
+    daemon.add(node)
+    resync(daemon, f"new:{node['node-name']}")
+    daemon.raw("x-blockdev-change", {"parent": "q", "node": node["node-name"]})
+
+
+def set_speed(daemon, speed):
+    daemon.command("qom-set", path="/quorum/q", property="resync-speed", value=speed)
+
+
 def resync(daemon, value):
     daemon.command("qom-set", path="/quorum/q", property="resync", value=value)
 
@@ -44,7 +62,7 @@ def wait_for_message(daemon, text):
 
 
 def wait_until_in_sync(daemon):
-    wait_for(lambda: all(child["state"] == "in-sync" for child in children(daemon).values()), 120, "the resync")
+    wait_for(lambda: set(states(daemon).values()) == {"in-sync"}, 120, "the resync")
 
 
 def fill(guest, data):
@@ -57,14 +75,13 @@ def fill(guest, data):
 def target_that_crashes_after_its_source_has_failed_does_not_overwrite_the_source(t):
     data = b"d" * 48 * MIB
     with cluster(t, "ab", 64 * MIB, image_format="qcow2") as (daemon, a, b):
-        daemon.raw("object-add", {"qom-type": "throttle-group", "id": "slow", "limits": {"bps-write": 16 * MIB}})
-        slow = {"driver": "throttle", "node-name": "slow-a", "throttle-group": "slow", "file": a.node()}
-        daemon.add(quorum_node([slow, b.node()], 1, **FIFO))
+        daemon.add(quorum_node([a.node(), b.node()], 1, **FIFO))
+        set_speed(daemon, 16 * MIB)
         with guest_of(t, daemon) as guest:
             a.kill()
             fill(guest, data)
             a.start()
-            wait_for(lambda: children(daemon)["slow-a"]["copied-bytes"] >= 8 * MIB, 120, "a part of the resync")
+            wait_for(lambda: children(daemon)["a"]["copied-bytes"] >= 8 * MIB, 120, "a part of the resync")
             b.kill()
             guest.write(60 * MIB, NEW)
             wait_for_message(daemon, "is degraded: children.1 (node 'b')")
@@ -72,7 +89,7 @@ def target_that_crashes_after_its_source_has_failed_does_not_overwrite_the_sourc
             check(answer(guest.flush)[0] != 0, "a flush without any server has succeeded")
             a.start()
             b.start()
-            wait_for(lambda: all(child["state"] in ("in-sync", "stale") for child in children(daemon).values()), 120, "the resync")
+            wait_for(lambda: set(states(daemon).values()) <= {"in-sync", "stale"}, 120, "the resync")
             check(all(guest.read(at, MIB) == data[:MIB] for at in range(0, len(data), MIB)), "the guest reads other data")
         check(a.content().startswith(data) and b.content().startswith(data), "an image lacks flushed data")
 
@@ -93,9 +110,7 @@ def blank_disk_and_a_stale_child_do_not_outvote_the_good_one(t):
         daemon.add(node)
         b.kill()
         daemon.raw("x-blockdev-change", {"parent": "q", "child": "children.1"})
-        daemon.add(blank.node())
-        resync(daemon, "new:n")
-        daemon.raw("x-blockdev-change", {"parent": "q", "node": "n"})
+        add_blank(daemon, blank)
         with guest_of(t, daemon) as guest:
             check_equal(answer(guest.read, 0, MIB)[0], errno.EIO)
             wait_for_message(daemon, "can't get")
@@ -105,3 +120,241 @@ def blank_disk_and_a_stale_child_do_not_outvote_the_good_one(t):
             wait_until_in_sync(daemon)
             check(guest.read(0, len(data)) == data, "the guest reads other data")
         check(a.content() == c.content() == blank.content(), "the images differ")
+
+
+# --- servers that lose their caches -------------------------------------------------------------------------------------
+
+
+@test(core=True)
+def crash_of_a_server_is_noticed_by_a_read(t):
+    with cluster(t, "ab", image_format="qcow2") as (daemon, a, b):
+        daemon.add(quorum_node([a.node(), b.node()], 1, **FIFO))
+        with guest_of(t, daemon) as guest:
+            guest.write(0, NEW)
+            a.kill()
+            a.start()
+            for _ in range(3):
+                guest.read(MIB, 4096)
+            guest.flush()
+            check(guest.read(0, 4096) == NEW, "a flushed write is lost")
+            wait_for_message(daemon, "is whole again")
+        check(a.content().startswith(NEW), "the first server lacks the write")
+
+
+@test()
+def reconnect_delay_is_warned_of(t):
+    with cluster(t, "abc") as (daemon, a, b, c):
+        raw = {"driver": "raw", "node-name": "raw-c", "file": {**c.node(), "reconnect-delay": 1}}
+        daemon.add(quorum_node([{**a.node(), "reconnect-delay": 5}, {**b.node(), "reconnect-delay": 0}, raw], 2))
+        warned = [name for name in ("a", "b", "raw-c") if f"(node '{name}') has a reconnect-delay" in daemon.output()]
+        check_equal(warned, ["a", "raw-c"])
+        daemon.remove("q")
+        child = "children.0.driver=nbd,children.0.server.type=inet,children.0.server.host=127.0.0.1,children.0.reconnect-delay=5"
+        options = f"driver=quorum,vote-threshold=1,{child},children.0.server.port={a.node()['server']['port']}"
+        check("has a reconnect-delay" in t.io(options, "read 0 512", options=("--image-opts",), quiet=False).err, "no warning")
+
+
+@test()
+def write_that_both_servers_may_have_lost_waits_for_the_operator(t):
+    with cluster(t, "ab", image_format="qcow2") as (daemon, a, b):
+        daemon.add(quorum_node([a.node(), b.node()], 1, **FIFO))
+        with guest_of(t, daemon) as guest:
+            fill(guest, NEW)
+            guest.write(MIB, NEW)
+            for server in (a, b):
+                server.kill()
+                server.start()
+            check_equal(answer(guest.flush)[0], errno.EIO)
+            wait_for_message(daemon, "resync source:CHILD'; all flushed data is on: a, b")
+            wait_for(lambda: set(states(daemon).values()) == {"stale"}, 120, "the servers")
+            check_equal((answer(guest.flush)[0], answer(guest.read, MIB, 512)[0], guest.read(0, 4096)), (errno.EIO, errno.EIO, NEW))
+            resync(daemon, "source:b")
+            wait_until_in_sync(daemon)
+            guest.flush()
+        check(a.content() == b.content(), "the images differ")
+
+
+@test()
+def failed_write_leaves_the_old_or_the_new_data(t):
+    with cluster(t, "abc") as (daemon, a, b, c):
+        daemon.add(quorum_node([a.node(), b.node(), c.node()], 2, **REPAIRS))
+        with guest_of(t, daemon) as guest:
+            c.kill()
+            guest.write(0, NEW)
+            b.kill()
+            check_equal((answer(guest.flush)[0], answer(guest.write, 0, b"f" * 512)[0]), (errno.EIO, errno.EIO))
+            b.start()
+            wait_for(lambda: states(daemon)["b"] == "in-sync", 120, "the second server")
+            c.start()
+            wait_until_in_sync(daemon)
+            check(guest.read(0, 4096) in (NEW, b"f" * 512 + NEW[512:]), "the guest reads other data")
+        check(a.content() == b.content() == c.content(), "the images differ")
+
+
+# --- servers that hang --------------------------------------------------------------------------------------------------
+
+
+@test()
+def server_times_out_while_another_one_is_stale(t):
+    with cluster(t, "abc", variables=QUICK) as (daemon, a, b, c):
+        daemon.add(quorum_node([a.node(), b.node(), c.node()], 2))
+        with guest_of(t, daemon) as guest:
+            c.kill()
+            fill(guest, NEW)
+            b.stop()
+            c.start()
+            wait_for(lambda: states(daemon)["c"] == "resync", 120, "the third server")
+            guest.write(MIB, NEW)
+            check_equal(states(daemon)["b"], "silent")
+            check(guest.read(0, 4096) == NEW, "the guest reads other data")
+            daemon.raw("x-blockdev-change", {"parent": "q", "child": "children.1"})
+            wait_for(lambda: states(daemon) == {"a": "in-sync", "c": "in-sync", "b": "removed"}, 120, "the resync")
+        check(a.content() == c.content(), "the images differ")
+
+
+@test()
+def server_that_stalls_again_and_again_is_suspended(t):
+    with cluster(t, "ab", variables=QUICK) as (daemon, a, b):
+        daemon.add(quorum_node([a.node(), b.node()], 1, **FIFO))
+        has_ended = threading.Event()
+
+        def stall():
+            while not has_ended.is_set():
+                b.stop()
+                has_ended.wait(1.6)
+                b.go_on()
+                has_ended.wait(0.2)
+
+        sick, seen, stalls = threading.Thread(target=stall), set(), []
+        with guest_of(t, daemon) as guest:
+            sick.start()
+            try:
+                end = time.monotonic() + 12
+                while (begin := time.monotonic()) < end or "suspended" not in seen:
+                    check(begin < end + 120, f"the server was only {seen}")
+                    guest.write(0, NEW)
+                    stalls.append(time.monotonic() - begin)
+                    seen.add(states(daemon)["b"])
+            finally:
+                has_ended.set()
+                sick.join()
+            t.note(f"the guest has waited {sum(stall for stall in stalls if stall > 0.1):.1f} s of {begin - end + 12:.1f} s")
+            wait_until_in_sync(daemon)
+        check(a.content() == b.content(), "the images differ")
+
+
+def is_freed_by_a_yank(t, daemon, node, server):
+    """Whether a write of 1 MiB to the node ends while a server on a Unix socket stays stopped, and its connection is yanked."""
+    daemon.add(node)
+    with guest_of(t, daemon) as guest:
+        server.stop()
+        guest.submit(WRITE, 0, data=bytes(MIB))
+        try:
+            if node["driver"] == "quorum":
+                guest.receive()
+            else:
+                # Nothing tells when the socket is full. A write that has not ended after the quorum's timeout has filled it.
+                check(not guest.has_reply(1), "the stopped server has answered")
+                daemon.raw("yank", {"instances": [{"type": "block-node", "node-name": "q"}]})
+            # A change of the block graph drains all nodes.
+            daemon.raw("blockdev-add", {"driver": "raw", "node-name": "other", "file": "q"}, timeout=15)
+            return True
+        except TimeoutError:
+            return False
+
+
+@test()
+def yank_frees_a_large_write_on_a_unix_socket_if_it_does_so_without_a_quorum(t):
+    """QEMU's event loop doesn't wake a writer for a hangup, which is all that a full Unix socket reports after a shutdown."""
+    with cluster(t, "a", program=Machine, is_unix=True) as (daemon, a):
+        plain = is_freed_by_a_yank(t, daemon, {**a.node(), "node-name": "q"}, a)
+    with cluster(t, "bc", variables=QUICK, program=Machine, is_unix=True) as (daemon, b, c):
+        ours = is_freed_by_a_yank(t, daemon, quorum_node([b.node(), c.node()], 1, **FIFO), c)
+    t.note(f"freed without a quorum: {plain}; with a quorum: {ours}")
+    check_equal(ours, plain)
+
+
+# --- replacing a disk ---------------------------------------------------------------------------------------------------
+
+
+@test(core=True)
+def only_source_of_a_blank_disk_is_not_removed_before_the_resync_has_ended(t):
+    data = b"d" * 4 * MIB
+    with cluster(t, "a", content=data) as (daemon, a), Server(t, "n", len(data)) as blank:
+        daemon.add(quorum_node([a.node()], 1, **FIFO))
+        set_speed(daemon, 65536)
+        check_equal(daemon.command("qom-get", path="/quorum/q", property="resync-speed"), 65536)
+        add_blank(daemon, blank)
+        try:
+            daemon.raw("x-blockdev-change", {"parent": "q", "child": "children.0"})
+            check(False, "the only source was removed")
+        except QmpError as error:
+            check("wait for the resync" in str(error), error)
+        set_speed(daemon, 0)
+        wait_for_message(daemon, "is whole again")
+        daemon.raw("x-blockdev-change", {"parent": "q", "child": "children.0"})
+        check_equal(states(daemon), {"n": "in-sync"})
+        check(blank.content() == data, "the new disk lacks data")
+
+
+@test()
+def unreadable_sector_of_the_source_keeps_only_itself_from_being_copied(t):
+    data = b"d" * 4 * MIB
+    with cluster(t, "a", content=data) as (daemon, a), Server(t, "n", len(data)) as blank:
+        a.kill()
+        a.start(bad_sector=2100)
+        daemon.add(quorum_node([a.node()], 1, **FIFO))
+        add_blank(daemon, blank)
+        wait_for(lambda: children(daemon)["n"]["missing-bytes"] == 512, 120, "the rest of the resync")
+        wait_for_message(daemon, f"can't get 512 bytes at offset {2100 * 512}")
+        check(blank.content() == data[:2100 * 512] + bytes(512) + data[2101 * 512:], "the new disk has other data")
+
+
+@test()
+def sector_that_one_server_cannot_read_is_rewritten(t):
+    data = b"d" * 4 * MIB
+    with cluster(t, "ab", content=data) as (daemon, a, b):
+        a.kill()
+        a.start(bad_sector=2100)
+        daemon.add(quorum_node([a.node(), b.node()], 1, **FIFO))
+        with guest_of(t, daemon) as guest:
+            check(guest.read_all() == data, "the guest reads other data")
+            wait_for(lambda: children(daemon)["a"]["copied-bytes"], 120, "the rewrite")
+            wait_until_in_sync(daemon)
+            check_equal(children(daemon)["a"]["copied-bytes"], 4096)
+            b.kill()
+            check(guest.read_all() == data, "the guest reads other data")
+
+
+@test()
+def two_of_three_is_read_with_one_source_while_a_blank_disk_is_filled(t):
+    data = b"d" * 4 * MIB
+    with cluster(t, "ab", content=data) as (daemon, a, b), Server(t, "n", len(data)) as blank:
+        daemon.add(quorum_node([a.node(), b.node()], 2, **REPAIRS))
+        b.kill()
+        add_blank(daemon, blank)
+        with guest_of(t, daemon) as guest:
+            check(guest.read_all() == data, "the guest reads other data")
+            wait_for_message(daemon, "remove a child that is lost for good")
+            check(blank.content() == bytes(len(data)), "one of two sources was enough for a copy")
+            daemon.raw("x-blockdev-change", {"parent": "q", "child": "children.1"})
+            wait_for_message(daemon, "is whole again")
+        check_equal(states(daemon), {"a": "in-sync", "n": "in-sync"})
+        check(blank.content() == data, "the new disk lacks data")
+
+
+# --- the status ---------------------------------------------------------------------------------------------------------
+
+
+@test()
+def status_shows_a_dead_server_while_the_guest_only_reads_and_after_its_removal(t):
+    with cluster(t, "ab") as (daemon, a, b):
+        daemon.add(quorum_node([a.node(), b.node()], 1, **FIFO))
+        with guest_of(t, daemon) as guest:
+            a.kill()
+            guest.read(0, 4096)
+            wait_for_message(daemon, "is degraded: children.0 (node 'a') has failed")
+            check_equal(states(daemon), {"a": "failed", "b": "in-sync"})
+            daemon.raw("x-blockdev-change", {"parent": "q", "child": "children.0"})
+            check_equal(states(daemon), {"a": "removed", "b": "in-sync"})
+        check("in sync again" not in daemon.output(), daemon.output())

@@ -88,6 +88,10 @@ class Client:
         self._send(struct.pack(">IHHQQI", 0x25609513, flags, kind, self._handle, offset, length) + data)
         return self._handle
 
+    def has_reply(self, seconds):
+        """Whether a reply comes within that time."""
+        return bool(self._ahead or select.select([self._socket], [], [], seconds)[0])
+
     def receive(self):
         """One reply: the number of its request, the error (0: none), the data of a read."""
         magic, code, handle = struct.unpack(">IIQ", self._take(16))

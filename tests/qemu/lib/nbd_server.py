@@ -6,8 +6,28 @@ import socket
 import subprocess
 
 from .harness import wait_for
+from .qmp import connect_unix
 from .quorum import raw_files
 from .replication import free_port
+
+# Rules of blkdebug. A read in state 1 arms the error, and a write disarms it.
+BAD_SECTOR = """
+[inject-error]
+event = "read_aio"
+iotype = "read"
+state = "1"
+errno = "5"
+sector = "{0}"
+
+[set-state]
+event = "write_aio"
+new_state = "2"
+
+[inject-error]
+event = "write_aio"
+iotype = "discard"
+errno = "5"
+"""
 
 
 class Server:
@@ -16,7 +36,8 @@ class Server:
     With a qcow2 image kill() loses the clusters that were allocated since the last flush, as a host that loses power does.
     """
 
-    def __init__(self, t, name, size, content=b"", discard="unmap", image_format="raw"):
+    def __init__(self, t, name, size, content=b"", discard="unmap", image_format="raw", is_unix=False):
+        self._socket = f"{name}.socket" if is_unix else None
         self._t, self._name, self._discard, self._port, self._format = t, name, discard, free_port(), image_format
         self.path, = raw_files(t, 1, size, name)
         with open(self.path, "r+b") as file:
@@ -26,10 +47,21 @@ class Server:
             t.img("convert", "-f", "raw", "-O", image_format, raw, self.path)
         self.start()
 
-    def start(self):
-        self._process = self._t.cell.start("qemu-nbd", "-f", self._format, "-t", "-b", "127.0.0.1", "-p", str(self._port),
-                                           f"--discard={self._discard}", self.path, cwd=self._t.work, stderr=subprocess.DEVNULL)
-        wait_for(self._is_listening, 60, "qemu-nbd")
+    def start(self, bad_sector=None):
+        """With `bad_sector`, reads of that sector of a raw image fail until something is written."""
+        image = ["-f", self._format, self.path]
+        if bad_sector is not None:
+            rules = self._t.path(f"{self._name}.rules")
+            with open(rules, "w", encoding="ascii") as file:
+                file.write(BAD_SECTOR.format(bad_sector))
+            image[-1] = f"blkdebug:{rules}:{self.path}"
+        address = ("-k", f"/proc/self/cwd/{self._socket}") if self._socket else ("-b", "127.0.0.1", "-p", str(self._port))
+        self._process = self._t.cell.start("qemu-nbd", "-t", *address, f"--discard={self._discard}", *image,
+                                           cwd=self._t.work, stderr=subprocess.DEVNULL)
+        if self._socket:
+            connect_unix(self._t.work, self._socket, 60).close()
+        else:
+            wait_for(self._is_listening, 60, "qemu-nbd")
 
     def _is_listening(self):
         with socket.socket() as probe:
@@ -56,8 +88,9 @@ class Server:
             return file.read()
 
     def node(self):
+        inet = {"type": "inet", "host": "127.0.0.1", "port": str(self._port)}
         return {"driver": "nbd", "node-name": self._name, "discard": "unmap",
-                "server": {"type": "inet", "host": "127.0.0.1", "port": str(self._port)}}
+                "server": {"type": "unix", "path": self._socket} if self._socket else inet}
 
     def __enter__(self):
         return self
