@@ -256,30 +256,36 @@ impl Image {
     ///
     /// # Errors
     /// The first one.
-    pub(super) async fn write_back(&self, rq: &Request, range: Option<ByteRange>) -> Result<(), Error> {
-        let mut result = Ok(());
+    async fn write_back(&self, rq: &Request, range: Option<ByteRange>) -> Result<(), Error> {
         if self.cache.is_dirty() {
-            let write_back = WriteBack::new(&self.cache, range);
-            for window in 0..write_back.windows() {
-                let attempt = async || {
-                    while let Some(guard) =
-                        self.lock.shared_if(rq, Purpose::Write, || self.cache.is_dirty()).await?
-                    {
-                        if write_back.step(rq, guard, window).await? {
-                            break;
-                        }
+            self.run_write_back(rq, &WriteBack::new(&self.cache, range)).await?;
+        }
+        if range.is_none() {
+            self.cache.reset_report();
+        }
+        Ok(())
+    }
+
+    /// Goes through all windows of a write-back, also after an error.
+    ///
+    /// # Errors
+    /// The first one.
+    pub(super) async fn run_write_back(&self, rq: &Request, write_back: &WriteBack<'_>) -> Result<(), Error> {
+        let mut result = Ok(());
+        for window in 0..write_back.windows() {
+            let attempt = async || {
+                while let Some(guard) =
+                    self.lock.shared_if(rq, Purpose::Write, || self.cache.is_dirty()).await?
+                {
+                    if write_back.step(rq, guard, window).await? {
+                        break;
                     }
-                    Ok(())
-                };
-                result = result.and(self.restart(rq, attempt).await);
-            }
+                }
+                Ok(())
+            };
+            result = result.and(self.restart(rq, attempt).await);
         }
-        match result {
-            Err(_) => WriteBack::report_if_blocklisted(&self.cache),
-            Ok(()) if range.is_none() => self.cache.reset_report(),
-            Ok(()) => {}
-        }
-        result
+        result.inspect_err(|_| WriteBack::report_if_blocklisted(&self.cache))
     }
 
     /// See [`Rbd::block_status`](crate::driver::rbd::Rbd::block_status).

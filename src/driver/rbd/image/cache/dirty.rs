@@ -38,6 +38,9 @@ pub(super) const MAX_DETACHED_OPS: usize = 256;
 /// A cache without a write for this long is idle.
 pub(super) const IDLE: Duration = Duration::from_secs(1);
 
+/// Requests stop waiting for room when the worker has not begun to make any for this long.
+const STALL: Duration = Duration::from_secs(1);
+
 /// Generations of extents of one object, the oldest first.
 pub(super) type Generations = Vec<Arc<Extents>>;
 
@@ -77,6 +80,10 @@ struct State {
     waiting: Vec<(u64, Promise)>,
     /// How often the worker has begun to write everything back.
     rounds: u64,
+    /// When the worker last began to make room.
+    making_room_since: Option<Instant>,
+    /// Requests have waited for room [`STALL`] or more after that.
+    is_stalled: bool,
     /// How many objects are being written.
     sent: usize,
 }
@@ -301,7 +308,33 @@ impl DirtyObjects {
         self.lock().has_failed()
     }
 
-    /// Completes with 0 when there may be more room or an object has failed, and with `-errno` if nothing can be written.
+    /// Whether the worker is known to make no room; see [`DirtyObjects::tick`].
+    pub(super) fn is_stalled(&self) -> bool {
+        self.lock().is_stalled
+    }
+
+    /// The worker begins to make room, which ends a stall.
+    pub(super) fn begin_making_room(&self) {
+        let mut state = self.lock();
+        (state.making_room_since, state.is_stalled) = (Some(Instant::now()), false);
+    }
+
+    /// Begins a stall and wakes the requests that wait for room, if the worker last began to make room [`STALL`] or more before `now`. The
+    /// worker may be waiting for a pool or an OSD that these requests don't need.
+    pub(super) fn tick(&self, now: Instant) {
+        let mut state = self.lock();
+        let is_late =
+            state.making_room_since.is_some_and(|since| now.saturating_duration_since(since) >= STALL);
+        if !is_late || state.waiting.is_empty() {
+            return;
+        }
+        state.is_stalled = true;
+        let for_room = mem::take(&mut state.waiting);
+        drop(state);
+        for_room.into_iter().for_each(|(_, request)| request.complete(0));
+    }
+
+    /// Completes with 0 when there may be more room, an object has failed or a stall begins, and with `-errno` if nothing can be written.
     pub(super) fn wait_for_room(&self, rq: &Request) -> Completion {
         rq.submit(|token| {
             let mut state = self.lock();

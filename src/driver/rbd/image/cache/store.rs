@@ -183,7 +183,7 @@ impl Cache {
         drop(room);
         // Without memory a part of the bytes may be dirty. The write-through writes that part back first.
         let Ok(taken) = taken else { return Admission::WriteThrough };
-        // After a failure nobody knows when there is room. A write-through only waits for its own objects.
+        // After a failure or in a stall nobody knows when there is room. A write-through only waits for its own objects.
         let has_failed = taken == Taken::No && self.dirty.has_failed();
         if taken != Taken::Yes && !has_failed {
             self.request_room();
@@ -192,7 +192,9 @@ impl Cache {
         match taken {
             Taken::Yes | Taken::YesAndEnough => Admission::Accepted,
             // The end of a write-around wakes no request that waits for room.
-            Taken::No if has_failed || around > reserved => Admission::WriteThrough,
+            Taken::No if has_failed || around > reserved || self.dirty.is_stalled() => {
+                Admission::WriteThrough
+            }
             // Such a write can go out at once, and needs no copy.
             Taken::No
                 if guard.journal.is_none()
@@ -228,6 +230,12 @@ impl Cache {
     /// The worker begins [`Job::MakeRoom`]: writes from here on request it again.
     pub(super) fn begin_making_room(&self) {
         self.is_room_requested.store(false, Ordering::Relaxed);
+        self.dirty.begin_making_room();
+    }
+
+    /// For the watchdog. While the worker makes no room, writes that find none are written through. Any thread; does not block.
+    pub(crate) fn tick(&self, now: Instant) {
+        self.dirty.tick(now);
     }
 
     fn set_timer(&self) {

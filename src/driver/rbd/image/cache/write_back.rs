@@ -5,6 +5,9 @@
 //!
 //! A flush writes back in its own coroutine. The worker does it when much is dirty, or after the maximum age. So does a task with the exclusive
 //! guard, before it changes the write context. Bytes that can't be written stay dirty, and every flush tries them again.
+//!
+//! A write-back may wait for one object during a whole outage, and other requests then have to write the other objects. So it updates the
+//! object map before it takes any bytes, and detaches the objects that would otherwise wait for a copyup.
 
 use std::sync::Arc;
 
@@ -25,6 +28,8 @@ pub(crate) struct WriteBack<'a> {
     objects: Vec<u64>,
     /// The number of the newest write that has to become durable.
     last: u64,
+    /// No request waits for this write-back, so it detaches all that it can.
+    is_unawaited: bool,
 }
 
 impl<'a> WriteBack<'a> {
@@ -32,7 +37,12 @@ impl<'a> WriteBack<'a> {
     pub(crate) fn new(cache: &'a Cache, range: Option<ByteRange>) -> Self {
         let mut objects = cache.dirty().objects();
         objects.retain(|object| cache.touches(range, *object));
-        Self { cache, objects, last: cache.dirty().last() }
+        Self { cache, objects, last: cache.dirty().last(), is_unawaited: false }
+    }
+
+    /// The worker's write-back of all dirty objects.
+    pub(crate) fn unawaited(cache: &'a Cache) -> Self {
+        Self { is_unawaited: true, ..Self::new(cache, None) }
     }
 
     /// How many windows of objects there are.
@@ -63,9 +73,15 @@ impl<'a> WriteBack<'a> {
             // A write that waits for the journal can't be detached.
             now.extend(self.cache.dirty().ready(&ahead));
         } else {
-            for sending in self.cache.dirty().take_detached(&ahead, self.last, || guard.share()) {
-                // After an error the bytes are dirty again, and their window writes them.
-                drop(send_detached(self.cache, &guard, sending));
+            self.detach(&guard, &ahead);
+            let objects = self.cache.objects();
+            let mut plain = self.cache.dirty().ready(&now);
+            let ready = plain.len();
+            plain.retain(|object| objects.may_detach(&guard, *object));
+            plain.sort_unstable();
+            objects.pre_update(rq, &guard, plain.iter().copied()).await?;
+            if self.is_unawaited || plain.len() < ready {
+                self.detach(&guard, &plain);
             }
         }
         match self.cache.dirty().next(rq, &now, self.last) {
@@ -77,6 +93,14 @@ impl<'a> WriteBack<'a> {
             }
         }
         Ok(false)
+    }
+
+    /// Starts detached operations for objects that need neither an update of the map nor a copyup.
+    fn detach(&self, guard: &SharedGuard<'_>, objects: &[u64]) {
+        for sending in self.cache.dirty().take_detached(objects, self.last, || guard.share()) {
+            // After an error the bytes are dirty again, and their window writes them.
+            drop(send_detached(self.cache, guard, sending));
+        }
     }
 
     /// Tries each dirty object once, for a caller with the exclusive guard.
@@ -104,9 +128,11 @@ impl<'a> WriteBack<'a> {
         let Some(guard) = cache.state().try_shared() else { return false };
         let mut due = cache.dirty().due();
         due.retain(|object| cache.objects().may_detach(&guard, *object));
-        let taken = cache.dirty().take_detached(&due, u64::MAX, || guard.share());
-        cache.objects().pre_update(rq, &guard, taken.iter().map(Sending::object)).await.is_ok()
-            && taken
+        due.sort_unstable();
+        cache.objects().pre_update(rq, &guard, due.iter().copied()).await.is_ok()
+            && cache
+                .dirty()
+                .take_detached(&due, u64::MAX, || guard.share())
                 .into_iter()
                 .all(|sending| matches!(send_detached(cache, &guard, sending), Ok(()) | Err(Error::Again)))
             && cache.dirty().has_detached()

@@ -139,7 +139,10 @@ impl Worker {
         if !self.image.cache.begin_round() {
             return Ok(());
         }
-        let result = self.image.write_back(rq, None).await;
+        let result = self.image.run_write_back(rq, &WriteBack::unawaited(&self.image.cache)).await;
+        if result.is_ok() {
+            self.image.cache.reset_report();
+        }
         self.image.cache.end_round(result.as_ref().copied().map_err(ToErrno::errno));
         result
     }

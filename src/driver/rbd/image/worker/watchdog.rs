@@ -2,7 +2,7 @@
 // Copyright (c) 2026 The qemu-block-rs authors
 
 //! Finds requests that wait for long, and tells the user what they wait for. Runs on the timer thread, and never blocks: the image's own
-//! threads may be waiting, too.
+//! threads may be waiting, too. For the same reason the watchdog ends the wait for room in the cache.
 //!
 //! librados does not tell that it holds a write back for a full pool. So the watchdog sends a *probe*: a read of the same object that is ordered
 //! with writes, and is sent in a full pool, too. An OSD that has got the write answers the probe only after it.
@@ -51,6 +51,7 @@ impl Watchdog {
 
     /// One check. Returns the pause until the next one.
     pub(super) fn tick(&mut self, now: Instant) -> Duration {
+        self.image.cache.tick(now);
         let threshold = self.image.state.config().stall_threshold;
         let part = |divisor| threshold.checked_div(divisor).unwrap_or_default();
         let oldest = self.image.state.requests().oldest(now);

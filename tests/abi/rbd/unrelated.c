@@ -1,0 +1,150 @@
+/* SPDX-License-Identifier: GPL-2.0-or-later */
+/* Copyright (c) 2026 The qemu-block-rs authors */
+/* The write-back of one object waits for a pool or an OSD. Whatever does not need that object goes on. */
+
+#include "operator.h"
+
+#define PARENT "parent"
+#define WITH_MAP (CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP)
+
+/* Objects of the clone: one that it has, one that only the parent has, and two behind the overlap. */
+enum { OWN = 0, INHERITED = 1, NEW = 8, OTHER = 9 };
+enum { BLOCK = 4096 };
+
+static void write_at(BlockDriverState *bs, int64_t offset, uint64_t position, unsigned flags)
+{
+    QEMUIOVector *block = qiov_bytes(BLOCK, position);
+
+    CHECK_INT(rbd_run((struct rbd_request) {
+        .op = R_WRITE, .bs = bs, .offset = offset, .bytes = BLOCK, .qiov = block, .flags = flags }), 0);
+    qiov_free(block);
+}
+
+static struct rbd_request *start_flush(BlockDriverState *bs)
+{
+    return rbd_start(loop_default(), (struct rbd_request) { .op = R_FLUSH, .bs = bs });
+}
+
+static void make_clone(uint64_t features)
+{
+    ceph_image(PARENT, 4 * OBJECT, ORDER, CEPH_LAYERING);
+    fill_objects(PARENT, 0, 4, 0);
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, features);
+    ceph_set_parent(IMAGE, PARENT, ceph_snapshot(PARENT, "one"), 4 * OBJECT);
+}
+
+/* Cached bytes are written back after @age seconds. */
+static void open_clone(BlockDriverState *bs, const char *age)
+{
+    ceph_configure("rbd_readahead_max_bytes", "0");
+    /* Only a write-back may be held. */
+    ceph_configure("rbd_mtime_update_interval", "0");
+    ceph_configure("rbd_cache_max_dirty", "32768");
+    ceph_configure("rbd_cache_max_dirty_age", age);
+    ceph_without_sparse_reads();
+    rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    write_at(bs, OWN * OBJECT, 1, 0);
+    CHECK_INT(rbd_finish(start_flush(bs)), 0);
+}
+
+/* Caches a write, and holds the first call of that kind that the worker makes for it. */
+static void hold_write_back(BlockDriverState *bs, unsigned object, enum ceph_call call)
+{
+    ceph_mode(call, CEPH_WHEN_RELEASED);
+    write_at(bs, object * OBJECT, 2, 0);
+    ceph_wait_for_held(1);
+    ceph_mode(call, CEPH_ON_THREAD);
+}
+
+/* Writes more than the cache holds, to @count objects, while the write-back of @held waits. */
+static void overflow_cache(BlockDriverState *bs, unsigned held, unsigned first, unsigned count)
+{
+    int64_t at;
+
+    for (at = 0; at < count * OBJECT; at += BLOCK) {
+        write_at(bs, first * OBJECT + at, 100 + at, 0);
+    }
+    CHECK_INT(ceph_held(), 1);
+    ceph_release_all();
+    rbd_close(bs);
+    rbd_open_ok(bs, IMAGE_OPTIONS, 0);
+    check_image(bs, held * OBJECT, BLOCK, 2);
+    check_image(bs, first * OBJECT, count * OBJECT, 100);
+    rbd_close(bs);
+}
+
+TEST(rbd_write_back_that_waits_for_the_parent_stops_no_other_write)
+{
+    BlockDriverState bs = { 0 };
+
+    make_clone(WITH_MAP);
+    open_clone(&bs, "0.01");
+    hold_write_back(&bs, INHERITED, CEPH_READ);
+    overflow_cache(&bs, INHERITED, NEW, 4);
+}
+
+TEST(rbd_write_back_that_waits_for_the_parent_stops_no_other_write_with_a_journal)
+{
+    BlockDriverState bs = { 0 };
+
+    make_clone(WITH_MAP);
+    ceph_journal(IMAGE, 16, 2);
+    open_clone(&bs, "0.01");
+    hold_write_back(&bs, INHERITED, CEPH_READ);
+    overflow_cache(&bs, INHERITED, NEW, 4);
+}
+
+TEST(rbd_write_back_that_waits_for_the_map_stops_no_other_write)
+{
+    BlockDriverState bs = { 0 };
+
+    make_clone(WITH_MAP);
+    open_clone(&bs, "0.01");
+    hold_write_back(&bs, NEW, CEPH_WRITE_OP);
+    overflow_cache(&bs, NEW, OWN, 1);
+}
+
+TEST(rbd_write_back_that_waits_for_one_osd_stops_no_other_write)
+{
+    BlockDriverState bs = { 0 };
+
+    make_clone(WITH_MAP);
+    open_clone(&bs, "0.01");
+    hold_write_back(&bs, OWN, CEPH_WRITE_OP);
+    overflow_cache(&bs, OWN, NEW, 4);
+}
+
+/* A flush of @held and @object waits in a call for @held. A write with FUA has to write @object back first. */
+static void write_beside_flush(unsigned held, enum ceph_call call, unsigned object)
+{
+    BlockDriverState bs = { 0 };
+    struct rbd_request *flush;
+    QEMUIOVector *sector = qiov_bytes(512, 3);
+
+    make_clone(WITH_MAP);
+    open_clone(&bs, "1000");
+    /* Too few bytes for the worker. */
+    CHECK_INT(rbd_write(&bs, held * OBJECT, sector), 0);
+    CHECK_INT(rbd_write(&bs, object * OBJECT, sector), 0);
+    ceph_mode(call, CEPH_WHEN_RELEASED);
+    flush = start_flush(&bs);
+    ceph_wait_for_held(1);
+    ceph_mode(call, CEPH_ON_THREAD);
+    write_at(&bs, object * OBJECT, 4, QBR_REQ_FUA);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(flush), 0);
+    check_image(&bs, held * OBJECT, 512, 3);
+    check_image(&bs, object * OBJECT, BLOCK, 4);
+    rbd_close(&bs);
+    qiov_free(sector);
+}
+
+TEST(rbd_flush_that_waits_for_the_parent_holds_no_other_object)
+{
+    write_beside_flush(INHERITED, CEPH_READ, NEW);
+}
+
+TEST(rbd_flush_that_waits_for_the_map_holds_no_other_object)
+{
+    write_beside_flush(NEW, CEPH_WRITE_OP, OWN);
+}
