@@ -148,3 +148,59 @@ TEST(rbd_flush_that_waits_for_the_map_holds_no_other_object)
 {
     write_beside_flush(NEW, CEPH_WRITE_OP, OWN);
 }
+
+TEST(rbd_write_back_that_waits_for_the_parent_delays_no_change_of_the_metadata)
+{
+    BlockDriverState bs = { 0 };
+
+    make_clone(WITH_MAP);
+    open_clone(&bs, "0.01");
+    hold_write_back(&bs, INHERITED, CEPH_READ);
+    CHECK_INT(order_run(order_metadata("key", "value")), 0);
+    CHECK_TEXT(ceph_image_metadata(IMAGE, "key"), "value");
+    overflow_cache(&bs, INHERITED, OWN, 1);
+}
+
+TEST(rbd_write_back_that_waits_for_the_parent_delays_no_refresh_of_the_settings)
+{
+    BlockDriverState bs = { 0 };
+
+    make_clone(WITH_MAP);
+    open_clone(&bs, "0.01");
+    hold_write_back(&bs, INHERITED, CEPH_READ);
+    ceph_image_setting(IMAGE, "rbd_read_from_replica_policy", "balance");
+    ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
+    write_at(&bs, OTHER * OBJECT, 5, QBR_REQ_FUA);
+    ceph_log_clear();
+    check_image(&bs, OTHER * OBJECT, BLOCK, 5);
+    CHECK_CONTAINS(ceph_log(), "balance");
+    ceph_release_all();
+    rbd_close(&bs);
+}
+
+/* The write context changes, so this refresh has to wait. */
+TEST(rbd_write_after_a_snapshot_of_another_client_keeps_it_while_a_write_back_waits)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *block = qiov_bytes(BLOCK, 6);
+    struct rbd_request *write;
+    unsigned reads;
+
+    make_clone(CEPH_LAYERING);
+    open_clone(&bs, "0.01");
+    hold_write_back(&bs, INHERITED, CEPH_READ);
+    ceph_snapshot(IMAGE, "other");
+    reads = ceph_log_count("get_snapcontext");
+    ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
+    write = rbd_start(loop_default(), (struct rbd_request) {
+        .op = R_WRITE, .bs = &bs, .offset = OWN * OBJECT, .bytes = BLOCK, .qiov = block, .flags = QBR_REQ_FUA });
+    ceph_wait_for_log("get_snapcontext", reads + 1);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(write), 0);
+    check_image(&bs, OWN * OBJECT, BLOCK, 6);
+    rbd_close(&bs);
+    rbd_open_ok(&bs, IMAGE_OPTIONS ",snapshot=other", 0);
+    check_image(&bs, OWN * OBJECT, BLOCK, 1);
+    rbd_close(&bs);
+    qiov_free(block);
+}

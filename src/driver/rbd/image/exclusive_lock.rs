@@ -104,7 +104,12 @@ impl ExclusiveLock {
                 return Ok(Some(guard));
             }
             drop(guard);
-            let mut guard = self.state.context().block_writes(rq).await?;
+            let guard = match purpose {
+                // A discard has compared the header already.
+                Purpose::Discard | Purpose::Replay => Some(self.state.context().block_writes(rq).await?),
+                Purpose::Write => self.refresh.block_unless_unchanged(rq).await?,
+            };
+            let Some(mut guard) = guard else { continue };
             if !is_needed() {
                 break;
             }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use super::cache::{Cache, WriteBack};
 use super::chain::{Ancestry, Chain, ParentLink, Parents, Revalidation, Sources};
-use super::state::{ImageState, WriteContext};
+use super::state::{ExclusiveGuard, ImageState, Purpose, WriteContext};
 use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::error::Error;
@@ -45,6 +45,8 @@ pub(super) struct Refresh {
     revalidation: Revalidation,
     /// Lets one request at a time reopen the parents.
     reopening: RangeLock,
+    /// Lets one request at a time refresh under a shared guard.
+    comparing: RangeLock,
     /// How many attempts have failed since the parents were last current.
     failed_reopens: AtomicU32,
     /// How many `HeaderUpdate` notifications of this client are in flight.
@@ -64,6 +66,7 @@ impl Refresh {
             cache,
             revalidation,
             reopening: RangeLock::default(),
+            comparing: RangeLock::default(),
             failed_reopens: AtomicU32::new(0),
             notifying: AtomicU32::new(0),
             announced: AtomicU64::new(0),
@@ -104,13 +107,62 @@ impl Refresh {
         }
     }
 
-    /// Takes the exclusive guard, and refreshes if that is required.
+    /// Refreshes if that is required, and blocks writes as far as that needs. The caller has no guard.
     ///
     /// # Errors
     /// As [`Refresh::refresh`].
     pub(super) async fn block_and_refresh(&self, rq: &Request) -> Result<(), Error> {
-        let mut guard = self.state.context().block_writes(rq).await?;
+        let Some(mut guard) = self.block_unless_unchanged(rq).await? else { return Ok(()) };
         self.refresh_if_required(rq, &mut guard).await
+    }
+
+    /// Takes the exclusive guard for a refresh. That waits for the writes in flight, which may wait for another pool, and keeps all later
+    /// writes out. So while writes are in flight this first tries to refresh beside them; `None` if that has succeeded.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    pub(super) async fn block_unless_unchanged(
+        &self,
+        rq: &Request,
+    ) -> Result<Option<ExclusiveGuard<'_>>, Errno> {
+        let (context, readiness) = (self.state.context(), &self.state.header().readiness);
+        if let Some(guard) = context.try_block_writes() {
+            return Ok(Some(guard));
+        }
+        if readiness.is_ready_but_for(Reason::NeedsRefresh) {
+            let guard = context.shared(rq, Purpose::Write).await?;
+            let _range_guard = self.comparing.lock(rq, 0..1).await?;
+            // After an error the refresh under the exclusive guard tries again, and reports its own.
+            if !readiness.has(Reason::NeedsRefresh)
+                || Box::pin(self.refresh_if_unchanged(rq, &guard)).await.unwrap_or(false)
+            {
+                return Ok(None);
+            }
+        }
+        context.block_writes(rq).await.map(Some)
+    }
+
+    /// Refreshes under a shared guard, if nothing has changed in the header but its metadata. Returns whether that is so.
+    async fn refresh_if_unchanged(&self, rq: &Request, context: &WriteContext) -> Result<bool, Error> {
+        let state = &self.state;
+        let (required, announced) = (state.refreshes_required(), self.announced.load(Ordering::Acquire));
+        let mut overrides = Pairs::new();
+        let (header, snapshots) = self.read_header_and(rq, Some(&mut overrides)).await?;
+        refusal::check_open(state.access(), &header)?;
+        let op_features = state.header().op_features(rq, header.features).await?;
+        let ancestry = self.chain.ancestry();
+        let is_unchanged = context.is_up_to_date(&header, op_features)
+            && header.size == state.header_size()
+            && snapshots == *state.snapshots()
+            && ancestry.has_link(state.data(), self.parent_link(&header, &snapshots).as_ref())
+            && ancestry.parents.as_ref().is_none_or(|parents| !parents.is_outdated());
+        if is_unchanged {
+            state.settings().set_image_overrides(overrides);
+            self.applied.store(announced, Ordering::Release);
+            // Only now: without the exclusive guard nothing else keeps writes out.
+            state.waive_refresh(required);
+        }
+        Ok(is_unchanged)
     }
 
     /// # Errors

@@ -53,8 +53,7 @@ pub(super) async fn run(task: Task<'_>, operation: &Operation) -> Result<Option<
         Operation::Rename(name) => rename::run(task, &*task.exclusive().await?, name).await?,
         Operation::UpdateFeatures { features, enable } => features::update(task, *features, *enable).await?,
         Operation::Metadata { key, value } => {
-            let call = calls::metadata_update(key, value.as_deref());
-            task.call(&mut *task.exclusive().await?, operation.clone(), &call).await?;
+            task.call_beside_writes(operation, &calls::metadata_update(key, value.as_deref())).await?
         }
         Operation::SnapRename { id, name, .. } => {
             snapshot::rename(task, &mut *task.exclusive().await?, *id, name).await?

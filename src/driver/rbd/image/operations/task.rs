@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::calls::Call;
+use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::notify::{Message, RequestId};
 use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::image::chain::Chain;
@@ -17,6 +18,7 @@ use crate::driver::rbd::image::objects::{Discard, Objects};
 use crate::driver::rbd::image::refresh::Refresh;
 use crate::driver::rbd::image::state::{ExclusiveGuard, ImageState, Purpose, SharedGuard, WriteContext};
 use crate::driver::rbd::journal::OpRecord;
+use crate::driver::rbd::refusal;
 use crate::errno::Errno;
 use crate::host::Request;
 
@@ -138,6 +140,23 @@ impl<'a> Task<'a> {
         self.state.require_refresh();
         record.finish(self.rq, self.state.header().call(self.rq, call).await.map_err(Error::from)).await?;
         self.refresh.refresh(self.rq, context).await
+    }
+
+    /// As [`Task::call`], for a call that changes nothing which a write depends on. Only a journal needs the exclusive guard for such a call,
+    /// as an [`OpRecord`] does.
+    pub(super) async fn call_beside_writes(self, operation: &Operation, call: &Call) -> Result<(), Error> {
+        let guard = self.shared().await?;
+        if guard.features.contains(Features::JOURNALING) {
+            drop(guard);
+            return self.call(&mut *self.exclusive().await?, operation.clone(), call).await;
+        }
+        refusal::check_maintenance(guard.op_features)?;
+        let result = self.state.header().call(self.rq, call).await;
+        // An answer that is lost may have been a success.
+        self.state.require_refresh();
+        drop(guard);
+        result?;
+        self.refresh.block_and_refresh(self.rq).await
     }
 
     /// Frees space under the caller's guard.

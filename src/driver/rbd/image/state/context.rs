@@ -96,6 +96,16 @@ impl WriteContext {
         Ok(())
     }
 
+    /// Whether [`WriteContext::update`] would change nothing, and the context has a journal if the image has one.
+    pub(crate) fn is_up_to_date(&self, header: &State, op_features: OpFeatures) -> bool {
+        (&self.snap_context, self.features, self.op_features, self.flags)
+            == (&header.snap_context, header.features, op_features, header.flags)
+            && (&self.parent, self.is_attached) == (&header.parent, header.parent_overlap.is_some())
+            && self.is_migrating == header.migration_source().is_some()
+            && self.journal.is_some() == header.features.contains(Features::JOURNALING)
+            && (self.valid_map().is_none() || header.flags.object_map_is_valid())
+    }
+
     /// The handle that writes with the snapshot context.
     pub(crate) fn pool(&self, when_full: WhenFull) -> &PoolHandle {
         match when_full {

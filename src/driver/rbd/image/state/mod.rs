@@ -38,6 +38,8 @@ pub(crate) struct ImageState {
     size_limit: AtomicI64,
     /// See [`ImageState::epoch`].
     epoch: AtomicU64,
+    /// How often a refresh was required. Locked while [`Reason::NeedsRefresh`] is set, or cleared without the exclusive guard.
+    refreshes_required: Mutex<u64>,
     /// All snapshots of all kinds, the oldest first.
     snapshots: Mutex<Arc<Vec<Snapshot>>>,
     is_writable: AtomicBool,
@@ -64,6 +66,7 @@ impl ImageState {
             size: AtomicI64::new(size),
             size_limit: AtomicI64::new(i64::MAX),
             epoch: AtomicU64::new(0),
+            refreshes_required: Mutex::new(0),
             snapshots: Mutex::new(Arc::new(snapshots)),
             is_writable: AtomicBool::new(access == Access::Write),
             is_removed: AtomicBool::new(false),
@@ -187,7 +190,22 @@ impl ImageState {
 
     /// Has the header read again before the next write.
     pub(crate) fn require_refresh(&self) {
+        let mut count = self.refreshes_required.lock().unwrap_or_else(PoisonError::into_inner);
+        *count = count.wrapping_add(1);
         self.header().readiness.set(Reason::NeedsRefresh, true);
+    }
+
+    /// How often [`ImageState::require_refresh`] was called.
+    pub(crate) fn refreshes_required(&self) -> u64 {
+        *self.refreshes_required.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Allows writes again, unless a refresh was required since [`ImageState::refreshes_required`] was `seen`.
+    pub(crate) fn waive_refresh(&self, seen: u64) {
+        let count = self.refreshes_required.lock().unwrap_or_else(PoisonError::into_inner);
+        if *count == seen {
+            self.header().readiness.set(Reason::NeedsRefresh, false);
+        }
     }
 
     /// Whether the journal has to be replayed before the next request.
