@@ -7,6 +7,7 @@ from lib.model import compare
 from lib.nbd import WRITE
 from lib.rbd import MIB, Served, exported, features, make, node, plain, snapshots, some_bytes, spec
 from lib.rbd_operator import BLOCK, PASSPHRASE, WITH_KEY, Guest, Tool, librbd
+from test_rbd_quota import wait_for_osds
 
 SIZE = 8 * MIB
 SHALLOW = ("layering", "exclusive-lock", "object-map", "fast-diff")
@@ -118,3 +119,30 @@ def guest_writes_while_copy_on_read_waits_for_the_data_pool_of_the_parent(t):
         finally:
             ceph.cli("osd", "pool", "set", pool, "min_size", "1")
     compare(content + written, exported(t), "librbd")
+
+
+@test()
+def guest_writes_and_metadata_changes_while_a_write_back_waits_for_the_data_pool_of_the_parent(t):
+    ceph, content, pool = plain(t), bytearray(some_bytes(16 * MIB)), t.image("pool")
+    ceph.pool(pool)
+    ceph.load(spec(t, "parent"), bytes(content), "--data-pool", pool)
+    ceph.rbd("snap", "create", "--no-progress", spec(t, "parent") + "@s")
+    ceph.rbd("clone", "--rbd-default-clone-format", "2", spec(t, "parent") + "@s", spec(t))
+    ceph.rbd("resize", "--no-progress", "-s", "64M", spec(t))
+    ceph.cli("osd", "pool", "set", pool, "size", "2")
+    ceph.cli("osd", "pool", "set", pool, "min_size", "1")
+    with Served(t, conf=ceph.with_settings(t.path("conf"), rbd_cache_max_dirty_age="0.01")) as client:
+        client.write(16 * MIB, bytes(BLOCK))
+        client.flush()
+        ceph.cli("osd", "pool", "set", pool, "min_size", "2")
+        try:
+            wait_for_osds(ceph)
+            content[:BLOCK] = bytes(BLOCK)
+            client.write(0, bytes(BLOCK))
+            Tool(t, "image-meta", "set", spec(t), "key", "value").succeed()
+            written = some_bytes(48 * MIB, 2)
+            for offset in range(0, 48 * MIB, MIB // 2):
+                client.write(16 * MIB + offset, written[offset:offset + MIB // 2])
+        finally:
+            ceph.cli("osd", "pool", "set", pool, "min_size", "1")
+    compare(bytes(content) + written, exported(t), "librbd")
