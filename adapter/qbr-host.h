@@ -301,9 +301,9 @@ QBR_HOST_API void qbr_host_quorum_report_child(void *list, const QbrChildReport 
 
 /* Whether the child's node, or a node below it, is a replication node. With the graph locked. */
 QBR_HOST_API bool qbr_host_child_is_replication(BdrvChild *child);
-/* Whether the child's data is reached through anything but files and devices of this host. Main loop. */
+/* Whether the child's data is reached through anything but files and devices of this host. With the graph locked. */
 QBR_HOST_API bool qbr_host_child_is_remote(BdrvChild *child);
-/* Whether the child's image is on an NBD node with a reconnect-delay. Main loop. */
+/* Whether the child's image is on an NBD node with a reconnect-delay. With the graph locked. */
 QBR_HOST_API bool qbr_host_child_hides_reconnects(BdrvChild *child);
 /*
  * Ends the connection of the NBD node that has the child's image for good, so that its requests fail. False if there is no such node.

@@ -59,7 +59,10 @@ impl Quorum {
     /// Ends the open, after all children were attached. Main loop.
     pub fn opened(&self) {
         self.mirror().note_open();
-        self.mirror().members().iter().for_each(|member| report::warn_of_reconnects(self.mirror(), member));
+        self.mirror()
+            .members()
+            .iter()
+            .for_each(|member| self.report.warn_of_reconnects(self.mirror(), member));
     }
 
     /// Stores what children have missed. Main loop, outside of coroutines; no request is in flight.
@@ -164,6 +167,11 @@ impl Quorum {
     /// The permissions that the node takes on a child, given the permissions of the node's parents.
     #[must_use]
     pub fn permissions(&self, child: Option<Child>, parents: Permissions) -> Permissions {
+        // The block layer asks after a block job has replaced the child's node.
+        if let Some(member) = child.and_then(|child| self.mirror().member(child)) {
+            member.refresh_location();
+            self.report.warn_of_reconnects(self.mirror(), member);
+        }
         self.resync.permissions(self.mirror(), child, parents)
     }
 
@@ -185,7 +193,7 @@ impl Quorum {
         self.records.load_own(mirror, member);
         self.colo.note_addition(member);
         self.resync.note_command();
-        report::warn_of_reconnects(mirror, member);
+        self.report.warn_of_reconnects(mirror, member);
     }
 
     /// Checks that `child` may be removed.

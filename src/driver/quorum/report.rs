@@ -19,6 +19,8 @@ pub(super) struct Report(Mutex<Said>);
 struct Said {
     /// The children that are not in sync.
     children: Vec<ChildId>,
+    /// The children that have a `reconnect-delay`.
+    reconnecting: Vec<ChildId>,
     is_degraded: bool,
     /// Whether a range has no source.
     has_unknown: bool,
@@ -164,19 +166,24 @@ impl Report {
         }
     }
 
+    /// Warns once of a child that reconnects without failing a request.
+    pub(super) fn warn_of_reconnects(&self, mirror: &Mirror, member: &Member) {
+        let mut said = self.lock();
+        if member.child.hides_reconnects()
+            && !member.child.is_replication()
+            && !said.reconnecting.contains(&member.id)
+        {
+            said.reconnecting.push(member.id);
+            report_warning(&format!(
+                "quorum node '{}': {} has a reconnect-delay, which hides a crash of its server from the quorum, and with it the loss of \
+                 unflushed writes; set reconnect-delay=0",
+                mirror.bs().name(),
+                member.label()
+            ));
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Said> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Warns of a child that reconnects without failing a request.
-pub(super) fn warn_of_reconnects(mirror: &Mirror, member: &Member) {
-    if member.child.hides_reconnects() && !member.child.is_replication() {
-        report_warning(&format!(
-            "quorum node '{}': {} has a reconnect-delay, which hides a crash of its server from the quorum, and with it the loss of \
-             unflushed writes; set reconnect-delay=0",
-            mirror.bs().name(),
-            member.label()
-        ));
     }
 }

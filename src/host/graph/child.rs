@@ -145,7 +145,7 @@ impl Child {
         unsafe { raw::qbr_host_child_is_replication(self.as_raw()) }
     }
 
-    /// Whether the child's data is reached through anything but files and devices of this host. Main loop.
+    /// Whether the child's data is reached through anything but files and devices of this host. Main loop, or in a request.
     #[must_use]
     pub fn is_remote(self) -> bool {
         // SAFETY: valid by the constructor's contract.

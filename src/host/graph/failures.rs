@@ -20,6 +20,8 @@ pub enum FailedOp {
     Read,
     /// A write of data or zeroes, or a discard.
     Change,
+    /// A change of the length.
+    Resize,
     /// A flush.
     Flush,
     /// A query of the block status.

@@ -100,13 +100,11 @@ bool qbr_host_child_is_replication(BdrvChild *child)
 
 bool qbr_host_child_is_remote(BdrvChild *child)
 {
-    CHECK(!qbr_host_in_coroutine());
     return child_disk(child)->is_remote;
 }
 
 bool qbr_host_child_hides_reconnects(BdrvChild *child)
 {
-    CHECK(!qbr_host_in_coroutine());
     return child_disk(child)->hides_reconnects;
 }
 

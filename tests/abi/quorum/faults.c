@@ -216,7 +216,7 @@ TEST(operator_is_not_advised_to_choose_a_child_that_lacks_flushed_data)
     end(&voters);
 }
 
-TEST(children_that_all_run_out_of_space_go_on_without_the_operator)
+static void check_all_children_refuse(int error)
 {
     static const QbrChildOp ops[] = { QBR_CHILD_WRITE, QBR_CHILD_FLUSH };
     struct voters voters;
@@ -225,10 +225,50 @@ TEST(children_that_all_run_out_of_space_go_on_without_the_operator)
     open_servers(&voters, 2, LENGTH, FIFO);
     CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
     for (i = 0; i < 4; i++) {
-        disk_fail_some(voters.disk[i % 2], ops[i / 2], 0, 1, ENOSPC);
+        disk_fail_some(voters.disk[i % 2], ops[i / 2], 0, 1, error);
     }
-    CHECK_INT(quorum_write_news(&voters.bs, BYTES, BYTES), -ENOSPC);
-    CHECK_INT(quorum_flush(&voters.bs), -ENOSPC);
+    CHECK_INT(quorum_write_news(&voters.bs, BYTES, BYTES), -error);
+    CHECK_INT(quorum_flush(&voters.bs), -error);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    CHECK_INT(read_news(&voters, 0), 0);
+    heal_and_end(&voters);
+}
+
+TEST(children_that_all_run_out_of_space_go_on_without_the_operator)
+{
+    check_all_children_refuse(ENOSPC);
+}
+
+TEST(children_that_all_reach_the_end_of_their_exports_go_on_without_the_operator)
+{
+    check_all_children_refuse(EINVAL);
+}
+
+TEST(crash_is_noticed_of_a_server_that_has_replaced_a_local_child)
+{
+    struct voters voters;
+
+    voters_open(&voters, 2, LENGTH, FIFO);
+    voters.disk[0]->is_remote = true;
+    disk_add_cache(voters.disk[0]);
+    CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
+    restart(voters.disk[0]);
+    CHECK_INT(read_old(&voters, BYTES, BYTES), 0);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    CHECK_INT(read_news(&voters, 0), 0);
+    heal_and_end(&voters);
+}
+
+TEST(crash_of_a_server_is_noticed_by_a_resize)
+{
+    struct voters voters;
+
+    open_servers(&voters, 2, LENGTH, FIFO);
+    CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
+    restart(voters.disk[0]);
+    voters.disk[0]->has_lost_connection = false;
+    disk_fail_some(voters.disk[0], QBR_CHILD_TRUNCATE, 0, 1, EIO);
+    CHECK_INT(quorum_run((struct quorum_request) { .op = Q_TRUNCATE, .bs = &voters.bs, .offset = 2 * LENGTH }), -EIO);
     CHECK_INT(quorum_flush(&voters.bs), 0);
     CHECK_INT(read_news(&voters, 0), 0);
     heal_and_end(&voters);
@@ -240,8 +280,8 @@ TEST(child_with_a_reconnect_delay_is_warned_of)
     struct voters voters;
 
     open_servers(&voters, 2, LENGTH, FIFO);
-    other->hides_reconnects = voters.disk[1]->hides_reconnects = true;
     quorum.close(&voters.bs);
+    other->hides_reconnects = voters.disk[1]->hides_reconnects = true;
     CHECK_INT(quorum_open(&voters.bs, "children.0=disk0,children.1=disk1," FIFO, NULL), 0);
     CHECK_CONTAINS(warning_take(), "children.1 (node 'disk1') has a reconnect-delay");
     quorum.add_child(&voters.bs, &other->bs, NULL);

@@ -51,7 +51,7 @@ pub(crate) struct Member {
     is_silent: AtomicBool,
     /// Whether COLO has started with this child as a secondary's disk. It stays set after a stop.
     is_secondary: AtomicBool,
-    /// The last answer of [`Child::is_remote`], which requests can't ask themselves.
+    /// The last answer of [`Child::is_remote`], which is too slow to ask in each request.
     is_remote: AtomicBool,
     history: Mutex<History>,
 }
@@ -140,7 +140,7 @@ impl Member {
         self.is_remote.load(Ordering::Relaxed)
     }
 
-    /// Updates [`Member::is_remote`], as a block job may have replaced the child's node. Main loop.
+    /// Updates [`Member::is_remote`], as a block job may have replaced the child's node. Main loop, or in a request.
     pub(crate) fn refresh_location(&self) {
         self.is_remote.store(self.child.is_remote(), Ordering::Relaxed);
     }

@@ -362,11 +362,13 @@ impl Mirror {
     fn event_of(&self, failure: &Failure) -> Option<Event<'static>> {
         let Failure { child, op, range, errno } = *failure;
         let member = self.member(child)?;
+        member.refresh_location();
         let is_expected = match op {
             // The replication node of a primary answers no read.
             FailedOp::Read => child.is_replication(),
             FailedOp::BlockStatus => child.is_replication() || !member.is_remote(),
             FailedOp::Change => errno == Errno::ENOTSUP,
+            FailedOp::Resize => errno == Errno::ENOTSUP || is_refusal(errno) || !member.is_remote(),
             FailedOp::Flush => false,
         };
         if is_expected {
@@ -375,9 +377,7 @@ impl Mirror {
         if op == FailedOp::Read {
             member.note_unreadable(range);
         }
-        // One failed operation is all that shows a restart of a server. A server that has no space has not restarted.
-        let has_space = ![Errno::ENOSPC, Errno::EDQUOT, Errno::EFBIG].contains(&errno);
-        let has_lost_cache = has_space && (op == FailedOp::Flush || member.is_remote());
+        let has_lost_cache = !is_refusal(errno) && (op == FailedOp::Flush || member.is_remote());
         Some(Event::Failed { child: member.id, errno, has_lost_cache })
     }
 
@@ -390,4 +390,10 @@ impl Mirror {
         self.now.store(ledger.now().0, Ordering::Release);
         self.wake_resync();
     }
+}
+
+/// Whether an error is the answer of a server that runs. Any other failure may be all that shows a restart. `qemu-nbd` answers `EINVAL`
+/// beyond the end of its export, which is how a qcow2 image on it runs out of space.
+fn is_refusal(errno: Errno) -> bool {
+    [Errno::ENOSPC, Errno::EDQUOT, Errno::EFBIG, Errno::EINVAL].contains(&errno)
 }

@@ -6,9 +6,9 @@
 use super::shared::{event_of, Requests};
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::{ChildId, Event};
-use crate::driver::quorum::mirror::Member;
+use crate::driver::quorum::mirror::{Member, Mirror};
 use crate::errno::Errno;
-use crate::host::graph::{Child, NewLength, QuorumOp};
+use crate::host::graph::{self, Child, FailedOp, NewLength, QuorumOp};
 use crate::host::Request;
 use crate::range::ByteRange;
 
@@ -30,7 +30,7 @@ impl Requests {
         // A shrink can't be undone. So check first that all children can be resized.
         let (mut children, mut lost) = (Vec::new(), Vec::new());
         for member in mirror.members() {
-            match prepare(member, old, is_shrink) {
+            match prepare(mirror, member, old, is_shrink) {
                 Ok(()) => children.push(member.child),
                 Err(failure) if failure.errno == Errno::ENOMEDIUM => lost.push(failure),
                 Err(failure) => return Err(failure.of(length, "no data was lost".to_owned())),
@@ -42,7 +42,7 @@ impl Requests {
         } else {
             children.len().max(mirror.options().threshold)
         };
-        let (done, failures) = resize_each(&children, length, needed);
+        let (done, failures) = resize_each(mirror, &children, length, needed);
         if done.len() < needed {
             if is_shrink {
                 // A child that reported an error may have shrunk nevertheless.
@@ -52,7 +52,7 @@ impl Requests {
                     mirror.note_lack(member.id, changed);
                 }
             }
-            let outcome = put_back(&done, &failures, length, old);
+            let outcome = put_back(mirror, &done, &failures, length, old);
             let failure = failures.into_iter().chain(lost).next();
             return Err(failure.map_or(Errno::EIO.into(), |failure| failure.of(length, outcome)));
         }
@@ -75,7 +75,7 @@ fn exactly(bytes: i64) -> NewLength {
 
 /// Restores a child to the quorum's length `old`, if an earlier failure has left it with another. Before a shrink, tests whether
 /// the child is resizable by growing it briefly: a device, or an image on a server, accepts only its current length.
-fn prepare(member: &Member, old: i64, is_shrink: bool) -> Result<(), Failure> {
+fn prepare(mirror: &Mirror, member: &Member, old: i64, is_shrink: bool) -> Result<(), Failure> {
     let child = member.child;
     if let Some(errno) = member.refusal() {
         return Err(Failure { child, errno, reason: format!("{}: {errno}", member.label()) });
@@ -86,21 +86,26 @@ fn prepare(member: &Member, old: i64, is_shrink: bool) -> Result<(), Failure> {
         }
         let block = i64::from(child.zero_alignment().max(512));
         let more = old.saturating_sub(old.rem_euclid(block)).saturating_add(block);
-        match resize(child, exactly(more)) {
+        match resize(mirror, child, exactly(more)) {
             // The child is resizable, but has no space to grow.
             Err(failure) if [Errno::ENOSPC, Errno::EDQUOT, Errno::EFBIG].contains(&failure.errno) => {}
             result => result?,
         }
     }
-    resize(child, exactly(old))
+    resize(mirror, child, exactly(old))
 }
 
 /// Resizes one child.
-fn resize(child: Child, length: NewLength) -> Result<(), Failure> {
-    child.truncate(length).map_err(|(errno, error)| Failure {
-        child,
-        errno,
-        reason: format!("{} (node '{}'): {error}", child.name(), child.node_name()),
+fn resize(mirror: &Mirror, child: Child, length: NewLength) -> Result<(), Failure> {
+    child.truncate(length).map_err(|(errno, error)| {
+        mirror.failures().push(graph::Failure {
+            child,
+            op: FailedOp::Resize,
+            range: ByteRange::EMPTY,
+            errno,
+        });
+        mirror.catch_up();
+        Failure { child, errno, reason: format!("{} (node '{}'): {error}", child.name(), child.node_name()) }
     })
 }
 
@@ -120,7 +125,12 @@ impl Failure {
 
 /// Resizes the children in order, and stops when fewer than `needed` can still succeed. Returns the resized children and the
 /// failures.
-fn resize_each(children: &[Child], length: NewLength, needed: usize) -> (Vec<Child>, Vec<Failure>) {
+fn resize_each(
+    mirror: &Mirror,
+    children: &[Child],
+    length: NewLength,
+    needed: usize,
+) -> (Vec<Child>, Vec<Failure>) {
     // All children must have the same length, so none may be longer than asked for.
     let length = NewLength { exact: true, ..length };
     let (mut done, mut failures) = (Vec::new(), Vec::new());
@@ -128,7 +138,7 @@ fn resize_each(children: &[Child], length: NewLength, needed: usize) -> (Vec<Chi
         if children.len().saturating_sub(failures.len()) < needed {
             break;
         }
-        match resize(*child, length) {
+        match resize(mirror, *child, length) {
             Ok(()) => done.push(*child),
             Err(failure) => failures.push(failure),
         }
@@ -138,10 +148,10 @@ fn resize_each(children: &[Child], length: NewLength, needed: usize) -> (Vec<Chi
 
 /// Restores the old length of the resized children, and of the failed children, which may have been resized nevertheless. Returns
 /// a description of the outcome for the error message.
-fn put_back(done: &[Child], failures: &[Failure], length: NewLength, old: i64) -> String {
+fn put_back(mirror: &Mirror, done: &[Child], failures: &[Failure], length: NewLength, old: i64) -> String {
     let changed = || done.iter().copied().chain(failures.iter().map(|failure| failure.child));
     let stuck: Vec<String> = changed()
-        .filter_map(|child| resize(child, exactly(old)).err())
+        .filter_map(|child| resize(mirror, child, exactly(old)).err())
         // A child that refuses every resize still has its old length.
         .filter(|failure| failure.child.length() != Ok(old))
         .map(|failure| failure.reason)
