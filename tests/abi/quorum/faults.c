@@ -338,6 +338,24 @@ TEST(failed_write_leaves_the_old_or_the_new_data_on_all_children)
     qiov_free(qiov);
 }
 
+TEST(failed_write_is_not_evened_out_from_a_child_that_has_failed_it)
+{
+    struct voters voters;
+    unsigned guest_flushes;
+
+    for (guest_flushes = 0; guest_flushes < 2; guest_flushes++) {
+        voters_open(&voters, 3, LENGTH, MAJORITY);
+        voters.disk[0]->bad_bytes = 512;
+        disk_fail_some(voters.disk[0], QBR_CHILD_WRITE, 0, 1, EIO);
+        disk_fail_some(voters.disk[1], QBR_CHILD_WRITE, 0, 1, EIO);
+        CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), -EIO);
+        CHECK(!guest_flushes || !quorum_flush(&voters.bs));
+        CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
+        CHECK_INT(read_news(&voters, 0), 0);
+        heal_and_end(&voters);
+    }
+}
+
 /* --- Silent children ------------------------------------------------------------------------------------------------------- */
 
 TEST(silent_child_times_out_while_another_one_is_stale)

@@ -35,6 +35,8 @@ pub(super) struct Account {
     /// The number of ranges above which some of `lacks` are joined.
     limit: usize,
     pub(super) unflushed: Dated,
+    /// The unsettled ranges whose last write the child has failed.
+    pub(super) failed_writes: Ranges,
     /// The period of the last unflushed copy.
     pub(super) copied_in: Option<Period>,
     /// Whether the child was a source of everything in the last successful flush of the node.
@@ -58,6 +60,7 @@ impl Account {
             lacks: Ranges::default(),
             limit: EXACT_RANGES,
             unflushed: Dated::default(),
+            failed_writes: Ranges::default(),
             copied_in: None,
             has_flushed_data,
             lost_at: Stamp::default(),

@@ -19,7 +19,7 @@
 //! | `Lacks` | [`Event::Trusted`], [`Event::Replaced`], [`Event::Resized`] | `Durable` |
 //!
 //! A byte is *unsettled* after a failed write: each source has the old or the new data, and both are valid. It is not copied until one
-//! source is left.
+//! source is left. A child that has failed the write may have a bad sector, so it gives way to a working source that has done the write.
 //!
 //! A byte without a source is *unknown*. The ledger never guesses: reads of the byte and all flushes fail, and no child is overwritten,
 //! until the guest writes the byte again or the operator chooses a child.
@@ -148,6 +148,13 @@ impl Ledger {
             }
         } else {
             self.unsettled.add(self.period, range);
+            for account in &mut self.accounts {
+                if failed.contains(&account.id) {
+                    account.failed_writes.add(range);
+                } else {
+                    account.failed_writes.remove(range);
+                }
+            }
         }
         self.end_event();
         has_succeeded
@@ -300,10 +307,10 @@ impl Ledger {
         self.settle(child, settled);
     }
 
-    /// Makes `child` the only source of those unsettled `ranges` of which it is a source. Returns these ranges.
+    /// Makes `child` the only source of those unsettled `ranges` that it may settle. Returns these ranges.
     // DIVERGES: a write that has failed is evened out; with the C driver the children differ for good.
     fn settle(&mut self, child: ChildId, ranges: Ranges) -> Ranges {
-        let settled = self.account(child).map(|account| ranges.without(&account.lacks)).unwrap_or_default();
+        let settled = self.account(child).map(|account| self.may_settle(account, ranges)).unwrap_or_default();
         for range in settled.iter() {
             self.unsettled.remove(range);
             self.accounts.iter_mut().filter(|other| other.id != child).for_each(|other| other.lack(range));
@@ -423,6 +430,9 @@ impl Ledger {
             account.join_ranges(|gap| self.accounts.iter().any(|other| !other.lacks.overlaps(gap)));
             self.accounts.insert(index, account);
         }
+        for account in self.accounts.iter_mut().filter(|account| !account.failed_writes.is_empty()) {
+            account.failed_writes = account.failed_writes.intersection(&self.unsettled.all());
+        }
         let lacked = self.accounts.iter().filter_map(|account| account.lacks.first_offset());
         self.first = lacked.chain(self.unsettled.first_offset()).min().unwrap_or(i64::MAX);
     }
@@ -509,7 +519,7 @@ impl Ledger {
 
     /// Whether the child has unflushed copies, or its flush would settle a range.
     pub(crate) fn needs_flush(&self, child: ChildId) -> bool {
-        let settles = |account: &Account| self.unsettled.iter().any(|range| !account.lacks.covers(range));
+        let settles = |account: &Account| !self.may_settle(account, self.unsettled.all()).is_empty();
         self.account(child).is_some_and(|account| account.copied_in.is_some() || settles(account))
     }
 
@@ -620,6 +630,14 @@ impl Ledger {
         needs.sort_unstable();
         needs.dedup();
         needs
+    }
+
+    /// The parts of the unsettled `ranges` of which the child may become the only source.
+    fn may_settle(&self, account: &Account, ranges: Ranges) -> Ranges {
+        let working = self.accounts.iter().filter(|other| other.works());
+        working.fold(ranges.without(&account.lacks), |ranges, other| {
+            ranges.without(&account.failed_writes.clone().without(&other.failed_writes).without(&other.lacks))
+        })
     }
 
     /// The parts of `ranges` that all `chosen` children lack.
