@@ -418,23 +418,92 @@ TEST(child_that_times_out_again_and_again_is_suspended_for_growing_pauses)
     heal_and_end(&voters);
 }
 
+static void suspend_second(struct voters *voters)
+{
+    stall_once(voters);
+    quorum_rounds(&voters->bs, ENOUGH);
+    stall_once(voters);
+    CHECK_INT(quorum_flush(&voters->bs), 0);
+    CHECK_CONTAINS(states(voters), "disk1:suspended:");
+}
+
+static const struct quorum_request needy[] = {
+    { .op = Q_READ }, { .op = Q_WRITE }, { .op = Q_ZERO }, { .op = Q_ZERO, .flags = QBR_REQ_NO_FALLBACK }, { .op = Q_FLUSH },
+};
+
+static struct quorum_request *start_needy(struct voters *voters, unsigned index, QEMUIOVector *qiov)
+{
+    struct quorum_request request = needy[index], *rq;
+
+    request.bs = &voters->bs;
+    request.offset = request.bytes = BYTES;
+    request.qiov = qiov;
+    rq = quorum_start(loop_main(), request);
+    loop_main_turn();
+    return rq;
+}
+
 TEST(suspended_child_stands_in_at_once_when_another_one_fails)
 {
+    QEMUIOVector *qiov = qiov_flat(BYTES);
     struct voters voters;
-    unsigned is_write;
+    unsigned i;
 
-    for (is_write = 0; is_write < 2; is_write++) {
+    for (i = 0; i < sizeof(needy) / sizeof(needy[0]); i++) {
         open_servers(&voters, 2, LENGTH, FIFO);
-        stall_once(&voters);
-        quorum_rounds(&voters.bs, ENOUGH);
-        stall_once(&voters);
-        CHECK_INT(quorum_flush(&voters.bs), 0);
-        CHECK_CONTAINS(states(&voters), "disk1:suspended:");
+        suspend_second(&voters);
         disk_crash(voters.disk[0], true);
-        CHECK_INT(is_write ? quorum_write_news(&voters.bs, BYTES, BYTES) : read_old(&voters, BYTES, BYTES), 0);
+        CHECK_INT(finish(start_needy(&voters, i, qiov)), 0);
         disk_restart(voters.disk[0]);
         heal_and_end(&voters);
     }
+    qiov_free(qiov);
+}
+
+TEST(request_waits_for_a_silent_child_when_another_one_fails)
+{
+    QEMUIOVector *qiov = qiov_flat(BYTES);
+    struct quorum_request *rq;
+    struct voters voters;
+    unsigned i;
+
+    for (i = 0; i < sizeof(needy) / sizeof(needy[0]); i++) {
+        open_servers(&voters, 3, LENGTH, MAJORITY);
+        disk_hang(voters.disk[1]);
+        rq = start(&voters, Q_ZERO, 0, NULL);
+        quorum_tick(&voters.bs, TIMEOUT);
+        CHECK_INT(finish(rq), 0);
+        disk_crash(voters.disk[2], false);
+        rq = start_needy(&voters, i, qiov);
+        quorum_tick(&voters.bs, 3 * TIMEOUT);
+        CHECK(!rq->has_ended);
+        disk_resume(voters.disk[1]);
+        quorum_tick(&voters.bs, 1);
+        CHECK_INT(finish(rq), 0);
+        disk_restart(voters.disk[2]);
+        heal_and_end(&voters);
+    }
+    qiov_free(qiov);
+}
+
+TEST(child_whose_suspension_has_ended_stands_in_for_one_that_a_request_waits_for)
+{
+    struct quorum_request *zeroes;
+    struct voters voters;
+
+    open_servers(&voters, 3, LENGTH, MAJORITY);
+    suspend_second(&voters);
+    disk_hang(voters.disk[2]);
+    zeroes = start(&voters, Q_ZERO, BYTES, NULL);
+    /* These rounds only probe, so none waits for the child that hangs. */
+    voters.bs.is_read_only = true;
+    quorum_rounds(&voters.bs, ENOUGH);
+    voters.bs.is_read_only = false;
+    quorum_tick(&voters.bs, TIMEOUT);
+    CHECK_INT(finish(zeroes), 0);
+    disk_resume(voters.disk[2]);
+    quorum_tick(&voters.bs, 1);
+    heal_and_end(&voters);
 }
 
 /* --- Replacing a disk ------------------------------------------------------------------------------------------------------ */

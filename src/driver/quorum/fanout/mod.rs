@@ -16,7 +16,7 @@ use watch::{Watch, TICK};
 pub(crate) use repair::{Repairs, Tracked, Writing};
 pub(crate) use tally::{Tally, WINNER};
 
-use super::ledger::{ChildId, Event};
+use super::ledger::{ChildId, Event, Stamp};
 use super::mirror::{Member, Mirror};
 use super::settings::Settings;
 use crate::errno::Errno;
@@ -148,6 +148,22 @@ impl Fanout {
         Ok(())
     }
 
+    /// Whether a request that has failed is worth another attempt, as a child may stand in that got no operations when the attempt `began`.
+    /// Waits for a silent child, which the node needs now.
+    #[cold]
+    pub(crate) async fn has_stand_in(&self, rq: &Request, began: Stamp) -> bool {
+        loop {
+            // Look at the children first: one may answer at any time.
+            let has_silent = self.mirror.members().iter().any(Member::is_silent);
+            if self.mirror.ledger().has_readmitted(began) {
+                return true;
+            }
+            if !has_silent || self.watch.next_tick(rq, self.mirror.node()).await.is_err() {
+                return false;
+            }
+        }
+    }
+
     /// Counts a tick of a job that has not ended. Marks the children that have timed out, and abandons their operations if no
     /// others are in flight.
     // DIVERGES: a child that is silent while enough others have answered counts as failed after a timeout; the C driver waits for
@@ -174,6 +190,8 @@ impl Fanout {
                 Some(_) if !wanted(index) => usable.extend(member.works().then_some(member.id)),
                 // A refusal of fast zeroes is an answer, after which the child writes slow ones.
                 Some(Err(Errno::ENOTSUP)) if matches!(job.op, Op::WriteZeroes(_)) => usable.push(member.id),
+                // The child was silent or suspended when the job began. It can stand in when the request is repeated.
+                Some(Err(Errno::ETIMEDOUT)) => usable.extend(member.works().then_some(member.id)),
                 Some(result) => usable.extend(result.ok().map(|_| member.id)),
             }
         }

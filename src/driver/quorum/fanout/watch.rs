@@ -8,7 +8,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::driver::quorum::ledger::ChildId;
+use crate::errno::Errno;
 use crate::host::graph::{Abandoned, NodeHold, QuorumNode, Watchlist};
+use crate::host::{Request, Signal};
 
 /// The interval of the timer. It runs only while requests wait for children, or abandoned operations are in flight. Timeouts count
 /// ticks instead of time, so they don't expire while the process is suspended.
@@ -29,6 +31,8 @@ struct Orphan {
 pub(super) struct Watch {
     /// The requests that a tick wakes.
     pub(super) waiting: Watchlist,
+    /// Likewise those that have no operation in flight.
+    idle: Mutex<Vec<Signal>>,
     is_scheduled: AtomicBool,
     /// Bounded, as a silent child gets no new operations.
     orphans: Mutex<Vec<Orphan>>,
@@ -41,6 +45,19 @@ impl Watch {
         if !self.is_scheduled.load(Ordering::SeqCst) && !self.is_scheduled.swap(true, Ordering::SeqCst) {
             node.schedule_watch(TICK);
         }
+    }
+
+    /// Waits until a tick has ended.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    pub(super) async fn next_tick(&self, rq: &Request, node: &QuorumNode) -> Result<(), Errno> {
+        let tick = rq.submit(|token| {
+            self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(token.signal());
+            self.schedule(node);
+            Ok(())
+        });
+        tick.await.map(drop)
     }
 
     /// Keeps abandoned operations until they end. Only in the request that has abandoned them.
@@ -56,6 +73,8 @@ impl Watch {
     pub(super) fn tick(&self, node: &QuorumNode, answered: impl Fn(ChildId)) -> bool {
         // A request that falls asleep after this either is woken below, or schedules the next tick.
         self.is_scheduled.store(false, Ordering::SeqCst);
+        // The drop wakes them, after `answered`.
+        let _idle = std::mem::take(&mut *self.idle.lock().unwrap_or_else(PoisonError::into_inner));
         let has_woken = self.waiting.interrupt_all();
         let mut orphans = self.lock();
         let had_orphans = !orphans.is_empty();

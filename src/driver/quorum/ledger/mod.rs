@@ -84,7 +84,7 @@ pub(crate) struct Ledger {
     now: Stamp,
     /// The latest `lost_at` of all accounts.
     lost_at: Stamp,
-    /// When a suspension last ended early.
+    /// When a silent child last answered, or a suspension ended.
     readmitted_at: Stamp,
 }
 
@@ -238,9 +238,13 @@ impl Ledger {
                 self.change(child, |account| account.time_out(suspends));
             }
             Event::Answered(child) => {
-                self.change(child, |account| account.late = account.late.saturating_sub(1))
+                self.change(child, |account| account.late = account.late.saturating_sub(1));
+                self.readmitted_at = self.tick();
             }
-            Event::Readmitted(child) => self.change(child, |account| account.is_suspended = false),
+            Event::Readmitted(child) => {
+                self.change(child, |account| account.is_suspended = false);
+                self.readmitted_at = self.tick();
+            }
             Event::Recovered { child, began } => self.change(child, |account| account.recover(began)),
             Event::Copied { child, range, began, answered, has_succeeded } => {
                 if self.has_revised(answered, began) {
@@ -471,7 +475,7 @@ impl Ledger {
         children.iter().filter_map(|child| self.account(*child)).any(|account| account.revised_at > began)
     }
 
-    /// Whether a suspension has ended early after `began`. A request that has failed is worth another attempt then.
+    /// Whether a silent child has answered after `began`, or a suspension has ended. A request that has failed is worth another attempt then.
     pub(crate) fn has_readmitted(&self, began: Stamp) -> bool {
         self.readmitted_at > began
     }

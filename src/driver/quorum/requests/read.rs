@@ -75,8 +75,7 @@ impl Requests {
             match result {
                 Ok(()) => return Ok(()),
                 Err(Miss::Revised) => {}
-                // A child that was suspended may stand in.
-                Err(Miss::Children(_)) if mirror.ledger().has_readmitted(read.began) => {}
+                Err(Miss::Children(_)) if self.fanout.has_stand_in(rq, read.began).await => {}
                 Err(Miss::Children(errno)) => {
                     // DIVERGES: that no child could be read is a QUORUM_FAILURE too; the C driver does not send one in fifo mode.
                     event.failure(mirror.bs());

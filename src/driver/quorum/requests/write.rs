@@ -130,7 +130,7 @@ impl Requests {
         if self.end_change(&operations, range, began) {
             return Ok(());
         }
-        Err(self.fail(&operations, event))
+        self.repeat(rq, &mut operations, Job { event: Some(event), ..slow }, began, |_| {}).await
     }
 
     /// Makes everything that was acknowledged durable.
@@ -141,14 +141,18 @@ impl Requests {
     pub(crate) async fn flush(&self, rq: &Request) -> Result<(), Error> {
         let event = event_of(QuorumOp::Flush, ByteRange::EMPTY);
         let mut operations = self.fanout.slots()?;
-        let flush = self.mirror().begin_flush();
         let job = Job { op: Op::Flush, range: ByteRange::EMPTY, event: Some(event) };
-        self.fanout.run(rq, &mut operations, job, |_| true).await?;
-        if self.mirror().end_flush(&flush, &self.failed_children(&operations)) {
-            return Ok(());
+        loop {
+            let (began, flush) = (self.mirror().now(), self.mirror().begin_flush());
+            self.fanout.run(rq, &mut operations, job, |_| true).await?;
+            if self.mirror().end_flush(&flush, &self.failed_children(&operations)) {
+                return Ok(());
+            }
+            if !self.fanout.has_stand_in(rq, began).await {
+                // DIVERGES: a flush that fails sends QUORUM_FAILURE too; in the C driver it does not.
+                return Err(self.fail(&operations, event));
+            }
         }
-        // DIVERGES: a flush that fails sends QUORUM_FAILURE too; in the C driver it does not.
-        Err(self.fail(&operations, event))
     }
 
     /// Applies one change to all children.
@@ -165,20 +169,37 @@ impl Requests {
             None => self.fanout.slots()?,
         };
         let op = bounced.map_or(op, |(_, flags)| Op::Copy { from: 0, flags });
-        loop {
-            if let Some((iov, _)) = bounced {
-                operations.fill(0, iov);
-            }
-            let began = self.mirror().now();
-            self.fanout.run(rq, &mut operations, Job { op, range, event: Some(event) }, |_| true).await?;
-            if self.end_change(&operations, range, began) {
+        let fill = |operations: &mut ChildOperations| {
+            bounced.into_iter().for_each(|(iov, _)| operations.fill(0, iov))
+        };
+        fill(&mut operations);
+        let (job, began) = (Job { op, range, event: Some(event) }, self.mirror().now());
+        self.fanout.run(rq, &mut operations, job, |_| true).await?;
+        if self.end_change(&operations, range, began) {
+            return Ok(());
+        }
+        self.repeat(rq, &mut operations, job, began, fill).await
+    }
+
+    /// Repeats a change that has failed, as long as another child can stand in. `fill` restores the bounce buffer.
+    #[cold]
+    async fn repeat(
+        &self,
+        rq: &Request,
+        operations: &mut ChildOperations,
+        job: Job<'_>,
+        mut began: Stamp,
+        fill: impl Fn(&mut ChildOperations),
+    ) -> Result<(), Error> {
+        while self.fanout.has_stand_in(rq, began).await {
+            fill(operations);
+            began = self.mirror().now();
+            self.fanout.run(rq, operations, job, |_| true).await?;
+            if self.end_change(operations, job.range, began) {
                 return Ok(());
             }
-            // A child that was suspended may have to stand in.
-            if !self.mirror().ledger().has_readmitted(began) {
-                return Err(self.fail(&operations, event));
-            }
         }
+        Err(self.fail(operations, event_of(QuorumOp::Write, job.range)))
     }
 
     /// Gives the ledger the results of a change. Returns whether the change has succeeded.
