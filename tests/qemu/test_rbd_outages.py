@@ -3,6 +3,7 @@
 
 A row is an outage, a column is what happens to a VM meanwhile. One outage serves all columns and both drivers, each with a VM and an
 image of its own. The images are clones with header, data, parent and journal in four pools. Only end states are judged, never times.
+The tests after the table are about what must not wait.
 """
 
 import contextlib
@@ -15,12 +16,13 @@ import threading
 import time
 import zlib
 from concurrent.futures import ThreadPoolExecutor, wait
+from types import SimpleNamespace
 
 from lib.guest import SLOT
-from lib.harness import cases, check
+from lib.harness import cases, check, check_latency
 from lib.limits import leave_descriptors, leave_threads, limited_cell, set_limit
 from lib.model import compare
-from lib.qmp import QmpError
+from lib.qmp import Machine, QmpError
 from lib.rbd import BITS, MIB, c_cell, some_bytes
 from lib.rbd_lock import DEFAULT
 from lib.rbd_operator import BLOCK, OBJECT, librbd
@@ -437,3 +439,52 @@ cases("rbd_outages", [
     ("no thread to spare", row, JOURNALED, none_to_spare(leave_threads, "nproc")),
     ("no file descriptor to spare", row, JOURNALED, none_to_spare(leave_descriptors, "nofile")),
 ], alone=True, only_in="debian13")
+
+
+# --- what must not wait ---
+
+def source_in_an_outage(t, stack, features, disks):
+    """A VM whose disks have been written to, and whose headers' pool is away until `stack` ends; and the names of its nodes."""
+    ceph, nodes = t.clusters.fragile(POOLS), [f"r{number}" for number in range(disks)]
+    qemu = stack.enter_context(Machine(t.cell, t.work))
+    for node in nodes:
+        name = t.image(node)
+        ceph.rbd("create", "-s", "4M", "--data-pool", DATA, "--image-feature", ",".join(features), f"{HEADERS}/{name}")
+        qemu.add(ceph.node(name, HEADERS, node))
+        qemu.io(node, "write -P 1 0 4k")
+    qemu.command("migrate-set-capabilities", capabilities=[{"capability": "events", "state": True}])
+    pool_away(HEADERS)(SimpleNamespace(ceph=ceph), stack.callback)
+    return qemu, nodes
+
+
+def migrate_and_continue(qemu):
+    qemu.command("migrate", uri="exec:cat >/dev/null")
+    while (status := qemu.wait_event("MIGRATION")["status"]) != "completed":
+        check(status != "failed", qemu.output())
+    qemu.command("cont")
+    check(qemu.command("query-status")["running"], "the VM does not run")
+
+
+def downtime_of_many_disks(t):
+    with contextlib.ExitStack() as stack:
+        qemu, nodes = source_in_an_outage(t, stack, DEFAULT, 6)
+        begun = time.monotonic()
+        migrate_and_continue(qemu)
+        took = time.monotonic() - begun
+    t.note(f"migrate and cont with {len(nodes)} disks: {took:.1f} s")
+    check_latency(took < 2 * len(nodes), f"{took:.1f} s for {len(nodes)} disks")
+
+
+def source_writes_again(t):
+    with contextlib.ExitStack() as stack:
+        qemu, (node,) = source_in_an_outage(t, stack, ("layering",), 1)
+        migrate_and_continue(qemu)
+        for command in ("write -P 2 0 4k", "flush", "read -P 2 0 4k"):
+            said = qemu.io(node, command)
+            check("failed" not in said, said)
+
+
+cases("rbd_outages", [
+    ("the disks of a migration wait together for the header's pool", downtime_of_many_disks),
+    ("a source without exclusive-lock writes after cont while the header's pool is away", source_writes_again),
+], alone=True, only_in="qemu-10.0")

@@ -760,6 +760,9 @@ TEST(rbd_node_that_was_active_becomes_so_again_and_has_writes_wait_for_its_heade
     CHECK_INT(rbd.inactivate(&bs), 0);
     CHECK_INT(ceph_snapshot(IMAGE, "one"), 1);
     ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+    /* The watch was lost, and with it the notification. */
+    CHECK_INT(ceph_break_watches(ceph_header(IMAGE), ENOTCONN), 1);
+    ceph_wait_for_held(1);
     check_activation(&bs, NULL);
     check_hole(&bs, 0, 512);
     write = rbd_start_write(&bs, 0, qiov);
@@ -771,6 +774,113 @@ TEST(rbd_node_that_was_active_becomes_so_again_and_has_writes_wait_for_its_heade
     CHECK_CONTAINS(ceph_log(), "0+512 [1:1]");
     rbd_close(&bs);
     qiov_free(qiov);
+}
+
+TEST(rbd_node_without_a_lock_that_was_active_writes_without_its_header)
+{
+    BlockDriverState bs = { 0 };
+
+    rbd_node(&bs);
+    CHECK_INT(rbd.inactivate(&bs), 0);
+    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+    check_activation(&bs, NULL);
+    check_context(&bs, "[0:]");
+    /* The refresh follows the outage. */
+    ceph_resize(IMAGE, 2 * OBJECTS * OBJECT);
+    ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
+    ceph_release_all();
+    while (rbd.getlength(&bs) != 2 * OBJECTS * OBJECT) {
+    }
+    rbd_close(&bs);
+}
+
+TEST(rbd_node_that_was_active_finds_a_change_that_was_not_notified)
+{
+    BlockDriverState bs = { 0 };
+
+    rbd_node(&bs);
+    CHECK_INT(rbd.inactivate(&bs), 0);
+    CHECK_INT(ceph_snapshot(IMAGE, "one"), 1);
+    check_activation(&bs, NULL);
+    check_context(&bs, "[1:1]");
+    rbd_close(&bs);
+}
+
+/* With a timeout for each node the inactivations would take 24 s, and the activations 8 s. */
+TEST(rbd_nodes_share_the_timeouts_of_a_migration)
+{
+    enum { NODES = 8 };
+    BlockDriverState nodes[NODES] = { 0 };
+    char name[16], options[200];
+    double begun;
+    int i;
+
+    for (i = 0; i < NODES; i++) {
+        snprintf(name, sizeof(name), "disk%d", i);
+        snprintf(options, sizeof(options), "pool=rbd,image=%s", name);
+        ceph_image(name, OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
+        rbd_open_ok(&nodes[i], options, QBR_O_RDWR);
+        CHECK_INT(rbd_truncate(&nodes[i], 2 * OBJECT), 0);
+    }
+    ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
+    begun = test_now();
+    for (i = 0; i < NODES; i++) {
+        CHECK_INT(rbd.inactivate(&nodes[i]), 0);
+    }
+    CHECK(test_now() - begun < 3 * (NODES - 1));
+    begun = test_now();
+    for (i = 0; i < NODES; i++) {
+        check_activation(&nodes[i], NULL);
+    }
+    CHECK(test_now() - begun < NODES - 1);
+    ceph_wait_for_held(NODES);
+    ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
+    ceph_release_all();
+    for (i = 0; i < NODES; i++) {
+        snprintf(name, sizeof(name), "disk%d", i);
+        while (ceph_lock_holder(name)) {
+        }
+    }
+    for (i = 1; i < NODES; i++) {
+        rbd.close(&nodes[i]);
+    }
+    rbd_close(&nodes[0]);
+}
+
+TEST(rbd_snapshot_without_a_watch_becomes_active_without_its_header)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(512);
+    struct rbd_request *read;
+
+    ceph_image(IMAGE, OBJECT, ORDER, 0);
+    CHECK_INT(ceph_snapshot(IMAGE, "one"), 1);
+    ceph_fail(CEPH_WATCH, EACCES);
+    rbd_open_ok(&bs, IMAGE_OPTIONS ",snapshot=one", 0);
+    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+    check_activation(&bs, NULL);
+    CHECK_INT(rbd.getlength(&bs), OBJECT);
+    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = 512, .qiov = qiov });
+    co_wait_parked(read->co, 1);
+    ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(read), 0);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
+TEST(rbd_activation_without_a_watch_reads_the_header_again_after_a_timeout)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, OBJECT, ORDER, 0);
+    ceph_fail(CEPH_WATCH, EACCES);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
+    ceph_resize(IMAGE, 2 * OBJECT);
+    ceph_fail_object(ceph_header(IMAGE), CEPH_READ_OP, 0, 2, ETIMEDOUT);
+    check_activation(&bs, NULL);
+    CHECK_INT(rbd.getlength(&bs), 2 * OBJECT);
+    rbd_close(&bs);
 }
 
 TEST(rbd_node_that_was_active_becomes_so_again_and_refuses_writes_while_its_header_cannot_be_read)

@@ -383,6 +383,7 @@ impl Refresh {
     ///
     /// # Errors
     /// `ENOENT` if it was removed; the cluster's.
+    // DIVERGES: reads of a snapshot wait for the header. Only the header tells that the data is still the snapshot's.
     pub(super) async fn validate_snapshot(&self, rq: &Request) -> Result<(), Error> {
         if self.state.data().snapshot.is_none() {
             return Ok(());

@@ -6,17 +6,18 @@
 //! An image has two threads as long as it is open. `qbr-rbd-watch` registers a lost watch again. `qbr-rbd-image` is the worker: it runs the
 //! jobs that wait for requests in flight, or for the cluster. They are two because the watch has to be registered again also while the worker
 //! waits for a write that no OSD answers. A request of another client has a thread `qbr-rbd-request` while it is served, and a background job
-//! has a thread `qbr-rbd-job`. No guest request depends on these two.
+//! has a thread `qbr-rbd-job`, as has the probe of an activation. No guest request depends on these two.
 
 mod background;
 mod exit;
 mod jobs;
 mod maintenance;
+mod wait;
 mod watchdog;
 mod watcher;
 
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{channel, RecvTimeoutError};
+use std::sync::mpsc::{channel, sync_channel, RecvTimeoutError};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,14 +25,15 @@ use super::Image;
 use crate::driver::rbd::cluster::run;
 use crate::driver::rbd::cluster::share::Connection;
 use crate::driver::rbd::error::Error;
-use crate::driver::rbd::jobs::Closing;
+use crate::driver::rbd::jobs::{Closing, RETRY};
 use crate::driver::rbd::journal;
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::refusal::Access;
-use crate::errno::Errno;
+use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::Bs;
 use crate::host::{qemu, spawn_thread, Ticker};
 use jobs::Worker;
+use wait::SharedTimeout;
 use watchdog::Watchdog;
 use watcher::Notifications;
 
@@ -39,6 +41,11 @@ use watcher::Notifications;
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an activation waits for a header that has not changed as far as this client knows.
 const ACTIVATION_WAIT: Duration = Duration::from_secs(1);
+
+/// The wait for the release of the lock at an inactivation.
+static INACTIVATIONS: SharedTimeout = SharedTimeout::new(TIMEOUT);
+/// The wait for the header at an activation.
+static ACTIVATIONS: SharedTimeout = SharedTimeout::new(ACTIVATION_WAIT);
 
 impl Image {
     /// Starts the threads of an image. From here on it has to be closed with [`Image::close`].
@@ -137,7 +144,12 @@ impl Image {
         owner.lock.set_wanted(false);
         let (done, released) = channel();
         owner.jobs.inactivate(done);
-        released.recv_timeout(TIMEOUT).unwrap_or_default();
+        if self.cache.is_clean() && !self.objects.sender().has_timed_out() {
+            INACTIVATIONS.recv(&released).unwrap_or_default();
+        } else {
+            // The result depends on the worker, so the node gets the full timeout.
+            released.recv_timeout(TIMEOUT).unwrap_or_default();
+        }
         self.check_settled().inspect_err(|_| self.operations.replay().set_inactive(false))
     }
 
@@ -162,15 +174,21 @@ impl Image {
     ///
     /// QEMU asks for the length right afterwards, and takes everything behind it for zeroes. So this waits for the header as long as the length
     /// is in doubt: a change was announced, or there is no watch. Otherwise the refresh only guards against a lost notification, and the node
-    /// becomes active after [`ACTIVATION_WAIT`] without it. Writes then wait for the header, as in any other outage.
+    /// becomes active after [`ACTIVATION_WAIT`] without it. Writes then wait for the header, as in any other outage,
+    /// unless [`Image::can_resume`].
     ///
     /// A node that was active before always becomes active again, unless another client has changed the image since. After a failed
     /// migration QEMU starts the virtual machine whatever this returns.
     ///
     /// # Errors
     /// Why the header can't be read. The node stays inactive until another attempt succeeds.
+    // DIVERGES: after an activation writes wait for the header. The previous process may have changed it.
     pub(crate) fn invalidate_cache(&self) -> Result<(), Error> {
         self.operations.replay().set_inactive(false);
+        // A notification may arrive during the probe.
+        if self.can_resume() && self.is_header_away() && self.can_resume() {
+            return Ok(());
+        }
         self.state.require_refresh();
         self.refresh.lock_changed();
         let Err(error) = self.wait_for_length() else { return Ok(()) };
@@ -188,22 +206,60 @@ impl Image {
         Ok(())
     }
 
+    /// Whether the node knows as much as if it had stayed active: it has watched the header all the time, and has no lock to acquire.
+    fn can_resume(&self) -> bool {
+        self.node.was_active.load(Ordering::Acquire)
+            && self.refresh.is_current()
+            && self.state.owner().lock.state() == Lock::Disabled
+    }
+
+    /// Whether a read of the header gets no answer in time. Unlike a refresh, this probe blocks no writes. A late answer schedules the refresh.
+    fn is_header_away(&self) -> bool {
+        // Without a buffer a send fails unless the answer is received.
+        let (refresh, (done, answered)) = (Arc::clone(&self.refresh), sync_channel(0));
+        let probe = move || {
+            let is_back = run(async |rq| refresh.read_header(rq).await).is_ok();
+            // The image may be closed right after the answer.
+            let weak = Arc::downgrade(&refresh);
+            drop(refresh);
+            if done.send(()).is_err() && is_back {
+                weak.upgrade().inspect(|refresh| refresh.schedule());
+            }
+        };
+        spawn_thread("qbr-rbd-job", probe).is_ok()
+            && ACTIVATIONS.recv(&answered) == Err(RecvTimeoutError::Timeout)
+    }
+
     /// Has the worker refresh, and blocks until it has, or until the length is known otherwise.
     fn wait_for_length(&self) -> Result<(), Error> {
-        let (begun, (done, refreshed)) = (Instant::now(), channel());
-        self.state.owner().jobs.refresh(done);
+        let start_refresh = || {
+            let (done, refreshed) = channel();
+            self.state.owner().jobs.refresh(done);
+            refreshed
+        };
+        let (begun, mut refreshed) = (Instant::now(), start_refresh());
         loop {
-            match refreshed.recv_timeout(ACTIVATION_WAIT) {
+            let has_timed_out = match ACTIVATIONS.recv(&refreshed) {
+                // `rados_osd_op_timeout` must not leave the VM paused.
+                Ok(Err(error)) if error.errno() == Errno::from_code(libc::ETIMEDOUT) => true,
                 Ok(result) => return result,
                 Err(RecvTimeoutError::Disconnected) => return Err(Errno::EIO.into()),
-                Err(RecvTimeoutError::Timeout) => {}
-            }
-            if self.node.was_active.load(Ordering::Acquire) || self.refresh.is_current() {
+                Err(RecvTimeoutError::Timeout) => false,
+            };
+            // The length of a snapshot never changes.
+            if self.node.was_active.load(Ordering::Acquire)
+                || self.refresh.is_current()
+                || self.state.data().snapshot.is_some()
+            {
                 return Ok(());
             }
             // An export may read an inactive node. The worker could be waiting for that request, which needs this thread to complete.
             if begun.elapsed() >= TIMEOUT && self.state.requests().oldest(Instant::now()).is_some() {
                 return Err(Errno::from_code(libc::ETIMEDOUT).into());
+            }
+            if has_timed_out {
+                run(async |rq| Ok(rq.sleep(RETRY).await?))?;
+                refreshed = start_refresh();
             }
         }
     }

@@ -1,0 +1,43 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Timeouts that the nodes of a process share.
+//!
+//! QEMU inactivates and activates its nodes one after the other while the VM is stopped. With a timeout for each node, an outage would add to
+//! the downtime of a migration once for each disk.
+
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// The timeout after another wait has expired. It is enough for a node whose pool answers.
+const SHORT: Duration = Duration::from_millis(100);
+/// How long after an expired wait the timeout is [`SHORT`].
+const WINDOW: Duration = Duration::from_secs(1);
+
+/// A timeout for work that may go on in the background.
+pub(super) struct SharedTimeout {
+    full: Duration,
+    /// When a wait has last expired.
+    expired: Mutex<Option<Instant>>,
+}
+
+impl SharedTimeout {
+    pub(super) const fn new(full: Duration) -> Self {
+        Self { full, expired: Mutex::new(None) }
+    }
+
+    /// Waits for a message: for the full timeout, or briefly if another wait has just expired.
+    ///
+    /// # Errors
+    /// As [`Receiver::recv_timeout`].
+    pub(super) fn recv<T>(&self, receiver: &Receiver<T>) -> Result<T, RecvTimeoutError> {
+        let expired = || self.expired.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_short = expired().is_some_and(|at| at.elapsed() < WINDOW);
+        let result = receiver.recv_timeout(if is_short { SHORT } else { self.full });
+        if matches!(result, Err(RecvTimeoutError::Timeout)) {
+            *expired() = Some(Instant::now());
+        }
+        result
+    }
+}
