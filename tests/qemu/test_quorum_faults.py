@@ -10,7 +10,8 @@ from lib.harness import Skip, check, check_equal, test, wait_for
 from lib.nbd import WRITE, Client
 from lib.nbd_server import Server
 from lib.qmp import Daemon, Machine, QmpError
-from lib.quorum import answer, is_self, quorum_node
+from lib.quorum import answer, is_self, quorum_node, raw_children
+from test_quorum_children import finish
 
 MIB = 1 << 20
 NEW = b"n" * 4096
@@ -139,6 +140,39 @@ def crash_of_a_server_is_noticed_by_a_read(t):
             check(guest.read(0, 4096) == NEW, "a flushed write is lost")
             wait_for_message(daemon, "is whole again")
         check(a.content().startswith(NEW), "the first server lacks the write")
+
+
+@test()
+def crash_is_noticed_of_a_server_that_a_mirror_has_put_in_the_place_of_a_file(t):
+    with cluster(t, "n", image_format="qcow2") as (daemon, server):
+        for child in (*raw_children(t, 2, 4 * MIB), server.node()):
+            daemon.add(child)
+        daemon.add(quorum_node(["c0", "c1"], 1, **FIFO))
+        daemon.raw("blockdev-mirror", {"job-id": "m", "device": "q", "target": "n", "sync": "full", "replaces": "c0"})
+        finish(daemon)
+        with guest_of(t, daemon) as guest:
+            guest.write(MIB, NEW)
+            server.kill()
+            server.start()
+            for _ in range(3):
+                guest.read(0, 4096)
+            guest.flush()
+            wait_for_message(daemon, "is whole again")
+            check(guest.read(MIB, 4096) == NEW, "a flushed write is lost")
+
+
+@test()
+def qcow2_children_that_fill_their_exports_lose_no_earlier_write(t):
+    t.img("create", "-f", "qcow2", t.path("empty"), "64M")
+    with open(t.path("empty"), "rb") as file:
+        empty = file.read()
+    with cluster(t, "abc", MIB, content=empty) as (daemon, *servers):
+        daemon.add(quorum_node([{"driver": "qcow2", "file": server.node()} for server in servers], 2))
+        with guest_of(t, daemon) as guest:
+            errors = [answer(guest.write, index << 16, NEW)[0] for index in range(16)]
+            check(not errors[0] and errors[-1], errors)
+            guest.flush()
+            check(guest.read(0, 4096) == NEW, "a flushed write is lost")
 
 
 @test()
