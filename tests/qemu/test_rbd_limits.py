@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """A process at its limit of threads or file descriptors, and what a node must not wait for."""
 
-from lib.harness import cases, check, check_equal, test, wait_for
+from lib.harness import Skip, cases, check, check_equal, test, wait_for
 from lib.limits import leave_descriptors, leave_threads, limited_cell
 from lib.model import compare
 from lib.nbd import WRITE
@@ -45,6 +45,8 @@ cases("rbd_limits", [(f"flatten of the last clone works with {count} {what} to s
 
 @test(core=True)
 def flatten_without_the_passphrase_and_without_a_thread_is_refused(t):
+    if t.cell.servers == "bookworm":
+        raise Skip("librbd 16 gives a clone no key of its own")
     content = clone_of_a_snapshot_in_the_trash(t)
     with librbd(t) as other:
         other("encrypt", t.image("a"), PASSPHRASE)
