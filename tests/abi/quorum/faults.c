@@ -244,6 +244,20 @@ TEST(children_that_all_reach_the_end_of_their_exports_go_on_without_the_operator
     check_all_children_refuse(EINVAL);
 }
 
+TEST(write_beyond_the_end_of_a_short_server_is_no_loss_of_its_cache)
+{
+    struct voters voters;
+
+    open_servers(&voters, 2, LENGTH, FIFO);
+    voters.disk[1]->length = LENGTH / 2;
+    disk_fail(voters.disk[0], QBR_CHILD_WRITE, ENOSPC);
+    CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
+    CHECK(quorum_write_news(&voters.bs, LENGTH - BYTES, BYTES) < 0);
+    CHECK_INT(read_news(&voters, 0), 0);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    end(&voters);
+}
+
 TEST(crash_is_noticed_of_a_server_that_has_replaced_a_local_child)
 {
     struct voters voters;

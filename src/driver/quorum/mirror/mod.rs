@@ -377,7 +377,10 @@ impl Mirror {
         if op == FailedOp::Read {
             member.note_unreadable(range);
         }
-        let has_lost_cache = !is_refusal(errno) && (op == FailedOp::Flush || member.is_remote());
+        // The adapter fails a change beyond the end of a short child, and the server never sees it.
+        let is_unsent = op == FailedOp::Change && range.end() > child.known_length() && !child.may_grow();
+        let has_lost_cache =
+            !is_refusal(errno) && !is_unsent && (op == FailedOp::Flush || member.is_remote());
         Some(Event::Failed { child: member.id, errno, has_lost_cache })
     }
 
