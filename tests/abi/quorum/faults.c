@@ -539,6 +539,20 @@ TEST(only_source_of_a_child_that_is_being_filled_is_not_removed)
     end(&voters);
 }
 
+TEST(copy_that_has_replaced_a_failed_child_works_at_once)
+{
+    struct voters voters;
+
+    open_servers(&voters, 2, LENGTH, FIFO);
+    voters_miss(&voters, 0, 0, BYTES);
+    CHECK(quorum.recurse_can_replace(&voters.bs, &voters.disk[0]->bs));
+    memcpy(voters.disk[0]->content, voters.disk[1]->content, LENGTH);
+    voters.disk[0]->image++;
+    CHECK_TEXT(states(&voters), "disk0:in-sync:0 disk1:in-sync:0 ");
+    CHECK_TEXT(voters_remove(&voters, 1), "");
+    end(&voters);
+}
+
 TEST(last_child_that_works_is_not_removed)
 {
     struct voters voters;

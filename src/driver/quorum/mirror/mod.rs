@@ -349,8 +349,12 @@ impl Mirror {
         let replaced = replaced.filter(|(member, image)| member.child.image_id() != *image);
         self.failures.take(|failures| {
             let events = failures.iter().filter_map(|failure| self.event_of(failure));
+            // The failures of the old node are not those of the new one.
+            let began = state.ledger.now();
+            let renew =
+                |child| [Event::Replaced(child), Event::Readmitted(child), Event::Recovered { child, began }];
             let events: Vec<Event<'_>> =
-                replaced.map(|(member, _)| Event::Replaced(member.id)).into_iter().chain(events).collect();
+                replaced.into_iter().flat_map(|(member, _)| renew(member.id)).chain(events).collect();
             events.iter().for_each(|event| state.ledger.apply(*event));
             if !events.is_empty() {
                 self.publish(&state.ledger);
