@@ -4,6 +4,7 @@
 #include "forger.h"
 
 #include <pthread.h>
+#include <stdlib.h>
 
 #include "../../backends/rados/encoding.h"
 
@@ -164,6 +165,7 @@ void forge_migration(const char *image, const char *source, uint64_t size, unsig
     struct bytes out = { .length = 0 }, name = { .length = 0 };
     size_t start = begin(&out, 2);
     const char *header = ceph_header(image);
+    uint64_t *ids = calloc(snapshots + 1, 16);
 
     bytes_put(&name, header, strlen(header) + 1);
     header = keep(name);
@@ -174,8 +176,11 @@ void forge_migration(const char *image, const char *source, uint64_t size, unsig
     bytes_text(&out, source);
     bytes_u32(&out, snapshots);
     for (uint64_t id = 1; id <= snapshots; id++) {
-        bytes_put(&out, (uint64_t[]) { id, id }, 16);
+        ids[2 * id - 2] = ids[2 * id - 1] = id;
     }
+    /* In one piece: under AddressSanitizer each bytes_put() copies the whole buffer. */
+    bytes_put(&out, ids, (size_t)snapshots * 16);
+    free(ids);
     bytes_u64(&out, size);
     bytes_put(&out, (uint8_t[]) { false, false, CEPH_PREPARED }, 3);
     bytes_text(&out, "");
