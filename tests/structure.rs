@@ -64,6 +64,18 @@ mod tests {
         "worker",
     ];
 
+    /// Checks that no module imports a higher one. Modules without a `height` don't count.
+    fn check_layers(modules: &Modules, height: impl Fn(&[String]) -> Option<usize>) {
+        let mut imports = 0;
+        for module in modules.0.keys().filter(|module| height(module).is_some()) {
+            for other in modules.imports(module).iter().filter(|other| height(other).is_some()) {
+                assert!(height(other) <= height(module), "{} imports {}", module.join("/"), other.join("/"));
+                imports += 1;
+            }
+        }
+        assert!(imports > 50, "the imports are not understood");
+    }
+
     #[test]
     fn layers_of_an_rbd_image_import_only_lower_layers() {
         let modules = Modules::new();
@@ -76,14 +88,7 @@ mod tests {
             }
             _ => None,
         };
-        let mut imports = 0;
-        for module in modules.0.keys().filter(|module| height(module).is_some()) {
-            for other in modules.imports(module).iter().filter(|other| height(other).is_some()) {
-                assert!(height(other) <= height(module), "{} imports {}", module.join("/"), other.join("/"));
-                imports += 1;
-            }
-        }
-        assert!(imports > 50, "the imports are not understood");
+        check_layers(&modules, height);
     }
 
     #[test]
@@ -110,14 +115,7 @@ mod tests {
             }
             _ => None,
         };
-        let mut imports = 0;
-        for module in modules.0.keys().filter(|module| height(module).is_some()) {
-            for other in modules.imports(module).iter().filter(|other| height(other).is_some()) {
-                assert!(height(other) <= height(module), "{} imports {}", module.join("/"), other.join("/"));
-                imports += 1;
-            }
-        }
-        assert!(imports > 50, "the imports are not understood");
+        check_layers(&modules, height);
     }
 
     #[test]
