@@ -94,9 +94,9 @@ def deleting_the_last_snapshot_of_a_clone_does_not_stall_the_writer_of_its_paren
         compare(content, client.read_all(), "the parent")
 
 
-@test()
-def guest_writes_while_copy_on_read_waits_for_the_data_pool_of_the_parent(t):
-    ceph, content, pool = plain(t), some_bytes(16 * MIB), t.image("pool")
+def clone_with_a_parent_in(t, pool, content):
+    """A clone of 64 MiB. Its parent has `content` in a new data pool, which `min_size` 2 stops."""
+    ceph = plain(t)
     ceph.pool(pool)
     ceph.load(spec(t, "parent"), content, "--data-pool", pool)
     ceph.rbd("snap", "create", "--no-progress", spec(t, "parent") + "@s")
@@ -104,6 +104,12 @@ def guest_writes_while_copy_on_read_waits_for_the_data_pool_of_the_parent(t):
     ceph.rbd("resize", "--no-progress", "-s", "64M", spec(t))
     ceph.cli("osd", "pool", "set", pool, "size", "2")
     ceph.cli("osd", "pool", "set", pool, "min_size", "1")
+
+
+@test()
+def guest_writes_while_copy_on_read_waits_for_the_data_pool_of_the_parent(t):
+    ceph, content, pool = plain(t), some_bytes(16 * MIB), t.image("pool")
+    clone_with_a_parent_in(t, pool, content)
     with Served(t, conf=ceph.with_settings(t.path("conf"), rbd_clone_copy_on_read="true")) as client:
         # The copies begin when a write has acquired the lock.
         for offset in range(0, 16 * MIB, 4 * MIB):
@@ -126,13 +132,7 @@ def guest_writes_while_copy_on_read_waits_for_the_data_pool_of_the_parent(t):
 @test()
 def guest_writes_and_metadata_changes_while_a_write_back_waits_for_the_data_pool_of_the_parent(t):
     ceph, content, pool = plain(t), bytearray(some_bytes(16 * MIB)), t.image("pool")
-    ceph.pool(pool)
-    ceph.load(spec(t, "parent"), bytes(content), "--data-pool", pool)
-    ceph.rbd("snap", "create", "--no-progress", spec(t, "parent") + "@s")
-    ceph.rbd("clone", "--rbd-default-clone-format", "2", spec(t, "parent") + "@s", spec(t))
-    ceph.rbd("resize", "--no-progress", "-s", "64M", spec(t))
-    ceph.cli("osd", "pool", "set", pool, "size", "2")
-    ceph.cli("osd", "pool", "set", pool, "min_size", "1")
+    clone_with_a_parent_in(t, pool, bytes(content))
     with Served(t, conf=ceph.with_settings(t.path("conf"), rbd_cache_max_dirty_age="0.01")) as client:
         client.write(16 * MIB, bytes(BLOCK))
         client.flush()
