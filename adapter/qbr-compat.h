@@ -169,12 +169,6 @@
 #define QBR_CHILD_IS_ALLOCATED_ABOVE bdrv_is_allocated_above
 #endif
 
-#if QBR_QEMU_AT_LEAST(10, 0)
-#define QBR_CO_REMOVE_PERSISTENT_DIRTY_BITMAP bdrv_co_remove_persistent_dirty_bitmap
-#else
-#define QBR_CO_REMOVE_PERSISTENT_DIRTY_BITMAP bdrv_remove_persistent_dirty_bitmap
-#endif
-
 /* The lock of a node's list of requests was one of coroutines. */
 #if QBR_QEMU_AT_LEAST(10, 0)
 #define qbr_requests_lock(bs) qemu_mutex_lock(&(bs)->reqs_lock)

@@ -34,7 +34,7 @@ typedef struct QemuOpts QemuOpts;
 typedef struct ReplicationState ReplicationState;
 
 /* Raised whenever a declaration below changes; an adapter and an archive with different numbers do not register. */
-#define QBR_HOST_VERSION 23u
+#define QBR_HOST_VERSION 25u
 
 /* Modules and built-in drivers alike keep these services to themselves. */
 #ifndef QBR_HOST_API
@@ -134,6 +134,7 @@ QBR_HOST_API int qbr_host_apply_auto_read_only(BlockDriverState *bs, const char 
 
 /* Roles of children, as in BdrvChildRole. */
 #define QBR_CHILD_DATA 0x1u
+#define QBR_CHILD_METADATA 0x2u
 #define QBR_CHILD_PRIMARY 0x10u
 
 /* Opens the node that @options describe under "@name" or "@name.", and attaches it. NULL with *errp set. Main loop. */
@@ -275,8 +276,11 @@ QBR_HOST_API void qbr_host_quorum_schedule_watch(QbrQuorumNode *node, uint32_t d
  * thread.
  */
 QBR_HOST_API void qbr_host_quorum_schedule_resync(QbrQuorumNode *node, uint32_t delay_ms);
-/* Asks .bdrv_child_perm for each child again. 0, or -errno with *errp set. Only in qbr_quorum_co_prepare_resync(). */
+/* Asks .bdrv_child_perm for each child again. 0, or -errno with *errp set. In the open, and in qbr_quorum_co_prepare_resync(). */
 QBR_HOST_API int qbr_host_quorum_refresh_perms(QbrQuorumNode *node, Error **errp);
+typedef void (*QbrWorkFn)(void *opaque);
+/* Calls @work in a coroutine of the node's event loop, as a request of the node, and waits for it. Main loop, outside of coroutines. */
+QBR_HOST_API void qbr_host_quorum_run(QbrQuorumNode *node, bool is_in_open, QbrWorkFn work, void *opaque);
 /* Whether a drain of the node itself has begun and not ended. Any thread. */
 QBR_HOST_API bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node);
 /*
@@ -290,6 +294,8 @@ QBR_HOST_API void qbr_host_quorum_release(QbrQuorumNode *node);
 typedef struct QbrChildReport {
     const char *name;
     const char *node;
+    /* The UUID of the member, or NULL. */
+    const char *member;
     const char *state;
     int64_t missing_bytes;
     int64_t copied_bytes;
@@ -312,30 +318,6 @@ QBR_HOST_API bool qbr_host_child_hides_reconnects(BdrvChild *child);
 QBR_HOST_API bool qbr_host_child_yank(BdrvChild *child);
 /* The absolute file name, or the URI, of the child's image; never NULL. Main loop. */
 QBR_HOST_API char *qbr_host_child_filename(BdrvChild *child);
-
-/* A range of bytes. */
-typedef struct QbrExtent {
-    int64_t offset;
-    int64_t bytes;
-} QbrExtent;
-/*
- * Gives the child's image a dirty bitmap that records no writes, and in which the @extents are dirty. 1 if the image will store it, 0
- * if it is in memory only, or -errno. Main loop, outside of coroutines.
- */
-QBR_HOST_API int qbr_host_child_bitmap_add(BdrvChild *child, const char *name, uint32_t granularity, const QbrExtent *extents,
-                                           size_t count);
-/* Called once with the @name of a bitmap, and then with NULL for each of its dirty extents. */
-typedef void (*QbrBitmapFn)(void *opaque, const char *name, int64_t offset, int64_t bytes);
-/*
- * Reports the bitmaps of the child's image whose names begin with @prefix. An inconsistent one is dirty all over. In the main loop, or
- * while that waits for the caller.
- */
-QBR_HOST_API void qbr_host_child_bitmaps_visit(BdrvChild *child, const char *prefix, QbrBitmapFn fn, void *opaque);
-/*
- * Removes them, but for those that are in use or can't be removed from the image. In the main loop, outside of coroutines or in
- * qbr_quorum_co_prepare_resync().
- */
-QBR_HOST_API void qbr_host_child_bitmaps_remove(BdrvChild *child, const char *prefix);
 
 /* --- Events --------------------------------------------------------------------------------------------------------------- */
 

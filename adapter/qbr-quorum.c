@@ -5,7 +5,6 @@
 #include "qemu/osdep.h"
 
 #include "block/block_int.h"
-#include "block/dirty-bitmap.h"
 #include "block/replication.h"
 #include "qapi/error.h"
 #include "qapi/qapi-commands-yank.h"
@@ -146,29 +145,76 @@ typedef struct QbrRefresh {
     int ret;
 } QbrRefresh;
 
+static int qbr_refresh_perms(BlockDriverState *bs, Error **errp)
+{
+    BdrvChild *child;
+    int first = 0;
+
+    bdrv_graph_rdlock_main_loop();
+    QLIST_FOREACH(child, &bs->children, next) {
+        int ret = bdrv_child_refresh_perms(bs, child, first ? NULL : errp);
+
+        first = first ?: ret;
+    }
+    bdrv_graph_rdunlock_main_loop();
+    return first;
+}
+
 static void qbr_refresh_perms_bh(void *opaque)
 {
     QbrRefresh *refresh = opaque;
-    BdrvChild *child;
 
-    bdrv_graph_rdlock_main_loop();
-    QLIST_FOREACH(child, &refresh->bs->children, next) {
-        int ret = bdrv_child_refresh_perms(refresh->bs, child, refresh->ret ? NULL : refresh->errp);
-
-        refresh->ret = refresh->ret ?: ret;
-    }
-    bdrv_graph_rdunlock_main_loop();
+    refresh->ret = qbr_refresh_perms(refresh->bs, refresh->errp);
     aio_co_wake(refresh->co);
 }
 
-int coroutine_fn qbr_host_quorum_refresh_perms(QbrQuorumNode *node, Error **errp)
+int qbr_host_quorum_refresh_perms(QbrQuorumNode *node, Error **errp)
 {
-    QbrRefresh refresh = { .bs = node->bs, .co = qemu_coroutine_self(), .errp = errp };
+    QbrRefresh refresh = { .bs = node->bs, .errp = errp };
 
+    if (!qemu_in_coroutine()) {
+        return qbr_refresh_perms(node->bs, errp);
+    }
     /* Permissions don't change in coroutines. */
+    refresh.co = qemu_coroutine_self();
     aio_bh_schedule_oneshot(qemu_get_aio_context(), qbr_refresh_perms_bh, &refresh);
     qemu_coroutine_yield();
     return refresh.ret;
+}
+
+/* --- Requests of the open and the close ----------------------------------------------------------------------------------- */
+
+typedef struct QbrWork {
+    QbrWorkFn work;
+    void *opaque;
+    bool has_ended;
+} QbrWork;
+
+static void coroutine_fn qbr_work_entry(void *opaque)
+{
+    QbrWork *work = opaque;
+
+    bdrv_graph_co_rdlock();
+    work->work(work->opaque);
+    bdrv_graph_co_rdunlock();
+    qatomic_store_release(&work->has_ended, true);
+    aio_wait_kick();
+}
+
+void qbr_host_quorum_run(QbrQuorumNode *node, bool is_in_open, QbrWorkFn fn, void *opaque)
+{
+    QbrWork work = { .work = fn, .opaque = opaque };
+    AioContext *ctx = bdrv_get_aio_context(node->bs);
+
+    /* A child may have pulled the new node into its iothread, whose lock nobody holds yet. */
+    if (is_in_open) {
+        qbr_context_lock(ctx);
+    }
+    aio_co_enter(ctx, qemu_coroutine_create(qbr_work_entry, &work));
+    AIO_WAIT_WHILE(ctx, !qatomic_load_acquire(&work.has_ended));
+    if (is_in_open) {
+        qbr_context_unlock(ctx);
+    }
 }
 
 /* --- The QOM object ------------------------------------------------------------------------------------------------------- */
@@ -179,6 +225,9 @@ void qbr_host_quorum_report_child(void *list, const QbrChildReport *report)
 
     qdict_put_str(entry, "child", report->name);
     qdict_put_str(entry, "node-name", report->node);
+    if (report->member) {
+        qdict_put_str(entry, "member", report->member);
+    }
     qdict_put_str(entry, "state", report->state);
     qdict_put_int(entry, "missing-bytes", report->missing_bytes);
     qdict_put_int(entry, "copied-bytes", report->copied_bytes);
@@ -391,105 +440,4 @@ char *qbr_host_child_filename(BdrvChild *child)
         return g_build_filename(folder, bs->filename, NULL);
     }
     return g_strdup(bs->filename);
-}
-
-/* --- Dirty bitmaps -------------------------------------------------------------------------------------------------------- */
-
-int qbr_host_child_bitmap_add(BdrvChild *child, const char *name, uint32_t granularity, const QbrExtent *extents, size_t count)
-{
-    BlockDriverState *bs = bdrv_skip_filters(child->bs);
-    bool is_persistent = qbr_host_bs_is_writable(bs) && bdrv_can_store_new_dirty_bitmap(bs, name, granularity, NULL);
-    BdrvDirtyBitmap *bitmap = bdrv_create_dirty_bitmap(bs, granularity, name, NULL);
-    size_t i;
-
-    if (!bitmap) {
-        return -EIO;
-    }
-    bdrv_disable_dirty_bitmap(bitmap);
-    for (i = 0; i < count; i++) {
-        if (extents[i].offset + extents[i].bytes > ROUND_UP(bdrv_dirty_bitmap_size(bitmap), BDRV_SECTOR_SIZE)) {
-            bdrv_release_dirty_bitmap(bitmap);
-            return -ERANGE;
-        }
-        bdrv_set_dirty_bitmap(bitmap, extents[i].offset, extents[i].bytes);
-    }
-    bdrv_dirty_bitmap_set_persistence(bitmap, is_persistent);
-    return is_persistent;
-}
-
-static bool qbr_bitmap_has_prefix(BdrvDirtyBitmap *bitmap, const char *prefix)
-{
-    return bdrv_dirty_bitmap_name(bitmap) && g_str_has_prefix(bdrv_dirty_bitmap_name(bitmap), prefix);
-}
-
-void qbr_host_child_bitmaps_visit(BdrvChild *child, const char *prefix, QbrBitmapFn fn, void *opaque)
-{
-    BdrvDirtyBitmap *bitmap;
-
-    FOR_EACH_DIRTY_BITMAP(bdrv_skip_filters(child->bs), bitmap) {
-        int64_t size = bdrv_dirty_bitmap_size(bitmap), offset = 0, bytes = 0;
-
-        if (!qbr_bitmap_has_prefix(bitmap, prefix)) {
-            continue;
-        }
-        fn(opaque, bdrv_dirty_bitmap_name(bitmap), 0, 0);
-        if (bdrv_dirty_bitmap_inconsistent(bitmap)) {
-            fn(opaque, NULL, 0, size);
-            continue;
-        }
-        while (bdrv_dirty_bitmap_next_dirty_area(bitmap, offset + bytes, size, INT64_MAX, &offset, &bytes)) {
-            fn(opaque, NULL, offset, bytes);
-        }
-    }
-}
-
-/* The bitmap of that name, if nobody uses it and it may be changed. */
-static BdrvDirtyBitmap *qbr_find_idle_bitmap(BlockDriverState *bs, const char *name)
-{
-    BdrvDirtyBitmap *bitmap = bdrv_find_dirty_bitmap(bs, name);
-
-    return bitmap && !bdrv_dirty_bitmap_check(bitmap, BDRV_BITMAP_BUSY | BDRV_BITMAP_RO, NULL) ? bitmap : NULL;
-}
-
-/* Removes a bitmap from the image, and not from memory. 0 or -errno. */
-static int qbr_remove_from_image(BlockDriverState *bs, const char *name)
-{
-    int ret;
-
-    if (!qbr_host_bs_is_writable(bs)) {
-        return -EROFS;
-    }
-    if (!qemu_in_coroutine()) {
-        return bdrv_remove_persistent_dirty_bitmap(bs, name, NULL);
-    }
-    aio_co_reschedule_self(bdrv_get_aio_context(bs));
-    ret = QBR_CO_REMOVE_PERSISTENT_DIRTY_BITMAP(bs, name, NULL);
-    aio_co_reschedule_self(qemu_get_aio_context());
-    return ret;
-}
-
-void qbr_host_child_bitmaps_remove(BdrvChild *child, const char *prefix)
-{
-    BlockDriverState *bs = bdrv_skip_filters(child->bs);
-    g_autoptr(GPtrArray) names = g_ptr_array_new_with_free_func(g_free);
-    BdrvDirtyBitmap *bitmap;
-    guint i;
-
-    /* The monitor may change the list while a coroutine sleeps, so bitmaps are looked up by name. */
-    FOR_EACH_DIRTY_BITMAP(bs, bitmap) {
-        if (qbr_bitmap_has_prefix(bitmap, prefix)) {
-            g_ptr_array_add(names, g_strdup(bdrv_dirty_bitmap_name(bitmap)));
-        }
-    }
-    for (i = 0; i < names->len; i++) {
-        const char *name = g_ptr_array_index(names, i);
-
-        bitmap = qbr_find_idle_bitmap(bs, name);
-        if (bitmap && bdrv_dirty_bitmap_get_persistence(bitmap)) {
-            bitmap = qbr_remove_from_image(bs, name) < 0 ? NULL : qbr_find_idle_bitmap(bs, name);
-        }
-        if (bitmap) {
-            bdrv_release_dirty_bitmap(bitmap);
-        }
-    }
 }

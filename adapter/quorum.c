@@ -38,6 +38,7 @@ static BlockDriver qbr_quorum = {
     .bdrv_co_pdiscard = qbr_quorum_co_pdiscard,
     .bdrv_co_flush = qbr_quorum_co_flush,
     .bdrv_co_block_status = QBR_CO_BLOCK_STATUS(quorum),
+    .bdrv_co_invalidate_cache = qbr_quorum_co_invalidate_cache,
     .bdrv_inactivate = qbr_quorum_inactivate,
     .bdrv_add_child = QBR_ADD_CHILD(quorum),
     .bdrv_del_child = QBR_DEL_CHILD(quorum),

@@ -363,7 +363,7 @@ int qbr_quorum_open(BlockDriverState *bs,
                     Error **errp);
 
 /*
- `.bdrv_close`. Stores what children have missed, and detaches them. Main loop; no request is in flight.
+ `.bdrv_close`. Updates the superblocks, and detaches the children. Main loop; no request is in flight.
 
  # Safety
  Pointers as the block layer passes them.
@@ -402,8 +402,8 @@ int qbr_quorum_co_truncate(BlockDriverState *bs,
                            Error **errp);
 
 /*
- `.bdrv_co_getlength` (7.2: `.bdrv_getlength`). The greatest length in bytes that at least vote-threshold children reach, or
- -errno. In a coroutine (7.2: or in the main loop).
+ `.bdrv_co_getlength` (7.2: `.bdrv_getlength`). The length in the superblocks, or the greatest length in bytes that at least
+ vote-threshold plain children reach, or -errno. In a coroutine (7.2: or in the main loop).
 
  # Safety
  Pointers as the block layer passes them.
@@ -479,7 +479,16 @@ int qbr_quorum_co_block_status(BlockDriverState *bs,
                                BlockDriverState **_file);
 
 /*
- `.bdrv_inactivate`. Waits for the driver's own operations, and stores what children have missed for the process that takes them
+ `.bdrv_co_invalidate_cache`. Reads the superblocks again, which another process may have changed. Coroutine. On failure @errp is set.
+
+ # Safety
+ Pointers as the block layer passes them.
+ */
+void qbr_quorum_co_invalidate_cache(BlockDriverState *bs,
+                                    Error **errp);
+
+/*
+ `.bdrv_inactivate`. Waits for the driver's own operations, and updates the superblocks for the process that takes the children
  over. Main loop, outside of coroutines. 0 or -errno.
 
  # Safety
@@ -521,7 +530,7 @@ void qbr_quorum_child_perm(BlockDriverState *bs,
                            uint64_t *nshared);
 
 /*
- `.bdrv_recurse_can_replace`. Whether a node with other data may replace @node: only if @node is a child and has no other
+ `.bdrv_recurse_can_replace`. Whether a node with other data may replace @node: only if @node is a plain child and has no other
  parent. Main loop.
 
  # Safety

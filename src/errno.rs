@@ -49,6 +49,10 @@ impl Errno {
     pub const ECANCELED: Self = Self(libc::ECANCELED);
     /// No answer has come in time.
     pub const ETIMEDOUT: Self = Self(libc::ETIMEDOUT);
+    /// Operation not permitted.
+    pub const EPERM: Self = Self(libc::EPERM);
+    /// Wrong medium type.
+    pub const EMEDIUMTYPE: Self = Self(libc::EMEDIUMTYPE);
 
     /// The error of a library call; a library that fails without a code gives `EIO`.
     #[must_use]

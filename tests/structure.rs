@@ -100,9 +100,22 @@ mod tests {
 
     const QUORUM: &str = "src/driver/quorum/";
     /// The layers of a quorum, the lowest first.
-    const QUORUM_LAYERS: [&str; 14] = [
-        "vote", "ledger", "options", "settings", "error", "mirror", "fanout", "requests", "report", "colo",
-        "records", "resync", "commands", "node",
+    const QUORUM_LAYERS: [&str; 15] = [
+        "vote",
+        "ledger",
+        "superblock",
+        "options",
+        "settings",
+        "error",
+        "mirror",
+        "fanout",
+        "metadata",
+        "requests",
+        "report",
+        "colo",
+        "resync",
+        "commands",
+        "node",
     ];
 
     #[test]
@@ -119,8 +132,10 @@ mod tests {
     }
 
     #[test]
-    fn ledger_of_a_quorum_has_no_io_no_lock_and_no_type_of_qemu() {
-        for (path, text) in files(&format!("{QUORUM}ledger")) {
+    fn ledger_and_superblock_of_a_quorum_have_no_io_no_lock_and_no_type_of_qemu() {
+        for (path, text) in
+            ["ledger", "superblock"].iter().flat_map(|layer| files(&format!("{QUORUM}{layer}")))
+        {
             for word in ["host::", "abi::", "iov::", "sync::", "time::", "Cell", "async "] {
                 assert!(!code(&text).contains(word), "{path} contains {word}");
             }

@@ -11,7 +11,7 @@ use super::arg;
 use super::guard::{self, Explain};
 use super::out;
 use crate::abi::{BlockReopenQueue, QBR_BLOCK_DATA, QBR_BLOCK_ZERO};
-use crate::driver::quorum::{permissions, Error as QuorumError, Options, Quorum, Settings};
+use crate::driver::quorum::{permissions, Action, Children, Error as QuorumError, Options, Quorum, Settings};
 use crate::errno::{Errno, ToErrno};
 use crate::host::graph::{gather_children_options, Child, NewLength, Permissions};
 use crate::host::options::{array_entries, take_from_qdict};
@@ -22,7 +22,15 @@ use crate::range::ByteRange;
 use crate::sys::host::{BdrvChild, BlockDriverState, Error, QDict, QEMUIOVector, QBR_REPLICATION_PRIMARY};
 
 /// The options that the driver takes, apart from the children. The block layer refuses any that are left over.
-const RUNTIME_OPTIONS: [&CStr; 4] = [c"vote-threshold", c"read-pattern", c"blkverify", c"rewrite-corrupted"];
+const RUNTIME_OPTIONS: [&CStr; 7] = [
+    c"vote-threshold",
+    c"read-pattern",
+    c"blkverify",
+    c"rewrite-corrupted",
+    c"superblock",
+    c"superblock-size",
+    c"superblock-chunk-size",
+];
 
 impl Explain for QuorumError {
     fn into_host(self) -> Option<HostError> {
@@ -50,12 +58,13 @@ pub unsafe extern "C" fn qbr_quorum_open(
         let count = unsafe { array_entries(dict, c"children.") };
         // SAFETY: as above.
         let mut map = unsafe { take_from_qdict(dict, &RUNTIME_OPTIONS) };
-        let quorum = Quorum::new(bs, Options::parse(&mut map, count)?, Settings::from_environment()?);
+        let (options, action) = (Options::parse(&mut map, count)?, Action::parse(&mut map)?);
+        let quorum = Quorum::new(bs, options, Settings::from_environment()?);
         // The block layer calls `child_perm` while it attaches the children, so the state must be stored first.
         // SAFETY: the slot belongs to the node, and is NULL before open.
         unsafe { guard::store(bs.state(), quorum) };
         // SAFETY: stored just now.
-        let opened = unsafe { open_children(bs, dict, count.unwrap_or(0)) };
+        let opened = unsafe { open_children(bs, dict, count.unwrap_or(0), action) };
         if opened.is_err() {
             // SAFETY: the state is of this type, and nobody uses the node yet.
             drop(unsafe { guard::take::<Quorum>(bs.state()) });
@@ -66,13 +75,19 @@ pub unsafe extern "C" fn qbr_quorum_open(
     unsafe { guard::open::<Quorum, QuorumError>(c"qbr_quorum_open", bs, options, errp, body) }
 }
 
-/// Opens all children of a new node, or none.
+/// Opens the children of a new node, and the node. After a failure no child is attached.
 ///
 /// # Safety
 /// The node is in its open callback, and its state is stored.
-unsafe fn open_children(bs: Bs, dict: NonNull<QDict>, count: usize) -> Result<(), QuorumError> {
+unsafe fn open_children(
+    bs: Bs,
+    dict: NonNull<QDict>,
+    count: usize,
+    action: Option<Action>,
+) -> Result<(), QuorumError> {
     // SAFETY: the caller's promise.
     let quorum = unsafe { guard::state::<Quorum>(bs.as_raw()) }?;
+    let mut unopened = Vec::new();
     for _ in 0..count {
         let name = quorum.children().get().next_name()?;
         // SAFETY: the block layer lends the dictionary to this call, in the main loop.
@@ -80,18 +95,22 @@ unsafe fn open_children(bs: Bs, dict: NonNull<QDict>, count: usize) -> Result<()
             // SAFETY: a node in its open callback has no requests, and no reference to the children is kept here.
             Ok(child) => unsafe { quorum.children().update(|children| children.add(child)) },
             Err(error) => {
-                // SAFETY: nobody else uses the children of a node that isn't open yet.
-                unsafe { bs.close_children(quorum.children().get().list()) };
-                return Err(QuorumError::Child(error));
+                // SAFETY: as above.
+                unsafe { quorum.children().update(Children::skip_name) };
+                unopened.push((name, error));
             }
         }
     }
-    quorum.opened();
-    bs.set_flags(quorum.children().get().flags());
+    if let Err(error) = quorum.open(action, unopened) {
+        // SAFETY: nobody else uses the children of a node that isn't open yet.
+        unsafe { bs.close_children(quorum.children().get().list()) };
+        return Err(error);
+    }
+    bs.set_flags(quorum.flags());
     Ok(())
 }
 
-/// `.bdrv_close`. Stores what children have missed, and detaches them. Main loop; no request is in flight.
+/// `.bdrv_close`. Updates the superblocks, and detaches the children. Main loop; no request is in flight.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -165,8 +184,8 @@ pub unsafe extern "C" fn qbr_quorum_co_truncate(
     unsafe { guard::request_errp(c"qbr_quorum_co_truncate", bs, errp, body) }
 }
 
-/// `.bdrv_co_getlength` (7.2: `.bdrv_getlength`). The greatest length in bytes that at least vote-threshold children reach, or
-/// -errno. In a coroutine (7.2: or in the main loop).
+/// `.bdrv_co_getlength` (7.2: `.bdrv_getlength`). The length in the superblocks, or the greatest length in bytes that at least
+/// vote-threshold plain children reach, or -errno. In a coroutine (7.2: or in the main loop).
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -289,7 +308,18 @@ pub unsafe extern "C" fn qbr_quorum_co_block_status(
     unsafe { guard::request(c"qbr_quorum_co_block_status", bs, body) }
 }
 
-/// `.bdrv_inactivate`. Waits for the driver's own operations, and stores what children have missed for the process that takes them
+/// `.bdrv_co_invalidate_cache`. Reads the superblocks again, which another process may have changed. Coroutine. On failure @errp is set.
+///
+/// # Safety
+/// Pointers as the block layer passes them.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_quorum_co_invalidate_cache(bs: *mut BlockDriverState, errp: *mut *mut Error) {
+    let body = async |rq: &_, quorum: &Quorum| quorum.activate(rq).await.map(|()| 0);
+    // SAFETY: the block layer passes a valid node, and its errp.
+    unsafe { guard::request_errp(c"qbr_quorum_co_invalidate_cache", bs, errp, body) };
+}
+
+/// `.bdrv_inactivate`. Waits for the driver's own operations, and updates the superblocks for the process that takes the children
 /// over. Main loop, outside of coroutines. 0 or -errno.
 ///
 /// # Safety
@@ -327,7 +357,7 @@ pub unsafe extern "C" fn qbr_quorum_add_child(
         // SAFETY: the block layer holds requests back, and no reference to the children is kept here.
         unsafe { quorum.children().update(|children| children.add(child)) };
         quorum.child_added(child);
-        parent.set_flags(quorum.children().get().flags());
+        parent.set_flags(quorum.flags());
         Ok(0)
     };
     // SAFETY: the block layer passes a valid errp.
@@ -358,7 +388,7 @@ pub unsafe extern "C" fn qbr_quorum_del_child(
         quorum.child_removed(&removed.ok_or(QuorumError::NoSuchChild)?);
         // SAFETY: this is the `.bdrv_del_child` callback, and the child has been removed from the list.
         unsafe { parent.detach_child(child) };
-        parent.set_flags(quorum.children().get().flags());
+        parent.set_flags(quorum.flags());
         Ok(0)
     };
     // SAFETY: the block layer passes a valid errp.
@@ -391,7 +421,7 @@ pub unsafe extern "C" fn qbr_quorum_child_perm(
     unsafe { out::set_permissions(nperm, nshared, own) }
 }
 
-/// `.bdrv_recurse_can_replace`. Whether a node with other data may replace @node: only if @node is a child and has no other
+/// `.bdrv_recurse_can_replace`. Whether a node with other data may replace @node: only if @node is a plain child and has no other
 /// parent. Main loop.
 ///
 /// # Safety
@@ -404,10 +434,7 @@ pub unsafe extern "C" fn qbr_quorum_recurse_can_replace(
     let body = |_: Bs, quorum: &Quorum| {
         let Some(node) = NonNull::new(node) else { return false };
         let child = quorum.children().get().list().iter().find(|child| child.is_only_parent_of(node));
-        if let Some(child) = child {
-            quorum.expect_copy(*child);
-        }
-        child.is_some()
+        child.is_some_and(|child| quorum.accept_copy(*child))
     };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::query(c"qbr_quorum_recurse_can_replace", bs, |_| false, body) }

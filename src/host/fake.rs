@@ -9,9 +9,9 @@ use libc::iovec;
 
 use crate::sys::host::{
     BDRVReopenState, BdrvChild, BlockDriverInfo, BlockDriverState, BlockJob, BlockdevCreateOptions, Error,
-    ImageInfoSpecific, QDict, QEMUIOVector, QEMUSnapshotInfo, QbrBitmapFn, QbrBlocker, QbrChildIo,
-    QbrChildReport, QbrDisks, QbrExtent, QbrFlags, QbrLimits, QbrOptionFn, QbrQuorumNode, QbrTask, QbrTurnFn,
-    QemuOpts, ReplicationState,
+    ImageInfoSpecific, QDict, QEMUIOVector, QEMUSnapshotInfo, QbrBlocker, QbrChildIo, QbrChildReport,
+    QbrDisks, QbrFlags, QbrLimits, QbrOptionFn, QbrQuorumNode, QbrTask, QbrTurnFn, QbrWorkFn, QemuOpts,
+    ReplicationState,
 };
 
 macro_rules! absent {
@@ -92,9 +92,7 @@ absent! {
     qbr_host_quorum_report_child(list: *mut c_void, report: *const QbrChildReport);
     qbr_host_child_may_grow(child: *mut BdrvChild) -> bool;
     qbr_host_child_filename(child: *mut BdrvChild) -> *mut c_char;
-    qbr_host_child_bitmap_add(child: *mut BdrvChild, name: *const c_char, granularity: u32, extents: *const QbrExtent, count: usize) -> c_int;
-    qbr_host_child_bitmaps_visit(child: *mut BdrvChild, prefix: *const c_char, found: QbrBitmapFn, opaque: *mut c_void);
-    qbr_host_child_bitmaps_remove(child: *mut BdrvChild, prefix: *const c_char);
+    qbr_host_quorum_run(node: *mut QbrQuorumNode, is_in_open: bool, work: QbrWorkFn, opaque: *mut c_void);
     qbr_host_bs_is_writable(bs: *mut BlockDriverState) -> bool;
     qbr_host_filtered_open(bs: *mut BlockDriverState, options: *mut QDict, errp: *mut *mut Error) -> *mut BdrvChild;
     qbr_host_replication_new(bs: *mut BlockDriverState) -> *mut ReplicationState;

@@ -117,7 +117,8 @@ def with_a_corrupt_child(t, daemon, threshold=2, inline=False, damaged=1, **opti
         t.img("create", "-q", "-f", "qcow2", path, "8M")
         t.ok("qemu-io", "-f", "qcow2", "-c", "write -P 7 0 1M", path, quiet=False)
         if number < damaged:
-            corrupt(path)
+            # The open reads the first cluster, and fails if too few children are left then.
+            corrupt(path, cluster=damaged - 1)
         children.append({"driver": "qcow2", "node-name": f"c{number}", "file": file_node(path)})
         if not inline:
             daemon.add(children[-1])
@@ -156,7 +157,7 @@ def quorum_below_its_threshold_fails_its_flushes(t):
         with_a_corrupt_child(t, daemon, damaged=2)
         with Client(t.work, daemon.export("q"), "q") as client:
             check(answer(client.write, 4 * MIB, b"x" * 4096) == (0, None), "a write fails")
-            check(answer(client.read, 0, 65536)[0] != 0, "a read succeeds")
+            check(answer(client.read, 65536, 65536)[0] != 0, "a read succeeds")
             check(answer(client.flush)[0] != 0, "a flush says that one of three children is enough")
             check(answer(client.write, 4 * MIB, b"x" * 4096)[0] != 0, "a write succeeds")
         check(daemon.quit() == 0, daemon.output())
@@ -170,7 +171,7 @@ def node_on_a_quorum_below_its_threshold_fails_its_flushes(t):
         daemon.add({"driver": "raw", "node-name": "top", "file": "q"})
         with Client(t.work, daemon.export("top"), "top") as client:
             check(answer(client.write, 4 * MIB, b"x" * 4096) == (0, None), "a write fails")
-            check(answer(client.read, 0, 65536)[0] != 0, "a read succeeds")
+            check(answer(client.read, 65536, 65536)[0] != 0, "a read succeeds")
             check(answer(client.flush)[0] != 0, "a flush says that one of three children is enough")
         check(daemon.quit() == 0, daemon.output())
 

@@ -63,7 +63,7 @@ def wait_for_message(daemon, text):
 
 
 def wait_until_in_sync(daemon):
-    wait_for(lambda: set(states(daemon).values()) == {"in-sync"}, 120, "the resync")
+    wait_for(lambda: set(states(daemon).values()) == {"assumed-equal"}, 120, "the resync")
 
 
 def fill(guest, data):
@@ -90,7 +90,7 @@ def target_that_crashes_after_its_source_has_failed_does_not_overwrite_the_sourc
             check(answer(guest.flush)[0] != 0, "a flush without any server has succeeded")
             a.start()
             b.start()
-            wait_for(lambda: set(states(daemon).values()) <= {"in-sync", "stale"}, 120, "the resync")
+            wait_for(lambda: set(states(daemon).values()) <= {"assumed-equal", "stale"}, 120, "the resync")
             check(all(guest.read(at, MIB) == data[:MIB] for at in range(0, len(data), MIB)), "the guest reads other data")
         check(a.content().startswith(data) and b.content().startswith(data), "an image lacks flushed data")
 
@@ -218,7 +218,7 @@ def failed_write_leaves_the_old_or_the_new_data(t):
             b.kill()
             check_equal((answer(guest.flush)[0], answer(guest.write, 0, b"f" * 512)[0]), (errno.EIO, errno.EIO))
             b.start()
-            wait_for(lambda: states(daemon)["b"] == "in-sync", 120, "the second server")
+            wait_for(lambda: states(daemon)["b"] == "assumed-equal", 120, "the second server")
             c.start()
             wait_until_in_sync(daemon)
             check(guest.read(0, 4096) in (NEW, b"f" * 512 + NEW[512:]), "the guest reads other data")
@@ -242,7 +242,7 @@ def server_times_out_while_another_one_is_stale(t):
             check_equal(states(daemon)["b"], "silent")
             check(guest.read(0, 4096) == NEW, "the guest reads other data")
             daemon.raw("x-blockdev-change", {"parent": "q", "child": "children.1"})
-            wait_for(lambda: states(daemon) == {"a": "in-sync", "c": "in-sync", "b": "removed"}, 120, "the resync")
+            wait_for(lambda: states(daemon) == {"a": "assumed-equal", "c": "assumed-equal", "b": "removed"}, 120, "the resync")
         check(a.content() == c.content(), "the images differ")
 
 
@@ -327,7 +327,7 @@ def only_source_of_a_blank_disk_is_not_removed_before_the_resync_has_ended(t):
         set_speed(daemon, 0)
         wait_for_message(daemon, "is whole again")
         daemon.raw("x-blockdev-change", {"parent": "q", "child": "children.0"})
-        check_equal(states(daemon), {"n": "in-sync"})
+        check_equal(states(daemon), {"n": "assumed-equal"})
         check(blank.content() == data, "the new disk lacks data")
 
 
@@ -373,7 +373,7 @@ def two_of_three_is_read_with_one_source_while_a_blank_disk_is_filled(t):
             check(blank.content() == bytes(len(data)), "one of two sources was enough for a copy")
             daemon.raw("x-blockdev-change", {"parent": "q", "child": "children.1"})
             wait_for_message(daemon, "is whole again")
-        check_equal(states(daemon), {"a": "in-sync", "n": "in-sync"})
+        check_equal(states(daemon), {"a": "assumed-equal", "n": "assumed-equal"})
         check(blank.content() == data, "the new disk lacks data")
 
 
@@ -388,7 +388,7 @@ def status_shows_a_dead_server_while_the_guest_only_reads_and_after_its_removal(
             a.kill()
             guest.read(0, 4096)
             wait_for_message(daemon, "is degraded: children.0 (node 'a') has failed")
-            check_equal(states(daemon), {"a": "failed", "b": "in-sync"})
+            check_equal(states(daemon), {"a": "failed", "b": "assumed-equal"})
             daemon.raw("x-blockdev-change", {"parent": "q", "child": "children.0"})
-            check_equal(states(daemon), {"a": "removed", "b": "in-sync"})
+            check_equal(states(daemon), {"a": "removed", "b": "assumed-equal"})
         check("in sync again" not in daemon.output(), daemon.output())

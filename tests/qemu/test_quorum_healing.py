@@ -10,8 +10,8 @@ import time
 from lib.harness import Skip, check, check_equal, test, wait_for
 from lib.nbd import WRITE, Client
 from lib.nbd_server import Server
-from lib.qmp import Daemon, Machine
-from lib.quorum import file_node, is_self, quorum_node, raw_children
+from lib.qmp import Daemon
+from lib.quorum import is_self, quorum_node, raw_children
 
 MIB = 1 << 20
 OLD, NEW = b"o" * 4096, b"n" * 4096
@@ -41,7 +41,7 @@ def states(daemon):
 
 
 def wait_until_whole(daemon, times=1):
-    wait_for(lambda: daemon.output().count("is whole again") >= times and set(states(daemon).values()) == {"in-sync"}, 60, "the resync")
+    wait_for(lambda: daemon.output().count("is whole again") >= times and set(states(daemon).values()) == {"assumed-equal"}, 60, "the resync")
 
 
 def check_equal_images(all_servers):
@@ -76,7 +76,7 @@ def go_on_without_a_stopped_server(t, variables, timeout):
             client.flush()
             check(client.read(0, 4096) == NEW, "the data")
             later = time.monotonic() - begin
-            check_equal(states(daemon), {"a": "in-sync", "b": "silent", "c": "in-sync"})
+            check_equal(states(daemon), {"a": "assumed-equal", "b": "silent", "c": "assumed-equal"})
             wait_for(lambda: "is degraded: children.1 (node 'b') does not answer" in daemon.output(), 30, "the warning")
             b.go_on()
             begin = time.monotonic()
@@ -170,7 +170,7 @@ def resync_in_an_iothread_goes_on_beside_writes_and_drains(t):
         daemon.raw("block-export-add", {"type": "nbd", "id": "e", "node-name": "q", "writable": True, "iothread": "io"})
         with Client(t.work, "export", "q") as client:
             end = time.monotonic() + 120
-            while states(daemon)["c"] != "in-sync":
+            while states(daemon)["c"] != "assumed-equal":
                 check(time.monotonic() < end, children(daemon))
                 for place in rng.sample(range(256), 8):
                     at, data = place * 65536 + rng.randrange(30000), rng.randbytes(rng.randrange(1, 30000))
@@ -200,13 +200,6 @@ def miss_a_write(t, daemon, server):
     daemon.unexport("q")
 
 
-def check_new_data_and_resync(t, daemon):
-    with client_of(t, daemon) as client:
-        check(client.read(0, 4096) == NEW, "the old data is back")
-    daemon.unexport("q")
-    wait_for(lambda: set(states(daemon).values()) == {"in-sync"}, 60, "the resync")
-
-
 @test(core=True)
 def stale_server_that_is_removed_and_added_again_is_resynced(t):
     with servers(t, "ab") as (a, b), Daemon(ours(t), t.work) as daemon:
@@ -217,99 +210,19 @@ def stale_server_that_is_removed_and_added_again_is_resynced(t):
         daemon.add(a.node())
         daemon.raw("x-blockdev-change", {"parent": "q", "node": "a"})
         # The quorum has no user that writes.
-        wait_for(lambda: states(daemon)["a"] == "in-sync", 60, "the resync")
+        wait_for(lambda: states(daemon)["a"] == "assumed-equal", 60, "the resync")
         b.kill()
         with client_of(t, daemon) as client:
             check(client.read(0, 4096) == NEW, "the old data is back")
 
 
 @test()
-def close_with_a_stale_server_warns_and_nodes_that_stay_open_remember(t):
+def close_with_a_stale_server_warns(t):
     with servers(t, "ab") as (a, b), Daemon(ours(t), t.work) as daemon:
-        daemon.add(a.node())
-        daemon.add(b.node())
-        daemon.add(quorum_node(["a", "b"], 1, **FIFO))
+        daemon.add(quorum_node([a.node(), b.node()], 1, **FIFO))
         miss_a_write(t, daemon, a)
         daemon.remove("q")
-        check("lacks 4096 bytes; no child can store that" in daemon.output(), daemon.output())
-        a.start()
-        daemon.add(quorum_node(["a", "b"], 1, **FIFO))
-        check_new_data_and_resync(t, daemon)
-        check_equal_images((a, b))
-
-
-@contextlib.contextmanager
-def server_and_qcow2(t):
-    """A server, and a fifo of it and of a local qcow2 image with the same data."""
-    with servers(t, "a") as (a,):
-        t.img("convert", "-U", "-f", "raw", "-O", "qcow2", a.path, t.path("b.qcow2"))
-        yield a, quorum_node([a.node(), {"driver": "qcow2", "node-name": "b", "file": file_node(t.path("b.qcow2"))}], 1, **FIFO)
-
-
-def stored_bitmaps(t):
-    return json.loads(t.img("info", "--output=json", t.path("b.qcow2")).out)["format-specific"]["data"].get("bitmaps", [])
-
-
-def close_degraded(t, server, node):
-    with Daemon(ours(t), t.work) as daemon:
-        daemon.add(node)
-        miss_a_write(t, daemon, server)
-        check(daemon.quit() == 0 and "no child can store" not in daemon.output(), daemon.output())
-    server.start()
-
-
-def check_healed(t, server):
-    check_equal(stored_bitmaps(t), [])
-    t.img("check", "-q", t.path("b.qcow2"))
-    t.img("compare", "-q", "-U", "-f", "raw", "-F", "qcow2", server.path, t.path("b.qcow2"))
-
-
-@test(core=True)
-def stale_server_is_resynced_after_a_restart_if_a_child_is_qcow2(t):
-    with server_and_qcow2(t) as (a, node):
-        close_degraded(t, a, node)
-        check(len(stored_bitmaps(t)) == 1, stored_bitmaps(t))
-        # A reader gets the new data, and leaves the record.
-        t.io("json:" + json.dumps(node), "read -P 0x6e 0 4k", options=("-r",), quiet=False)
-        with Daemon(t.cell, t.work) as daemon:
-            daemon.add(node)
-            check_new_data_and_resync(t, daemon)
-            check_equal(children(daemon)["a"]["copied-bytes"], 65536)
-            check(daemon.quit() == 0, daemon.output())
-        check_healed(t, a)
-
-
-@test()
-def server_that_was_stale_before_a_crash_is_resynced_completely(t):
-    with server_and_qcow2(t) as (a, node):
-        close_degraded(t, a, node)
-        with Daemon(t.cell, t.work) as daemon:
-            daemon.add(node["children"][1])
-        with Daemon(t.cell, t.work) as daemon:
-            daemon.add(node)
-            check_new_data_and_resync(t, daemon)
-            check_equal(children(daemon)["a"]["copied-bytes"], 4 * MIB)
-            # The record goes while the node is open, so another crash leaves nothing behind.
-            wait_for(lambda: "bitmaps" not in t.img("info", "-U", t.path("b.qcow2")).out, 30, "the removal of the bitmap")
-            check(daemon.quit() == 0, daemon.output())
-        check_healed(t, a)
-
-
-@test()
-def stale_server_is_resynced_by_the_target_of_a_migration(t):
-    with server_and_qcow2(t) as (a, node), Machine(ours(t), t.work) as source, Machine(t.cell, t.work, "-incoming", "defer") as target:
-        source.add(node)
-        miss_a_write(t, source, a)
-        # The server takes one client, and the source must not be that.
-        source.raw("yank", {"instances": [{"type": "block-node", "node-name": "a"}]})
-        a.start()
-        target.add(node)
-        target.raw("migrate-incoming", {"uri": "unix:move"})
-        source.raw("migrate", {"uri": "unix:move"})
-        wait_for(lambda: target.command("query-status")["status"] != "inmigrate", 60, "the end of the migration")
-        check_new_data_and_resync(t, target)
-        check((source.quit(), target.quit()) == (0, 0), source.output() + target.output())
-        check_healed(t, a)
+        check("children.0 (node 'a') lacks 4096 bytes at the close" in daemon.output(), daemon.output())
 
 
 # --- the manual's checks ------------------------------------------------------------------------------------------------

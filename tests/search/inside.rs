@@ -77,11 +77,6 @@ impl Ledger {
         self.absent.iter_mut().for_each(|absent| absent.id = new(absent.id));
     }
 
-    /// The children, in the order in which they vote.
-    pub(crate) fn children(&self) -> Vec<ChildId> {
-        self.ids(|_| true)
-    }
-
     /// An old rule: a copy counts as an unflushed write of all children.
     pub(crate) fn charge_all(&mut self, range: ByteRange) {
         let period = self.period;

@@ -22,9 +22,9 @@ pub(super) struct Colo {
 }
 
 impl Colo {
-    /// Starts the replication of a primary. A node whose threshold is above 1 is only a mirrored disk, and ignores the start.
+    /// Starts the replication of a primary. A node with superblocks, or with a threshold above 1, is only a mirrored disk, and ignores the start.
     pub(super) fn start(&self, mirror: &Mirror) -> Result<(), Error> {
-        if mirror.options().threshold > 1 {
+        if mirror.options().threshold > 1 || mirror.has_superblocks() {
             return Ok(());
         }
         let whole = mirror.bs().whole();

@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::error::Error;
 use super::ledger::{ChildId, Event, Ranges};
+use super::metadata::{Metadata, Role};
 use super::mirror::{Member, Mirror};
 use crate::host::graph::Child;
 use crate::host::qemu::Bs;
@@ -27,8 +28,10 @@ impl Commands {
         }
         // The caller holds the graph lock, so I/O on a child is impossible. Cached lengths suffice, as the block layer checks
         // requests against them.
-        let (bytes, wanted) = (node.known_length(), mirror.bs().known_length());
-        if bytes < wanted {
+        let (bytes, wanted) =
+            (node.known_length(), mirror.whole().end().saturating_add(mirror.data_offset()));
+        // A member that was away during a resize grows when it is identified.
+        if bytes < wanted && (!mirror.has_superblocks() || self.blank_node().is_some()) {
             return Err(Error::TooShort { node: node.name(), bytes, wanted });
         }
         let other = self.blank_node().clone().filter(|blank| *blank != node.name());
@@ -46,24 +49,39 @@ impl Commands {
     /// Carries out a value of the property `resync`. `CHILD` is the name of a child, or of its node.
     ///
     /// - `CHILD`: the resync overwrites the child, except where no other working child has the data.
-    /// - `new:NODE`: the node that is added next is blank. `new:` takes that back.
+    /// - `new:NODE`: the node that is added next is blank. `new:` takes that back. In a set it may be a child that doesn't work.
     /// - `source:CHILD`: the child's data is right where no child is known to have the newest data.
-    /// - `lost:CHILD`: the child has nothing any more, so it can be removed. A removed child is no longer waited for.
-    pub(super) fn resync(&self, mirror: &Mirror, value: &str) -> Result<(), Error> {
+    /// - `lost:CHILD`: the child has nothing any more, so it can be removed. A removed child is no longer waited for. A member, which
+    ///   may also be named by its UUID, leaves the set.
+    pub(super) fn resync(&self, metadata: &Metadata, value: &str) -> Result<(), Error> {
+        let mirror = metadata.mirror();
         let result = match value.split_once(':') {
-            Some(("new", node)) => self.announce(mirror, node),
+            Some(("new" | "lost", _)) if mirror.has_superblocks() && !mirror.bs().is_writable() => {
+                Err("the quorum is read-only or inactive, so its superblocks can't be changed")
+            }
+            Some(("new", node)) => self.announce(metadata, node),
             Some(("source", name)) => named(mirror, name).and_then(|member| choose(mirror, member)),
+            Some(("lost", name)) if mirror.has_superblocks() => retire(metadata, name),
             Some(("lost", name)) => give_up(mirror, name),
-            _ => named(mirror, value).and_then(|member| overwrite(mirror, member)),
+            _ => named(mirror, value).and_then(|member| overwrite(metadata, member)),
         };
         result.map_err(|reason| Error::Resync { child: value.to_owned(), reason })
     }
 
-    fn announce(&self, mirror: &Mirror, node: &str) -> Result<(), &'static str> {
-        if mirror.members().iter().any(|member| member.child.node_name() == node) {
-            return Err("that node is a child already");
+    fn announce(&self, metadata: &Metadata, node: &str) -> Result<(), &'static str> {
+        let mirror = metadata.mirror();
+        let child = named(mirror, node).ok();
+        if mirror.has_superblocks() && !node.is_empty() && !metadata.has_room(child.map(|member| member.id)) {
+            return Err("the set has its most members; give one up with 'lost:' first");
         }
-        *self.blank_node() = (!node.is_empty()).then(|| node.to_owned());
+        match child {
+            None => *self.blank_node() = (!node.is_empty()).then(|| node.to_owned()),
+            Some(member) if !mirror.has_superblocks() || member.works() => return Err("that node is a child already"),
+            Some(member) if is_needed(metadata, member) => {
+                return Err("the member in that place has data that no other has; if it is lost for good, give it up with 'lost:' first")
+            }
+            Some(member) => metadata.request_join(member.id),
+        }
         Ok(())
     }
 
@@ -74,9 +92,10 @@ impl Commands {
 
 /// Checks that the node can do without `child`.
 // DIVERGES: the only child that has a write is not removed; the C driver removes it, and reads give the old data.
-pub(super) fn check_removal(mirror: &Mirror, child: Child) -> Result<(), Error> {
+pub(super) fn check_removal(metadata: &Metadata, child: Child) -> Result<(), Error> {
+    let mirror = metadata.mirror();
     let member = mirror.member(child).ok_or(Error::NoSuchChild)?;
-    let (threshold, whole) = (mirror.options().threshold, mirror.bs().whole());
+    let (threshold, whole) = (mirror.options().threshold, mirror.whole());
     if mirror.members().len() <= threshold {
         return Err(Error::TooFewChildren(threshold));
     }
@@ -89,7 +108,31 @@ pub(super) fn check_removal(mirror: &Mirror, child: Child) -> Result<(), Error> 
             bytes,
         });
     }
+    if is_needed(metadata, member) {
+        return Err(Error::LastCurrent(member.label()));
+    }
     Ok(())
+}
+
+/// Whether a member has data that no other has, or is the only one that the superblocks call current.
+fn is_needed(metadata: &Metadata, member: &Member) -> bool {
+    let (mirror, whole) = (metadata.mirror(), metadata.mirror().whole());
+    let mut others = mirror.members().iter().filter(|other| other.id != member.id);
+    let is_last = metadata.is_current(member.id) && !others.any(|other| metadata.is_current(other.id));
+    is_last || !mirror.ledger().irreplaceable(member.id, whole).is_empty()
+}
+
+fn retire(metadata: &Metadata, name: &str) -> Result<(), &'static str> {
+    let is_named = |role| matches!(role, Role::Member { member, .. } if member.to_string() == name);
+    let mirror = metadata.mirror();
+    let attached = named(mirror, name)
+        .ok()
+        .or_else(|| mirror.members().iter().find(|member| is_named(metadata.role(member.id))));
+    let missing = metadata.missing().into_iter().find(|missing| {
+        missing.node == name || missing.member.is_some_and(|member| member.to_string() == name)
+    });
+    let child = missing.map(|missing| missing.id).or(attached.map(|member| member.id));
+    metadata.retire(child.ok_or("the set has no such member")?)
 }
 
 fn named<'a>(mirror: &'a Mirror, name: &str) -> Result<&'a Member, &'static str> {
@@ -97,8 +140,11 @@ fn named<'a>(mirror: &'a Mirror, name: &str) -> Result<&'a Member, &'static str>
     mirror.members().iter().find(is_named).ok_or("the quorum has no such child")
 }
 
-fn overwrite(mirror: &Mirror, member: &Member) -> Result<(), &'static str> {
-    let whole = mirror.bs().whole();
+fn overwrite(metadata: &Metadata, member: &Member) -> Result<(), &'static str> {
+    let (mirror, whole) = (metadata.mirror(), metadata.mirror().whole());
+    if matches!(metadata.role(member.id), Role::Foreign(_)) {
+        return Err("it is no member; name it with 'new:' to overwrite it");
+    }
     if mirror.leads_to_secondary(member) {
         return Err("it leads to a secondary of COLO, which may have failed over");
     }
@@ -119,7 +165,7 @@ fn overwrite(mirror: &Mirror, member: &Member) -> Result<(), &'static str> {
 }
 
 fn choose(mirror: &Mirror, member: &Member) -> Result<(), &'static str> {
-    let within = mirror.bs().whole().truncate(member.child.known_length());
+    let within = mirror.whole().truncate(mirror.length_of(member));
     if mirror.ledger().unknown(within).is_empty() {
         return Err("the quorum knows which children have the newest data, so there is nothing to choose");
     }
@@ -133,7 +179,7 @@ fn choose(mirror: &Mirror, member: &Member) -> Result<(), &'static str> {
 fn give_up(mirror: &Mirror, name: &str) -> Result<(), &'static str> {
     match named(mirror, name) {
         Ok(member) => {
-            mirror.note_lack(member.id, mirror.bs().whole());
+            mirror.note_lack(member.id, mirror.whole());
             Ok(())
         }
         Err(_) if mirror.close_vacancy(name) => Ok(()),

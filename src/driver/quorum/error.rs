@@ -4,6 +4,7 @@
 //! The errors of the quorum driver, and their errno values.
 
 use super::options::OptionsError;
+use super::superblock::MAX_MEMBERS;
 use crate::errno::{Errno, ToErrno};
 use crate::host::HostError;
 
@@ -16,6 +17,27 @@ pub enum Error {
     /// A child can't be opened or attached.
     #[error("{0}")]
     Child(HostError),
+    /// The children's superblocks don't allow an open; the text says why, and who can decide.
+    #[error("Cannot open the quorum: {0}")]
+    Assembly(String),
+    /// The first records of a session could not be written.
+    #[error(
+        "Cannot write the superblocks of enough members: {0}; bring the others back, or go on without them with 'qemu-block-rs quorum \
+         choose'"
+    )]
+    Start(Errno),
+    /// An action needs another mode of the node.
+    #[error("'superblock=create' and 'superblock=choose' need a writable node, and 'superblock=examine' a read-only one")]
+    WrongMode,
+    /// The format has no room for another member.
+    #[error("A set has at most {MAX_MEMBERS} members")]
+    TooManyMembers,
+    /// No open could go on without the member to remove.
+    #[error(
+        "Cannot remove {0}: it is the only member that is known to have all flushed data; wait for the resync, or give the member up \
+         with 'lost:'"
+    )]
+    LastCurrent(String),
     /// blkverify needs exactly two children.
     #[error("Cannot add a child to a quorum in blkverify mode")]
     AddToBlkverify,
@@ -112,6 +134,10 @@ impl ToErrno for Error {
         match self {
             Self::Options(error) => error.errno(),
             Self::Child(_)
+            | Self::Assembly(_)
+            | Self::WrongMode
+            | Self::TooManyMembers
+            | Self::LastCurrent(_)
             | Self::AddToBlkverify
             | Self::TooShort { .. }
             | Self::OtherNodeAnnounced { .. }
@@ -123,7 +149,7 @@ impl ToErrno for Error {
             | Self::NoSuchChild => Errno::EINVAL,
             Self::StartWithMissedWrites(_) | Self::CheckpointWithMissedWrites(_) => Errno::EIO,
             Self::NoDirectory => Errno::ENOTSUP,
-            Self::Resize { errno, .. } | Self::Errno(errno) => *errno,
+            Self::Resize { errno, .. } | Self::Start(errno) | Self::Errno(errno) => *errno,
         }
     }
 }

@@ -11,15 +11,18 @@
 //! | `node` | [`Quorum`]: the other layers, and one method for each callback |
 //! | `commands` | the operator's commands: add, remove and resync a child |
 //! | `resync` | the rounds of the resync, their pace, and their permission to write |
-//! | `records`, `colo`, `report` | the records in dirty bitmaps; COLO's checkpoints; messages and the status |
+//! | `colo`, `report` | COLO's checkpoints; messages and the status |
 //! | `requests` | reads, writes, flushes, block status and resize |
+//! | `metadata` | reads and writes the superblocks of children that have them |
 //! | `fanout` | runs a job on the children; buffers, timeouts, and the exclusion of copies and writes |
 //! | `mirror` | the children, and the ledger under its mutex |
+//! | `superblock` | the format of superblocks; decides what they have to say, and who may be opened; no I/O |
 //! | `ledger` | decides which child has the newest data; no I/O |
 //!
 //! The counterpart of `block/quorum.c`; what differs on purpose is marked `DIVERGES:` and listed in `docs/divergences.md`.
 
 pub mod options;
+pub mod superblock;
 pub mod vote;
 
 mod colo;
@@ -27,9 +30,9 @@ mod commands;
 mod error;
 mod fanout;
 mod ledger;
+mod metadata;
 mod mirror;
 mod node;
-mod records;
 mod report;
 mod requests;
 mod resync;
@@ -38,7 +41,7 @@ mod settings;
 pub use error::Error;
 pub use mirror::{Children, Removed};
 pub use node::Quorum;
-pub use options::{Options, ReadPattern};
+pub use options::{Action, Options, ReadPattern};
 pub use requests::BlockStatus;
 pub use resync::permissions;
 pub use settings::Settings;

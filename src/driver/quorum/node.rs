@@ -7,16 +7,17 @@ use super::colo::Colo;
 use super::commands::{self, Commands};
 use super::error::Error;
 use super::fanout::Fanout;
+use super::metadata::{self, Metadata};
 use super::mirror::{Children, Mirror, Removed};
-use super::options::Options;
-use super::records::Records;
+use super::options::{Action, Options};
 use super::report::{self, Report};
 use super::requests::{BlockStatus, Requests};
 use super::resync::Resync;
 use super::settings::Settings;
+use crate::abi::QBR_REQ_FUA;
 use crate::host::graph::{Child, ChildReport, GraphLocked, NewLength, Permissions};
-use crate::host::qemu::Bs;
-use crate::host::Request;
+use crate::host::qemu::{report_warning, Bs};
+use crate::host::{Flags, HostError, Request};
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 
@@ -25,7 +26,6 @@ use crate::range::ByteRange;
 pub struct Quorum {
     commands: Commands,
     resync: Resync,
-    records: Records,
     colo: Colo,
     report: Report,
     /// Owns the layers below it.
@@ -39,15 +39,18 @@ impl Quorum {
         Self {
             commands: Commands::default(),
             resync: Resync::default(),
-            records: Records::default(),
             colo: Colo::default(),
             report: Report::default(),
-            requests: Requests::new(Fanout::new(Mirror::new(bs, options), settings)),
+            requests: Requests::new(Metadata::new(Fanout::new(Mirror::new(bs, options), settings))),
         }
     }
 
     fn mirror(&self) -> &Mirror {
         self.requests.mirror()
+    }
+
+    fn metadata(&self) -> &Metadata {
+        self.requests.metadata()
     }
 
     /// The children, for the callbacks that attach and detach them.
@@ -56,38 +59,94 @@ impl Quorum {
         self.mirror().children()
     }
 
-    /// Ends the open, after all children were attached. Main loop.
-    pub fn opened(&self) {
-        self.mirror().note_open();
-        self.mirror()
-            .members()
-            .iter()
-            .for_each(|member| self.report.warn_of_reconnects(self.mirror(), member));
+    /// Ends the open, after all children were attached but the `unopened` ones, which a set may do without. Main loop, outside of
+    /// coroutines.
+    ///
+    /// # Errors
+    /// That of the first plain child that could not be opened. If the superblocks don't allow an open, or can't be written.
+    // DIVERGES: a set is opened without the members that it can do without; the C driver fails if a child can't be opened.
+    pub fn open(&self, action: Option<Action>, unopened: Vec<(String, HostError)>) -> Result<(), Error> {
+        let (mirror, node) = (self.mirror(), self.mirror().node());
+        mirror.note_open();
+        if action.is_some_and(|action| (action == Action::Examine) == mirror.bs().is_writable()) {
+            return Err(Error::WrongMode);
+        }
+        let find = async |rq: &Request| metadata::find_members(self.metadata(), rq).await;
+        let is_set = !mirror.members().is_empty() && (action.is_some() || node.run_in_open(find)?);
+        let (threshold, children) = (mirror.options().threshold, mirror.members().len());
+        for (name, error) in unopened {
+            if !is_set || children < threshold || action.is_some() {
+                return Err(Error::Child(error));
+            }
+            report_warning(&format!(
+                "quorum node '{}': {name} can't be opened, and is left out: {error}",
+                mirror.bs().name()
+            ));
+        }
+        if is_set {
+            mirror.set_size(0);
+            // The locks on the images come before the superblocks are read.
+            node.refresh_permissions().map_err(Error::Child)?;
+            node.run_in_open(async |rq| metadata::open(self.metadata(), rq, action).await)?;
+            self.announce_set();
+        }
+        mirror.members().iter().for_each(|member| self.report.warn_of_reconnects(mirror, member));
+        Ok(())
     }
 
-    /// Stores what children have missed. Main loop, outside of coroutines; no request is in flight.
+    /// Reads the superblocks again when the node becomes active. In a coroutine.
+    ///
+    /// # Errors
+    /// As for [`Quorum::open`].
+    pub async fn activate(&self, rq: &Request) -> Result<(), Error> {
+        metadata::activate(self.metadata(), rq).await
+    }
+
+    /// Says at once that a set is degraded: a short-lived process never gets to a round of the resync.
+    fn announce_set(&self) {
+        if self.metadata().is_ready() {
+            self.report.announce_changes(self.metadata(), false);
+        }
+    }
+
+    /// Ends the session of a set, or warns of the plain children that are stale. Main loop, outside of coroutines; no request is in
+    /// flight.
     pub fn close(&self) {
-        self.records.store(self.mirror());
+        let mirror = self.mirror();
+        if !mirror.bs().is_writable() {
+            return;
+        }
+        if mirror.has_superblocks() {
+            mirror.node().run(async |rq| self.metadata().close(rq).await);
+        } else {
+            report::warn_of_stale_children(mirror);
+        }
     }
 
-    /// Waits for the round of the resync and for the abandoned operations in flight, before another process takes over the
-    /// children, and stores what children have missed. Main loop, outside of coroutines.
+    /// Like [`Quorum::close`], before another process takes over the children. Waits for the round of the resync and for the abandoned
+    /// operations in flight. Main loop, outside of coroutines.
     pub fn inactivate(&self) {
         let _drained = self.mirror().bs().drain();
-        self.records.store(self.mirror());
+        self.close();
+        // The close may have abandoned operations of its own.
+        drop(self.mirror().bs().drain());
     }
 
-    /// The node's length in bytes. The first call on an active node loads the stored records.
+    /// The node's length in bytes.
     ///
     /// # Errors
     /// The most frequent error of the children, if fewer than the threshold report a length.
     pub fn length(&self) -> Result<i64, Error> {
-        let length = self.requests.length()?;
-        let whole = ByteRange::ALL.truncate(length);
-        if self.records.load(self.mirror(), whole) {
-            self.report.announce_unknown(self.mirror(), whole);
-        }
-        Ok(length)
+        self.requests.length()
+    }
+
+    /// The request flags that the node supports.
+    #[must_use]
+    pub fn flags(&self) -> Flags {
+        let flags = self.children().get().flags();
+        // Only a flush updates the superblocks, so the block layer has to make one of this flag.
+        let hidden = if self.mirror().has_superblocks() { QBR_REQ_FUA } else { 0 };
+        Flags { zero: flags.zero & !hidden, ..flags }
     }
 
     /// Reads a range.
@@ -183,14 +242,21 @@ impl Quorum {
         self.commands.check_addition(self.mirror(), node)
     }
 
-    /// Records a new child. It counts as in sync, unless the operator or a record says otherwise, and except beyond the node's end.
+    /// Records a new child. In a set its superblock decides what it is. A plain child counts as equal to the others, unless the operator
+    /// or its earlier removal says otherwise, and except beyond the node's end.
     pub fn child_added(&self, child: Child) {
-        let mirror = self.mirror();
+        let (mirror, is_blank) = (self.mirror(), self.commands.take_is_blank());
         let Some(member) = mirror.member(child) else { return };
-        mirror.note_addition(member, self.commands.take_is_blank());
-        self.requests.note_other_length(member, mirror.bs().known_length());
+        if mirror.has_superblocks() {
+            self.metadata().note_addition(member);
+            if is_blank {
+                self.metadata().request_join(member.id);
+            }
+        } else {
+            mirror.note_addition(member, is_blank);
+            self.requests.note_other_length(member, mirror.bs().known_length());
+        }
         self.requests.retry_fast_zeroes();
-        self.records.load_own(mirror, member);
         self.colo.note_addition(member);
         self.resync.note_command();
         self.report.warn_of_reconnects(mirror, member);
@@ -201,21 +267,30 @@ impl Quorum {
     /// # Errors
     /// If too few children would remain, the others lack some of its data, or it is not a child of this node.
     pub fn check_removal(&self, child: Child) -> Result<(), Error> {
-        commands::check_removal(self.mirror(), child)
+        commands::check_removal(self.metadata(), child)
     }
 
     /// Records the removal of a child that has left the list and is about to be detached.
     pub fn child_removed(&self, Removed(member): &Removed) {
         self.colo.note_removal(member);
-        self.report.announce_removal(self.mirror(), member);
-        self.mirror().note_removal(member);
+        self.report.announce_removal(self.metadata(), member);
+        if self.mirror().has_superblocks() {
+            self.metadata().note_removal(member);
+        } else {
+            self.mirror().note_removal(member);
+        }
         self.resync.note_command();
     }
 
-    /// Records that a copy of this node may replace the child's image. The block layer asks `.bdrv_recurse_can_replace` right
-    /// before such a replacement.
-    pub fn expect_copy(&self, child: Child) {
-        self.mirror().expect_copy(child);
+    /// Whether a copy of this node may replace the child's image: not that of a member, as the copy has no superblock. The block layer
+    /// asks `.bdrv_recurse_can_replace` right before such a replacement.
+    #[must_use]
+    pub fn accept_copy(&self, child: Child) -> bool {
+        let is_plain = !self.mirror().has_superblocks();
+        if is_plain {
+            self.mirror().expect_copy(child);
+        }
+        is_plain
     }
 
     /// Starts COLO's replication on a primary.
@@ -247,30 +322,29 @@ impl Quorum {
     /// Begins a round of the resync, and announces changes. Returns whether [`Quorum::resync`] has to follow. In a coroutine of the
     /// main loop.
     pub fn prepare_resync(&self) -> bool {
-        let (mirror, fanout) = (self.mirror(), self.requests.fanout());
-        let are_in_sync = self.report.announce_changes(mirror, self.resync.is_searching());
-        if self.resync.prepare(fanout) {
+        let metadata = self.metadata();
+        if metadata.is_ready() || !self.mirror().has_superblocks() {
+            self.report.announce_changes(metadata, self.resync.is_searching());
+        }
+        if self.resync.prepare(metadata) {
             return true;
         }
-        if are_in_sync {
-            self.records.remove_obsolete(mirror);
-        }
-        self.resync.stop(fanout);
-        if self.report.has_news(mirror) {
-            mirror.wake_resync();
+        self.resync.stop(metadata);
+        if metadata.is_ready() && self.report.has_news(metadata) {
+            self.mirror().wake_resync();
         }
         false
     }
 
     /// The rest of a round. In a coroutine of the node's event loop.
     pub async fn resync(&self, rq: &Request) {
-        self.resync.run(rq, self.requests.fanout()).await;
+        self.resync.run(rq, self.metadata()).await;
     }
 
     /// The state of each child, for the monitor.
     #[must_use]
     pub fn report(&self) -> Vec<ChildReport> {
-        report::status(self.mirror(), |member| self.resync.status(self.requests.fanout(), member))
+        report::status(self.metadata(), |member| self.resync.status(self.metadata(), member))
     }
 
     /// Carries out a value of the property `resync`.
@@ -278,7 +352,7 @@ impl Quorum {
     /// # Errors
     /// If there is no such child, or the command doesn't fit the child's state.
     pub fn request_resync(&self, value: &str) -> Result<(), Error> {
-        self.commands.resync(self.mirror(), value).inspect(|()| self.resync.note_command())
+        self.commands.resync(self.metadata(), value).inspect(|()| self.resync.note_command())
     }
 
     /// Sets the speed of the resync in bytes per second. With 0 the resync yields to the guest.

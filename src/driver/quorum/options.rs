@@ -3,6 +3,7 @@
 
 //! Runtime options. Spellings, defaults and rules are those of `block/quorum.c`.
 
+use super::superblock::{DEFAULT_CHUNK, MAX_SIZE};
 use crate::errno::{Errno, ToErrno};
 use crate::options::{parse_bool, parse_number, OptionMap};
 
@@ -26,6 +27,52 @@ pub struct Options {
     pub blkverify: bool,
     /// Whether a child that has lost a vote is overwritten with the winning data.
     pub rewrite_corrupted: bool,
+}
+
+/// What an open does for `qemu-block-rs quorum`. QEMU's schema lacks these options, so only `--image-opts` can give them, and no VM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    /// Makes children with equal data a new set.
+    Create {
+        /// The length of the disk in bytes, a multiple of 512.
+        size: i64,
+        /// The bytes that one bit of the bitmaps stands for, a power of two of at least 512.
+        chunk: i64,
+    },
+    /// Takes the data of the first child for right.
+    Choose,
+    /// Logs the superblocks.
+    Examine,
+}
+
+impl Action {
+    /// Parses the options `superblock`, `superblock-size` and `superblock-chunk-size`.
+    ///
+    /// # Errors
+    /// The first error found.
+    pub fn parse(source: &mut OptionMap) -> Result<Option<Self>, OptionsError> {
+        let bytes = |text: &[u8]| {
+            i64::try_from(parse_number(text)?).ok().filter(|bytes| bytes % 512 == 0 && *bytes <= MAX_SIZE)
+        };
+        let size = value(source, "superblock-size", "a multiple of 512", bytes)?;
+        let chunk = value(source, "superblock-chunk-size", "a power of two from 512 on", |text| {
+            bytes(text).filter(|bytes| bytes.count_ones() == 1)
+        })?;
+        let name = source.take("superblock").unwrap_or_default();
+        match (name.as_slice(), size, chunk) {
+            (b"", None, None) => Ok(None),
+            (b"choose", None, None) => Ok(Some(Self::Choose)),
+            (b"examine", None, None) => Ok(Some(Self::Examine)),
+            (b"create", Some(size), _) => {
+                Ok(Some(Self::Create { size, chunk: chunk.unwrap_or(DEFAULT_CHUNK) }))
+            }
+            _ => Err(OptionsError::Value {
+                key: "superblock",
+                expected: "'create' with a superblock-size, or 'choose' or 'examine' without",
+                value: String::from_utf8_lossy(&name).into_owned(),
+            }),
+        }
+    }
 }
 
 /// An error in the options.

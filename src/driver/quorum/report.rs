@@ -5,7 +5,8 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use super::ledger::{ChildId, Health};
+use super::ledger::{ChildId, Event, Health};
+use super::metadata::{Metadata, Missing, Role};
 use super::mirror::{Member, Mirror};
 use crate::host::graph::ChildReport;
 use crate::host::qemu::{report_info, report_warning};
@@ -21,6 +22,8 @@ struct Said {
     children: Vec<ChildId>,
     /// The children that have a `reconnect-delay`.
     reconnecting: Vec<ChildId>,
+    /// The members that were missing at the open.
+    missing: Vec<ChildId>,
     is_degraded: bool,
     /// Whether a range has no source.
     has_unknown: bool,
@@ -35,85 +38,143 @@ pub(super) struct Resynced {
     pub(super) copied_bytes: i64,
 }
 
-/// The state of each child for the monitor, followed by the removed children that are neither back nor replaced.
-pub(super) fn status(mirror: &Mirror, resynced: impl Fn(&Member) -> Resynced) -> Vec<ChildReport> {
-    let whole = mirror.bs().whole();
+/// The state of each child for the monitor, followed by the missing members, or the removed children that are neither back nor replaced.
+pub(super) fn status(metadata: &Metadata, resynced: impl Fn(&Member) -> Resynced) -> Vec<ChildReport> {
+    let (mirror, whole) = (metadata.mirror(), metadata.mirror().whole());
     let present = mirror.members().iter().map(|member| {
-        let Resynced { has_work, copied_bytes } = resynced(member);
+        let (Resynced { has_work, copied_bytes }, role) = (resynced(member), metadata.role(member.id));
         let ledger = mirror.ledger();
-        let state = match ledger.health(member.id, whole) {
-            Health::InSync => "in-sync",
-            Health::Stale if has_work => "resync",
-            Health::Stale => "stale",
-            Health::Failed(_) => "failed",
-            Health::Silent => "silent",
-            Health::Suspended => "suspended",
+        let state = match (role, ledger.health(member.id, whole)) {
+            (Role::Foreign(_), _) => "foreign",
+            (Role::Pending, _) => "unidentified",
+            // Nothing shows that plain children were equal at the open.
+            (Role::Plain, Health::InSync) => "assumed-equal",
+            (Role::Member { is_current: true, .. }, Health::InSync) => "in-sync",
+            (_, Health::InSync) if mirror.bs().is_writable() => "resync",
+            (_, Health::Stale) if has_work => "resync",
+            (_, Health::InSync | Health::Stale) => "stale",
+            (_, Health::Failed(_)) => "failed",
+            (_, Health::Silent) => "silent",
+            (_, Health::Suspended) => "suspended",
         };
-        let (missing_bytes, error) = (ledger.lacking_bytes(member.id, whole), ledger.error(member.id));
+        let is_judged = !matches!(role, Role::Foreign(_) | Role::Pending);
         ChildReport {
             name: member.child.name(),
             node: member.child.node_name(),
+            member: if let Role::Member { member, .. } = role { Some(member.to_string()) } else { None },
             state,
-            missing_bytes,
+            missing_bytes: if is_judged { ledger.lacking_bytes(member.id, whole) } else { whole.bytes() },
             copied_bytes,
-            error,
+            error: ledger.error(member.id).filter(|_| is_judged),
         }
     });
-    let removed = mirror.vacancies().into_iter().map(|vacancy| ChildReport {
-        missing_bytes: mirror.ledger().lacking_bytes(vacancy.id, whole),
-        name: vacancy.name,
-        node: vacancy.node,
-        state: "removed",
+    let missing = metadata.missing().into_iter().map(|Missing { id, member, name, node }| ChildReport {
+        name,
+        node,
+        member: member.map(|member| member.to_string()),
+        state: if member.is_some() { "missing" } else { "removed" },
+        missing_bytes: mirror.ledger().lacking_bytes(id, whole),
         copied_bytes: 0,
         error: None,
     });
-    present.chain(removed).collect()
+    present.chain(missing).collect()
 }
 
-/// Why a warning is due for a child; `None` if the child is in sync, or only waits for a flush.
-fn problem(mirror: &Mirror, member: &Member) -> Option<String> {
-    let (whole, ledger) = (mirror.bs().whole(), mirror.ledger());
-    match ledger.health(member.id, whole) {
-        Health::InSync => None,
-        Health::Stale => ledger.lacks(member.id, whole).then(|| "is stale".to_owned()),
-        Health::Failed(errno) => Some(format!("has failed ({errno})")),
-        Health::Silent => Some("does not answer".to_owned()),
-        Health::Suspended => Some("is suspended after repeated timeouts".to_owned()),
+/// Why a warning is due for a child; `None` if the child is in sync, or only waits for a flush or for its identification.
+fn problem(metadata: &Metadata, member: &Member) -> Option<String> {
+    let (role, whole) = (metadata.role(member.id), metadata.mirror().whole());
+    let ledger = metadata.mirror().ledger();
+    match (role, ledger.health(member.id, whole)) {
+        (Role::Foreign(_), _) => Some("is no member".to_owned()),
+        (Role::Pending, _) | (_, Health::InSync) => None,
+        (_, Health::Stale) => ledger.lacks(member.id, whole).then(|| "is stale".to_owned()),
+        (_, Health::Failed(errno)) => Some(format!("has failed ({errno})")),
+        (_, Health::Silent) => Some("does not answer".to_owned()),
+        (_, Health::Suspended) => Some("is suspended after repeated timeouts".to_owned()),
     }
 }
 
-fn is_in_sync(mirror: &Mirror, member: &Member) -> bool {
-    mirror.ledger().health(member.id, mirror.bs().whole()) == Health::InSync
+fn is_in_sync(metadata: &Metadata, member: &Member) -> bool {
+    let mirror = metadata.mirror();
+    matches!(metadata.role(member.id), Role::Plain | Role::Member { is_current: true, .. })
+        && mirror.ledger().health(member.id, mirror.whole()) == Health::InSync
+}
+
+/// Warns of each plain child that lacks data when the node is closed or handed over, as the next open won't know that.
+// DIVERGES: a warning names the children that are stale at a close; the C driver doesn't know of them.
+pub(super) fn warn_of_stale_children(mirror: &Mirror) {
+    let (name, whole) = (mirror.bs().name(), mirror.whole());
+    mirror.apply(Event::HandedOver);
+    // An open finds the end of a short child by itself.
+    let present = mirror.members().iter().map(|member| {
+        (
+            member.id,
+            member.label(),
+            whole.truncate(member.child.known_length()),
+            mirror.leads_to_secondary(member),
+        )
+    });
+    let removed = mirror
+        .vacancies()
+        .into_iter()
+        .map(|vacancy| (vacancy.id, format!("the removed child '{}'", vacancy.node), whole, false));
+    for (child, label, range, is_secondary) in present.chain(removed) {
+        let advice = if is_secondary {
+            "it is a secondary of COLO: unless it has failed over, copy the disk to it before it is used again"
+        } else {
+            "it has no superblock, so THE NEXT OPEN TAKES ITS OLD DATA FOR CURRENT: copy an up-to-date child over it first"
+        };
+        let bytes = mirror.ledger().lacking_bytes(child, range);
+        if bytes > 0 {
+            report_warning(&format!(
+                "quorum node '{name}': {label} lacks {bytes} bytes at the close; {advice}"
+            ));
+        }
+    }
 }
 
 impl Report {
     /// Whether [`Report::announce_changes`] has something to say about a child.
-    pub(super) fn has_news(&self, mirror: &Mirror) -> bool {
+    pub(super) fn has_news(&self, metadata: &Metadata) -> bool {
         let said = self.lock();
-        mirror.members().iter().any(|member| {
+        metadata.mirror().members().iter().any(|member| {
             if said.children.contains(&member.id) {
-                is_in_sync(mirror, member)
+                is_in_sync(metadata, member)
             } else {
-                problem(mirror, member).is_some()
+                problem(metadata, member).is_some()
             }
         })
     }
 
     /// Warns of each child that is no longer in sync, and tells when it is again. The node is not whole while a removed child is
-    /// neither back nor replaced. While the resync `is_searching` for bad sectors, no child counts as back. Returns whether all
-    /// present children are in sync.
+    /// neither back nor replaced. While the resync `is_searching` for bad sectors, no child counts as back.
     // DIVERGES: a quorum says when it becomes degraded and when it is whole again; the C driver only sends an event for each failed
     // request.
-    pub(super) fn announce_changes(&self, mirror: &Mirror, is_searching: bool) -> bool {
-        let (name, whole) = (mirror.bs().name(), mirror.bs().whole());
+    pub(super) fn announce_changes(&self, metadata: &Metadata, is_searching: bool) {
+        let (mirror, missing) = (metadata.mirror(), metadata.missing());
+        let (name, whole) = (mirror.bs().name(), mirror.whole());
+        let (is_back, are_back) = if mirror.has_superblocks() {
+            ("is in sync again", "are in sync")
+        } else {
+            ("has all writes since the open again", "have all writes since the open")
+        };
         let mut said = self.lock();
+        for Missing { id, node, .. } in missing.iter().filter(|missing| missing.name.is_empty()) {
+            if !said.missing.contains(id) {
+                said.missing.push(*id);
+                report_warning(&format!(
+                    "quorum node '{name}' is degraded: the member {node} is missing; add it when it is back, or give it up with 'qom-set \
+                     /quorum/{name} resync lost:{node}'"
+                ));
+            }
+        }
         for member in mirror.members() {
             if said.children.contains(&member.id) {
-                if is_in_sync(mirror, member) && !is_searching {
+                if is_in_sync(metadata, member) && !is_searching {
                     said.children.retain(|child| *child != member.id);
-                    report_info(&format!("quorum node '{name}': {} is in sync again", member.label()));
+                    report_info(&format!("quorum node '{name}': {} {is_back}", member.label()));
                 }
-            } else if let Some(problem) = problem(mirror, member) {
+            } else if let Some(problem) = problem(metadata, member) {
                 said.children.push(member.id);
                 let bytes = mirror.ledger().lacking_bytes(member.id, whole);
                 report_warning(&format!(
@@ -122,20 +183,19 @@ impl Report {
                 ));
             }
         }
-        let are_in_sync = mirror.members().iter().all(|member| is_in_sync(mirror, member));
-        let is_degraded = !said.children.is_empty() || !mirror.vacancies().is_empty();
+        let are_in_sync = mirror.members().iter().all(|member| is_in_sync(metadata, member));
+        let is_degraded = !said.children.is_empty() || !missing.is_empty();
         if said.is_degraded && !is_degraded && are_in_sync {
-            report_info(&format!("quorum node '{name}' is whole again: all children are in sync"));
+            report_info(&format!("quorum node '{name}' is whole again: all children {are_back}"));
             said.is_degraded = false;
         }
         said.is_degraded |= is_degraded;
         drop(said);
         self.announce_unknown(mirror, whole);
-        are_in_sync
     }
 
     /// Warns once when ranges of the node, `whole`, have no source, and names the command that decides.
-    pub(super) fn announce_unknown(&self, mirror: &Mirror, whole: ByteRange) {
+    fn announce_unknown(&self, mirror: &Mirror, whole: ByteRange) {
         let bytes = mirror.ledger().unknown(whole).bytes_within(whole);
         if std::mem::replace(&mut self.lock().has_unknown, bytes > 0) || bytes == 0 {
             return;
@@ -155,10 +215,10 @@ impl Report {
     }
 
     /// Tells of the removal of a child that is not in sync. That of a healthy child is as quiet as with the C driver.
-    pub(super) fn announce_removal(&self, mirror: &Mirror, member: &Member) {
+    pub(super) fn announce_removal(&self, metadata: &Metadata, member: &Member) {
         self.lock().children.retain(|child| *child != member.id);
-        if problem(mirror, member).is_some() {
-            let name = mirror.bs().name();
+        if problem(metadata, member).is_some() {
+            let name = metadata.mirror().bs().name();
             report_info(&format!(
                 "quorum node '{name}': {} was removed, and is stale from now on",
                 member.label()

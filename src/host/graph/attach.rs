@@ -13,7 +13,8 @@ use crate::sys::host as raw;
 use crate::sys::host::{BdrvChild, BlockDriverState, QDict};
 
 impl Bs {
-    /// Opens the node that `options` describe under `name`, as a child that holds data.
+    /// Opens the node that `options` describe under `name`, as a child that holds data and may hold a superblock. Without that role
+    /// the child of a node that is opened only for its properties can't be read.
     ///
     /// # Errors
     /// The block layer's.
@@ -29,7 +30,7 @@ impl Bs {
                     self.as_raw(),
                     options.as_ptr(),
                     name.as_ptr(),
-                    raw::QBR_CHILD_DATA,
+                    raw::QBR_CHILD_DATA | raw::QBR_CHILD_METADATA,
                     errp,
                 )
             }

@@ -8,7 +8,7 @@ use std::ptr::{self, NonNull};
 
 use crate::errno::Errno;
 use crate::host::error::HostError;
-use crate::host::qemu::Flags;
+use crate::host::qemu::{take_string, Flags};
 use crate::iov::GuestPart;
 use crate::range::ByteRange;
 use crate::sys::host as raw;
@@ -99,6 +99,15 @@ impl Child {
         let name = unsafe { raw::qbr_host_child_node_name(self.as_raw()) };
         // SAFETY: the string is valid until the next graph change.
         unsafe { copy_string(name) }
+    }
+
+    /// The absolute file name or the URI of the child's image. Main loop.
+    #[must_use]
+    pub fn filename(self) -> String {
+        // SAFETY: valid by the constructor's contract.
+        let name = unsafe { raw::qbr_host_child_filename(self.as_raw()) };
+        // SAFETY: the service passes the ownership of the string to its caller.
+        unsafe { take_string(name) }.unwrap_or_default().to_string_lossy().into_owned()
     }
 
     /// The length of the child's node in bytes, as the block layer has cached it: a multiple of 512. Does no I/O.

@@ -37,6 +37,8 @@ pub struct Failure {
     pub op: FailedOp,
     /// Its range.
     pub range: ByteRange,
+    /// The request flags of a change.
+    pub flags: u32,
     /// The child's error.
     pub errno: Errno,
 }

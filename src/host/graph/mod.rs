@@ -4,7 +4,6 @@
 //! Host services for nodes that have children in QEMU's block graph. Only quorum and replication use them.
 
 mod attach;
-mod bitmap;
 mod child;
 mod event;
 mod failures;

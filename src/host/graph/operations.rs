@@ -202,6 +202,15 @@ impl ChildOperations {
         }
     }
 
+    /// Copies private memory to a slot's buffer. Does nothing if the buffer is shorter.
+    pub fn store(&mut self, slot: usize, bytes: &[u8]) {
+        let Some(inner) = &mut self.0 else { return };
+        if slot < inner.slots.len() && bytes.len() <= inner.capacity {
+            // SAFETY: the bytes are within the slot's buffer. The mutable borrow excludes all other access.
+            unsafe { inner.buffer(slot).copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) }
+        }
+    }
+
     /// The first `bytes` bytes of a slot's buffer; empty if the buffer is shorter.
     #[must_use]
     pub fn bytes(&self, slot: usize, bytes: usize) -> &[u8] {
@@ -364,7 +373,7 @@ impl Group {
                 _ => FailedOp::Change,
             };
             let range = ByteRange::new(io.offset, io.bytes).unwrap_or(ByteRange::EMPTY);
-            failures.push(Failure { child, op, range, errno });
+            failures.push(Failure { child, op, range, flags: io.flags, errno });
         }
         slot.result.store(errno.to_ret().into(), Ordering::Release);
         if let (Some(event), Some(child)) = (event, child) {

@@ -10,7 +10,9 @@ use std::time::Duration;
 use crate::errno::Errno;
 use crate::host::error::HostError;
 use crate::host::qemu::Bs;
+use crate::host::request::{block_on, Request};
 use crate::host::text::c_text;
+use crate::host::unwind::Panicked;
 use crate::sys::host as raw;
 
 /// A quorum node's registration with QEMU's replication core and object model, and its timers. Created and dropped in the main loop.
@@ -49,7 +51,8 @@ impl QuorumNode {
         unsafe { raw::qbr_host_quorum_schedule_resync(self.0, milliseconds(delay)) }
     }
 
-    /// Has the block layer ask for the node's permissions on its children again. Only in `qbr_quorum_co_prepare_resync`.
+    /// Has the block layer ask for the node's permissions on its children again. Only in the open, and in
+    /// `qbr_quorum_co_prepare_resync`.
     ///
     /// # Errors
     /// The block layer's, if a child can't grant them.
@@ -64,6 +67,28 @@ impl QuorumNode {
         } else {
             Ok(())
         }
+    }
+
+    /// Runs `work` as a request of the node, and waits for it. Main loop, outside of coroutines; not in the open. A panic is resumed here.
+    pub fn run<T>(&self, work: impl AsyncFnOnce(&Request) -> T) -> T {
+        self.run_as_request(false, work)
+    }
+
+    /// Like [`QuorumNode::run`], in the node's open.
+    pub fn run_in_open<T>(&self, work: impl AsyncFnOnce(&Request) -> T) -> T {
+        self.run_as_request(true, work)
+    }
+
+    fn run_as_request<T>(&self, is_in_open: bool, work: impl AsyncFnOnce(&Request) -> T) -> T {
+        unsafe extern "C" fn enter(opaque: *mut c_void) {
+            // SAFETY: the address of `task` below, whose thread waits until this function has returned.
+            unsafe { (*opaque.cast::<&mut dyn FnMut()>())() }
+        }
+        let (mut work, mut result) = (Some(work), None);
+        let mut task: &mut dyn FnMut() = &mut || result = work.take().map(block_on);
+        // SAFETY: the node is registered, and `task` lives until the call returns.
+        unsafe { raw::qbr_host_quorum_run(self.0, is_in_open, Some(enter), (&raw mut task).cast()) }
+        result.and_then(Result::ok).unwrap_or_else(|| std::panic::resume_unwind(Box::new(Panicked)))
     }
 
     /// Whether a drain of this node has begun and not ended. Any thread.
@@ -116,6 +141,8 @@ pub struct ChildReport {
     pub name: String,
     /// The name of the child's node.
     pub node: String,
+    /// The UUID of the member.
+    pub member: Option<String>,
     /// One word, such as "in-sync".
     pub state: &'static str,
     /// How many bytes the child lacks.
@@ -133,9 +160,11 @@ impl ChildReport {
     /// `list` is what the running `qbr_quorum_query` has received.
     pub unsafe fn append_to(&self, list: NonNull<c_void>) {
         let (name, node, state) = (c_text(&self.name), c_text(&self.node), c_text(self.state));
+        let member = self.member.as_deref().map(c_text);
         let report = raw::QbrChildReport {
             name: name.as_ptr(),
             node: node.as_ptr(),
+            member: member.as_ref().map_or(ptr::null(), |member| member.as_ptr()),
             state: state.as_ptr(),
             missing_bytes: self.missing_bytes,
             copied_bytes: self.copied_bytes,

@@ -378,6 +378,10 @@ static void set_length(struct disk *disk, int64_t length)
     if (length > disk->length) {
         memset(content + disk->length, 0, length - disk->length);
     }
+    if (length > disk->length && disk->durable) {
+        disk->durable = realloc(disk->durable, length);
+        memset(disk->durable + disk->length, 0, length - disk->length);
+    }
     disk->length = length;
 }
 
@@ -592,6 +596,9 @@ static int64_t change_or_tell(const QbrChildIo *io)
             return -EIO;
         }
         do_write(io);
+        if (io->flags & QBR_REQ_FUA && disk->durable) {
+            memcpy(disk->durable + io->offset, disk->content + io->offset, io->bytes);
+        }
         if (io->offset <= disk->bad_offset && disk->bad_offset + disk->bad_bytes <= io->offset + io->bytes) {
             disk->bad_offset = disk->bad_bytes = 0;
         }
@@ -769,7 +776,7 @@ bool qbr_host_child_may_be_written(BdrvChild *child)
 
 bool qbr_host_child_may_grow(BdrvChild *child)
 {
-    return child->disk->may_grow;
+    return child->disk->may_grow || child->disk->may_resize;
 }
 
 /* --- Requests that are held back ------------------------------------------------------------------------------------------ */
@@ -850,7 +857,7 @@ static BdrvChild *attach(BlockDriverState *bs, struct disk *disk, const char *na
     unsigned i;
 
     CHECK(!qbr_host_in_coroutine());
-    CHECK(role == QBR_CHILD_DATA || role == QBR_CHILD_PRIMARY);
+    CHECK((role & ~QBR_CHILD_METADATA) == QBR_CHILD_DATA || role == QBR_CHILD_PRIMARY);
     if (disk->refusal) {
         qbr_host_error_set(errp, disk->refusal, NULL);
         return NULL;

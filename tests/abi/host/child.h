@@ -32,6 +32,8 @@ struct disk {
     int64_t length;
     /* Whether writes beyond its end make it longer; else they fail. What is read there is zero. */
     bool may_grow;
+    /* Whether its parent has asked for the permission to resize it. */
+    bool may_resize;
     /* If it is an overlay: what shows through where it has nothing, and which of its first 64 sectors it has, one bit each. */
     struct disk *backing;
     uint64_t own;
@@ -57,15 +59,6 @@ struct disk {
     unsigned char *durable;
     /* Its file name, if that isn't its name. */
     const char *filename;
-    /* Whether it stores bitmaps, as qcow2 does. Else it forgets them at once, as a node that is closed with its parent. */
-    bool stores_bitmaps;
-    struct bitmap {
-        char name[100];
-        QbrExtent extents[300];
-        size_t count;
-        bool is_inconsistent;
-    } bitmaps[16];
-    unsigned bitmap_count;
     /* Whether it gives space back for zeroes. */
     bool unmaps;
     /*
@@ -171,7 +164,7 @@ void requests_go_on(void);
 
 /* The answer to qbr_quorum_query(), as text: "disk0:in-sync:0 disk1:failed:4096 " has the nodes, states and missing bytes. */
 struct reports {
-    char text[400];
+    char text[1000];
     int64_t copied_bytes;
 };
 

@@ -90,6 +90,8 @@ struct BlockDriverState {
     _Atomic unsigned round_delay;
     /* Whether it is open for reading only; whether none of its parents writes, so that it has to ask for that permission. */
     bool is_read_only, has_no_writer;
+    /* Runs a request of its open or close to the end; NULL: nothing has to be done for that. */
+    void (*run)(QbrWorkFn work, void *opaque);
     /* If it can be a child. */
     struct disk *disk;
 };

@@ -61,8 +61,20 @@ int qbr_host_quorum_refresh_perms(QbrQuorumNode *node, Error **errp)
             return -EPERM;
         }
         disk->may_not_be_written = !(wanted & QBR_PERM_WRITE);
+        disk->may_resize = wanted & QBR_PERM_RESIZE;
     }
     return 0;
+}
+
+void qbr_host_quorum_run(QbrQuorumNode *node, bool is_in_open, QbrWorkFn work, void *opaque)
+{
+    (void)is_in_open;
+    CHECK(node->bs->is_registered && !qbr_host_in_coroutine());
+    if (node->bs->run) {
+        node->bs->run(work, opaque);
+    } else {
+        co_join(co_start(loop_default(), work, opaque));
+    }
 }
 
 void qbr_host_quorum_report_child(void *list, const QbrChildReport *report)
@@ -124,65 +136,4 @@ char *qbr_host_child_filename(BdrvChild *child)
 {
     CHECK(!qbr_host_in_coroutine());
     return strdup(child_disk(child)->filename ?: child_disk(child)->name);
-}
-
-/* A disk that fails its flushes can't change its bitmaps. */
-static bool is_broken(const struct disk *disk)
-{
-    return disk->is_yanked || disk->calls[QBR_CHILD_FLUSH] < disk->failing[QBR_CHILD_FLUSH].to;
-}
-
-int qbr_host_child_bitmap_add(BdrvChild *child, const char *name, uint32_t granularity, const QbrExtent *extents, size_t count)
-{
-    struct disk *disk = child_disk(child);
-    struct bitmap *bitmap = &disk->bitmaps[disk->bitmap_count];
-    size_t i;
-
-    CHECK(!qbr_host_in_coroutine());
-    if (!disk->stores_bitmaps || is_broken(disk)) {
-        return disk->stores_bitmaps;
-    }
-    CHECK(++disk->bitmap_count <= sizeof(disk->bitmaps) / sizeof(disk->bitmaps[0]));
-    CHECK(count <= sizeof(bitmap->extents) / sizeof(bitmap->extents[0]));
-    *bitmap = (struct bitmap) { .count = count };
-    snprintf(bitmap->name, sizeof(bitmap->name), "%s", name);
-    for (i = 0; i < count; i++) {
-        int64_t offset = extents[i].offset / granularity * granularity;
-        int64_t end = (extents[i].offset + extents[i].bytes + granularity - 1) / granularity * granularity;
-
-        bitmap->extents[i] = (QbrExtent) { offset, (end < disk->length ? end : disk->length) - offset };
-    }
-    return 1;
-}
-
-void qbr_host_child_bitmaps_visit(BdrvChild *child, const char *prefix, QbrBitmapFn fn, void *opaque)
-{
-    const struct disk *disk = child_disk(child);
-    const struct bitmap *bitmap;
-    size_t i;
-
-    for (bitmap = disk->bitmaps; bitmap < disk->bitmaps + disk->bitmap_count; bitmap++) {
-        CHECK(!strncmp(bitmap->name, prefix, strlen(prefix)));
-        fn(opaque, bitmap->name, 0, 0);
-        for (i = 0; i < bitmap->count; i++) {
-            fn(opaque, NULL, bitmap->extents[i].offset, bitmap->extents[i].bytes);
-        }
-        if (bitmap->is_inconsistent) {
-            fn(opaque, NULL, 0, disk->length);
-        }
-    }
-}
-
-void qbr_host_child_bitmaps_remove(BdrvChild *child, const char *prefix)
-{
-    struct disk *disk = child_disk(child);
-    unsigned i;
-
-    CHECK(*prefix);
-    for (i = 0; i < disk->bitmap_count; i++) {
-        disk->bitmaps[i].is_inconsistent = true;
-    }
-    if (!is_broken(disk)) {
-        disk->bitmap_count = 0;
-    }
 }

@@ -146,7 +146,6 @@ TEST(secondary_is_not_resynced_after_it_was_removed_or_the_node_was_closed)
 
     for (is_closed = 0; is_closed < 2; is_closed++) {
         open_primary(&voters);
-        voters.disk[0]->stores_bitmaps = true;
         voters_miss(&voters, 1, 0, BYTES);
         qbr_quorum_stop_replication(&voters.bs);
         if (is_closed) {

@@ -317,7 +317,7 @@ TEST(server_that_is_down_while_the_guest_only_reads_shows_as_failed)
         disk_fail(voters.disk[0], QBR_CHILD_FLUSH, 0);
         CHECK_INT(read_old(&voters, BYTES, BYTES), 0);
         quorum_rounds(&voters.bs, 5);
-        CHECK_TEXT(states(&voters), "disk0:failed:0 disk1:in-sync:0 ");
+        CHECK_TEXT(states(&voters), "disk0:failed:0 disk1:assumed-equal:0 ");
         disk_restart(voters.disk[0]);
         quorum_rounds(&voters.bs, ENOUGH);
         CHECK_INT(voters_calls(&voters, QBR_CHILD_WRITE), 0);
@@ -532,7 +532,7 @@ TEST(only_source_of_a_child_that_is_being_filled_is_not_removed)
     /* Beside a busy guest the round ends before the flush of the copies. */
     CHECK_INT(read_old(&voters, 0, BYTES), 0);
     quorum_rounds(&voters.bs, 1);
-    CHECK_TEXT(states(&voters), "disk0:in-sync:0 disk1:resync:0 ");
+    CHECK_TEXT(states(&voters), "disk0:assumed-equal:0 disk1:resync:0 ");
     CHECK_CONTAINS(voters_remove(&voters, 0), "wait for the resync");
     quorum_rounds(&voters.bs, ENOUGH);
     CHECK_TEXT(voters_remove(&voters, 0), "");
@@ -548,7 +548,7 @@ TEST(copy_that_has_replaced_a_failed_child_works_at_once)
     CHECK(quorum.recurse_can_replace(&voters.bs, &voters.disk[0]->bs));
     memcpy(voters.disk[0]->content, voters.disk[1]->content, LENGTH);
     voters.disk[0]->image++;
-    CHECK_TEXT(states(&voters), "disk0:in-sync:0 disk1:in-sync:0 ");
+    CHECK_TEXT(states(&voters), "disk0:assumed-equal:0 disk1:assumed-equal:0 ");
     CHECK_TEXT(voters_remove(&voters, 1), "");
     end(&voters);
 }
@@ -575,7 +575,7 @@ TEST(unreadable_sector_of_the_source_keeps_only_itself_from_being_copied)
     voters.disk[0]->bad_offset = 70 * 512;
     voters.disk[0]->bad_bytes = 512;
     CHECK_TEXT(voters_resync(&voters, "disk1"), "");
-    for (rounds = 0; strcmp(states(&voters), "disk0:in-sync:0 disk1:resync:512 "); rounds++) {
+    for (rounds = 0; strcmp(states(&voters), "disk0:assumed-equal:0 disk1:resync:512 "); rounds++) {
         CHECK(rounds < ENOUGH && quorum_rounds(&voters.bs, 1));
     }
     /* Each child is degraded once, however often the source has failed. */
@@ -720,11 +720,11 @@ TEST(removed_child_shows_in_the_status_until_the_operator_gives_it_up)
     CHECK_TEXT(voters_remove(&voters, 1), "");
     CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
     quorum_rounds(&voters.bs, ENOUGH);
-    CHECK_TEXT(states(&voters), "disk0:in-sync:0 disk2:in-sync:0 disk1:removed:4096 ");
+    CHECK_TEXT(states(&voters), "disk0:assumed-equal:0 disk2:assumed-equal:0 disk1:removed:4096 ");
     CHECK_INT(infos_reported(), 0);
     CHECK_TEXT(voters_resync(&voters, "lost:disk1"), "");
     quorum_rounds(&voters.bs, ENOUGH);
-    CHECK_TEXT(states(&voters), "disk0:in-sync:0 disk2:in-sync:0 ");
+    CHECK_TEXT(states(&voters), "disk0:assumed-equal:0 disk2:assumed-equal:0 ");
     CHECK_CONTAINS(info_wait(0), "is whole again");
     /* It is still recognised. */
     quorum.add_child(&voters.bs, &voters.disk[1]->bs, NULL);
@@ -744,7 +744,7 @@ TEST(quorum_is_whole_again_after_a_child_was_added_first_and_the_broken_one_remo
     quorum_rounds(&voters.bs, 10);
     CHECK_TEXT(voters_remove(&voters, 1), "");
     CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
-    CHECK_TEXT(states(&voters), "disk0:in-sync:0 blank:in-sync:0 ");
+    CHECK_TEXT(states(&voters), "disk0:assumed-equal:0 blank:assumed-equal:0 ");
     CHECK_CONTAINS(info_wait(infos_reported() - 1), "is whole again");
     end(&voters);
     disk_free(blank);

@@ -5,8 +5,10 @@
  * writes. At the end all children come back, and must become equal, if need be after the operator has chosen one.
  *
  * Most trials are reckless: any number of children may fail, and so may any request. No read may give old data, and flushed data must stay
- * durable on some disk. The other trials leave as many children as the threshold in sync, so every request must succeed. Only these open
- * the node again, as children that fail store no records.
+ * durable on some disk. The other trials leave as many children as the threshold in sync, so every request must succeed.
+ *
+ * In half of the trials the children have superblocks. Then the node is also closed, or crashes between any two operations, and is opened
+ * again. The open must succeed, and show all flushed data.
  *
  * All runs in one thread, and the trial chooses which operation of a child ends next. So a seed repeats a trial.
  */
@@ -17,8 +19,8 @@
 
 #include <stdio.h>
 
-/* More than one granule of a stored bitmap. */
 #define SECTORS 320
+#define CHUNK (16 * SECTOR)
 #define MAX_CHILDREN 5
 #define MAX_JOBS 6
 #define TIMEOUT "0.5"
@@ -61,6 +63,10 @@ static struct trial {
     unsigned count, threshold, disks;
     char options[100];
     bool are_all_remote, is_reckless;
+    /* Where the data begins on the children: 0 without superblocks. */
+    unsigned offset;
+    /* The process is dead, so the results of its requests don't count. */
+    bool is_dead;
     struct sector sectors[SECTORS];
     uint32_t last_version;
     struct job jobs[MAX_JOBS];
@@ -124,7 +130,7 @@ static bool is_flushed_data_safe(const struct member *spared)
         for (i = 0; i < t.count; i++) {
             uint32_t version;
 
-            memcpy(&version, t.members[i].disk->durable + sector * SECTOR, sizeof(version));
+            memcpy(&version, t.members[i].disk->durable + t.offset + sector * SECTOR, sizeof(version));
             if (&t.members[i] != spared && versions_have(&t.sectors[sector].durable, version)) {
                 break;
             }
@@ -141,7 +147,9 @@ static void end_job(struct job *job)
     QEMUIOVector *qiov = job->rq->qiov;
     unsigned i;
 
-    if (job->rq->ret < 0 && !t.is_reckless) {
+    if (t.is_dead) {
+        job->rq->ret = -EIO;
+    } else if (job->rq->ret < 0 && !t.is_reckless) {
         test_fail(__FILE__, __LINE__, "request %u of sectors %u+%u ends with %d; %s", job->rq->op, job->begin, job->count,
                   (int)job->rq->ret, quorum_query(&t.bs)->text);
     }
@@ -240,7 +248,7 @@ static void break_one(void)
         unsigned sector;
 
         for (sector = 0; sector < SECTORS && loses_cache; sector += 1 + chaos_below(8)) {
-            memcpy(member->disk->durable + sector * SECTOR, member->disk->content + sector * SECTOR, SECTOR);
+            memcpy(member->disk->durable + t.offset + sector * SECTOR, member->disk->content + t.offset + sector * SECTOR, SECTOR);
         }
         member->has_hidden_loss = loses_cache && !member->disk->is_remote;
         disk_crash(member->disk, loses_cache);
@@ -302,7 +310,7 @@ static void renew_trust(void)
         struct member *member = &t.members[i];
         bool is_in_sync;
 
-        snprintf(wanted, sizeof(wanted), "%s:in-sync:0 ", member->name);
+        snprintf(wanted, sizeof(wanted), "%s:%s:0 ", member->name, t.offset ? "in-sync" : "assumed-equal");
         is_in_sync = strstr(quorum_query(&t.bs)->text, wanted);
         CHECK(is_in_sync || !member->is_trusted);
         member->is_trusted = is_in_sync && !member->fault && !member->disk->has_lost_connection && !t.is_reckless;
@@ -318,12 +326,11 @@ static void new_disk(struct member *member, bool is_blank)
 
     *member = (struct member) { 0 };
     snprintf(member->name, sizeof(member->name), "disk%u", t.disks++);
-    disk = member->disk = disk_new(member->name, SECTORS * SECTOR);
+    disk = member->disk = disk_new(member->name, t.offset + SECTORS * SECTOR);
     disk->is_remote = t.are_all_remote || chaos_one_in(3);
     disk->is_nbd = disk->is_remote && chaos_one_in(2);
-    disk->stores_bitmaps = true;
     for (sector = 0; sector < SECTORS; sector++) {
-        sector_fill(disk->content + sector * SECTOR, is_blank ? ~1u : t.sectors[sector].readable.value[0]);
+        sector_fill(disk->content + t.offset + sector * SECTOR, is_blank ? ~1u : t.sectors[sector].readable.value[0]);
     }
     disk_add_cache(disk);
     disk_hang(disk);
@@ -366,6 +373,17 @@ static void remove_child(struct member *member)
     reconnect(member);
 }
 
+static unsigned count_states(const char *state)
+{
+    const char *at = quorum_query(&t.bs)->text;
+    unsigned count;
+
+    for (count = 0; (at = strstr(at, state)); at++) {
+        count++;
+    }
+    return count;
+}
+
 /* The removed child comes back, or a blank disk takes its place. */
 static void add_child(struct member *member, bool is_blank)
 {
@@ -374,6 +392,19 @@ static void add_child(struct member *member, bool is_blank)
     drain();
     /* The operator doesn't throw the last copy away. */
     is_blank = is_blank && is_flushed_data_safe(member);
+    if (is_blank && t.offset) {
+        char name[32];
+
+        /* The operator gives a member up, and takes its disk away, when the superblocks of all others can say so. */
+        is_blank = count_states(":in-sync:") == t.count - 1 && count_states(":missing:") == 1;
+        snprintf(name, sizeof(name), "lost:%s", member->name);
+        if (is_blank) {
+            qbr_quorum_request_resync(&t.bs, name, NULL);
+            flush_alone();
+            drain();
+            is_blank = !count_states(":missing:") && count_states(":in-sync:") == t.count - 1;
+        }
+    }
     if (is_blank) {
         disk_free(member->disk);
         new_disk(member, true);
@@ -423,49 +454,144 @@ static void choose(struct member *member)
     }
     CHECK(t.is_reckless);
     for (sector = 0; sector < SECTORS; sector++) {
-        uint32_t version = sector_version(member->disk->content + sector * SECTOR);
+        uint32_t version = sector_version(member->disk->content + t.offset + sector * SECTOR);
 
         versions_add(&t.sectors[sector].readable, version);
         versions_add(&t.sectors[sector].durable, version);
     }
 }
 
-static void open_node(void)
+/* A crash may come before a blank disk has become a member. */
+static void name_foreign_children(void)
 {
-    char options[300] = "";
-    unsigned i, first = chaos_below(t.count), count = 0;
-
-    for (i = 0; i < t.count; i++) {
-        struct member *member = &t.members[(first + i) % t.count];
-
-        if (!member->is_removed) {
-            snprintf(options + strlen(options), sizeof(options) - strlen(options), "children.%u=%s,", count++, member->name);
-        }
-    }
-    strcat(options, t.options);
-    CHECK_INT(quorum_open(&t.bs, options, NULL), 0);
-}
-
-/* In the order of a migration, in which the resync goes on after the last flush. */
-static void close_node(void)
-{
-    flush_alone();
-    drain();
-    messages_forget();
-    quorum.close(&t.bs);
-    CHECK_INT(warnings_reported(), 0);
-}
-
-static void reopen(void)
-{
+    char text[40];
     unsigned i;
 
-    close_node();
     for (i = 0; i < t.count; i++) {
-        reconnect(&t.members[i]);
+        snprintf(text, sizeof(text), "%s:foreign:", t.members[i].name);
+        if (strstr(quorum_query(&t.bs)->text, text)) {
+            snprintf(text, sizeof(text), "new:%s", t.members[i].name);
+            qbr_quorum_request_resync(&t.bs, text, NULL);
+        }
     }
-    open_node();
-    CHECK_INT(warnings_reported(), 0);
+}
+
+struct work {
+    QbrWorkFn work;
+    void *opaque;
+    bool has_ended;
+};
+
+static void note_end(void *opaque)
+{
+    struct work *work = opaque;
+
+    work->work(work->opaque);
+    work->has_ended = true;
+}
+
+/* Runs a request of the open or the close, until all its operations have ended. */
+static void run_work(QbrWorkFn fn, void *opaque)
+{
+    struct work work = { fn, opaque, false };
+    struct co *co = co_start(loop_main(), note_end, &work);
+    unsigned i, ticks = 0;
+
+    for (turn(); !work.has_ended || t.bs.holds; ticks += step()) {
+        for (i = 0; i < t.count && ticks > PATIENCE; i++) {
+            t.members[i].disk->is_stuck = false;
+        }
+    }
+    co_join(co);
+}
+
+static void open_node(const char *action)
+{
+    char options[400] = "";
+    unsigned i, first = chaos_below(t.count);
+    Error *error = NULL;
+
+    for (i = 0; i < t.count; i++) {
+        snprintf(options + strlen(options), sizeof(options) - strlen(options), "children.%u=%s,", i, t.members[(first + i) % t.count].name);
+    }
+    strcat(strcat(options, t.options), action);
+    if (quorum_open(&t.bs, options, &error) < 0) {
+        test_fail(__FILE__, __LINE__, "open fails: %s", error->message);
+    }
+}
+
+static void close_node(void)
+{
+    drain();
+    messages_forget();
+    t.bs.draining = true;
+    quorum.close(&t.bs);
+    t.bs.draining = false;
+}
+
+/* The process ends now. The disks keep what they have, or lose parts of their caches. */
+static void kill_node(void)
+{
+    size_t bytes = t.offset + SECTORS * SECTOR;
+    unsigned char *kept[MAX_CHILDREN][2];
+    unsigned i, at;
+
+    for (i = 0; i < t.count; i++) {
+        const struct disk *disk = t.members[i].disk;
+        bool loses_cache = chaos_one_in(2);
+
+        kept[i][0] = memcpy(malloc(bytes), disk->content, bytes);
+        kept[i][1] = memcpy(malloc(bytes), disk->durable, bytes);
+        for (at = t.offset; at < bytes && loses_cache; at += SECTOR) {
+            bool is_kept = chaos_one_in(3);
+
+            memcpy(kept[i][is_kept] + at, kept[i][!is_kept] + at, SECTOR);
+        }
+    }
+    t.is_dead = true;
+    close_node();
+    t.is_dead = false;
+    for (i = 0; i < t.count; i++) {
+        memcpy(t.members[i].disk->content, kept[i][0], bytes);
+        memcpy(t.members[i].disk->durable, kept[i][1], bytes);
+        free(kept[i][0]);
+        free(kept[i][1]);
+    }
+}
+
+/* Ends the session of a set, and begins another with all children. What the guest reads first has to stay. */
+static void reopen(void)
+{
+    QEMUIOVector *qiov = qiov_flat(SECTORS * SECTOR);
+    struct quorum_request *read;
+    unsigned i;
+
+    if (chaos_one_in(3)) {
+        close_node();
+    } else {
+        kill_node();
+    }
+    for (i = 0; i < t.count; i++) {
+        struct member *member = &t.members[i];
+
+        member->is_removed = member->is_trusted = member->has_hidden_loss = member->disk->has_lost_connection = false;
+        reconnect(member);
+        mend(member);
+    }
+    open_node("");
+    read = quorum_start(loop_main(), (struct quorum_request) { .op = Q_READ, .bs = &t.bs, .bytes = qiov->size, .qiov = qiov });
+    for (turn(); !read->has_ended; step()) {
+    }
+    CHECK_INT(quorum_finish(read), 0);
+    for (i = 0; i < SECTORS; i++) {
+        const unsigned char *data = (unsigned char *)qiov->iov[0].iov_base + i * SECTOR;
+
+        sector_check(data, &t.sectors[i].durable, i);
+        versions_set(&t.sectors[i].readable, sector_version(data));
+        t.sectors[i].durable = t.sectors[i].readable;
+    }
+    qiov_free(qiov);
+    name_foreign_children();
 }
 
 /* --- The trial ------------------------------------------------------------------------------------------------------------- */
@@ -492,7 +618,7 @@ static void do_something(void)
         exchange();
     } else if (choice < 143 && t.is_reckless) {
         choose(&t.members[chaos_below(t.count)]);
-    } else if (choice < 143) {
+    } else if (choice < 145 && t.offset) {
         reopen();
     } else {
         step();
@@ -500,12 +626,14 @@ static void do_something(void)
     turn();
 }
 
-static void run_all_rounds(void)
+/* A set whose flushes fail keeps its marks, and goes on trying until the operator has chosen a child. */
+static void run_rounds(bool must_end)
 {
     unsigned rounds;
 
-    for (rounds = 0; t.bs.has_round; rounds++) {
+    for (rounds = 0; t.bs.has_round && (must_end || rounds < 100); rounds++) {
         CHECK(rounds < 1000);
+        name_foreign_children();
         start_round();
         settle(true);
     }
@@ -535,13 +663,14 @@ static void bring_all_back(void)
         }
     }
     flush_alone();
-    run_all_rounds();
+    run_rounds(!t.offset);
     choose(&t.members[chaos_below(t.count)]);
-    run_all_rounds();
+    run_rounds(true);
 }
 
 void quorum_healing_trial(void)
 {
+    char action[100];
     unsigned i, sector;
 
     setenv("QBR_QUORUM_TIMEOUT", TIMEOUT, 1);
@@ -549,7 +678,8 @@ void quorum_healing_trial(void)
     t.is_reckless = !chaos_one_in(4);
     t.threshold = 1 + chaos_below(t.count - !t.is_reckless);
     t.are_all_remote = chaos_one_in(2);
-    t.bs = (BlockDriverState) { .name = "q" };
+    t.bs = (BlockDriverState) { .name = "q", .length = SECTORS * SECTOR, .run = run_work };
+    t.offset = chaos_one_in(2) ? DATA_OFFSET : 0;
     snprintf(t.options, sizeof(t.options), "vote-threshold=#%u,read-pattern=%s,rewrite-corrupted=?%s", t.threshold,
              chaos_one_in(3) ? "fifo" : "quorum", chaos_one_in(2) ? "on" : "off");
     for (sector = 0; sector < SECTORS; sector++) {
@@ -559,7 +689,8 @@ void quorum_healing_trial(void)
     for (i = 0; i < t.count; i++) {
         new_disk(&t.members[i], false);
     }
-    open_node();
+    snprintf(action, sizeof(action), ",superblock=create,superblock-size=%u,superblock-chunk-size=%u", SECTORS * SECTOR, CHUNK);
+    open_node(t.offset ? action : "");
     renew_trust();
     for (i = 300 + chaos_below(1500); i; i--) {
         do_something();
@@ -571,14 +702,14 @@ void quorum_healing_trial(void)
     renew_trust();
     for (i = 0; i < t.count; i++) {
         CHECK(t.members[i].is_trusted);
-        CHECK(!memcmp(t.members[i].disk->content, t.members[0].disk->content, SECTORS * SECTOR));
+        CHECK(!memcmp(t.members[i].disk->content + t.offset, t.members[0].disk->content + t.offset, SECTORS * SECTOR));
     }
     for (sector = 0; sector < SECTORS; sector++) {
-        sector_check(t.members[0].disk->content + sector * SECTOR, &t.sectors[sector].readable, sector);
+        sector_check(t.members[0].disk->content + t.offset + sector * SECTOR, &t.sectors[sector].readable, sector);
     }
     close_node();
+    CHECK_INT(warnings_reported(), 0);
     for (i = 0; i < t.count; i++) {
-        CHECK_INT(t.members[i].disk->bitmap_count, 0);
         disk_free(t.members[i].disk);
     }
 }

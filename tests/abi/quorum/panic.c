@@ -105,6 +105,12 @@ static int64_t call_watch(struct scene *scene)
     return 0;
 }
 
+static int64_t call_co_invalidate_cache(struct scene *scene)
+{
+    qbr_quorum_co_invalidate_cache(&scene->voters.bs, &scene->error);
+    return 0;
+}
+
 static int64_t call_inactivate(struct scene *scene)
 {
     return qbr_quorum_inactivate(&scene->voters.bs);
@@ -166,6 +172,7 @@ static const struct export known[] = {
     { "qbr_quorum_check_replication", call_check_replication, 0, true, POISONED },
     { "qbr_quorum_stop_replication", call_stop_replication, 0, false, POISONED },
     { "qbr_quorum_watch", call_watch, 0, false, POISONED },
+    { "qbr_quorum_co_invalidate_cache", call_co_invalidate_cache, 0, true, POISONED },
     { "qbr_quorum_inactivate", call_inactivate, -EIO, false, POISONED },
     { "qbr_quorum_co_prepare_resync", call_co_prepare_resync, 0, false, POISONED },
     { "qbr_quorum_co_resync", call_co_resync, 0, false, POISONED },

@@ -173,6 +173,10 @@ static void open_disks(struct voters *voters, unsigned count, int64_t length, bo
         test_fail(__FILE__, __LINE__, "open fails with %d: %s", ret, error ? error->message : "no error set");
     }
     CHECK(!error);
+    /* The open has looked for superblocks. */
+    for (i = 0; i < count; i++) {
+        voters->disk[i]->calls[QBR_CHILD_READ] = voters->disk[i]->ended[QBR_CHILD_READ] = 0;
+    }
 }
 
 void voters_open(struct voters *voters, unsigned count, int64_t length, const char *options)
@@ -191,7 +195,7 @@ void voters_close(struct voters *voters)
 
     quorum.close(&voters->bs);
     if (warnings_reported() > warnings) {
-        CHECK_CONTAINS(warnings_keep(warnings), "', lacks ");
+        CHECK_CONTAINS(warnings_keep(warnings), "bytes at the close");
     }
     CHECK(!voters->bs.state);
     CHECK(!voters->bs.is_registered);

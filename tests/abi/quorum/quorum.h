@@ -57,6 +57,8 @@ unsigned quorum_rounds(BlockDriverState *bs, unsigned rounds);
 const struct reports *quorum_query(BlockDriverState *bs);
 
 #define MAX_VOTERS 5
+/* Where the disk's bytes begin on a child with a superblock. */
+#define DATA_OFFSET (1 << 20)
 
 /* A node named "q" and its disks "disk0" and so on. */
 struct voters {

@@ -317,7 +317,8 @@ TEST(read_beside_a_write_that_has_reached_some_children_waits_for_it)
         CHECK(!memcmp(qiov->iov[0].iov_base, news->iov[0].iov_base, BYTES));
         CHECK_TEXT(events_take(), cases[i].events);
         CHECK_INT(quorum_finish(late_write), 0);
-        CHECK_INT(last->repairs, 0);
+        /* The guest's write is the only one. */
+        CHECK_INT(last->calls[QBR_CHILD_WRITE], 1);
         voters_close(&voters);
     }
     qiov_free(qiov);

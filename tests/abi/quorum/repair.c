@@ -128,7 +128,8 @@ TEST(repair_is_left_out_when_a_write_overtook_the_read)
     CHECK_INT(quorum_finish(read), 0);
     CHECK(!memcmp(old->iov[0].iov_base, missed->iov[0].iov_base, BYTES));
     CHECK_TEXT(events_take(), "bad(write,disk0,ENOSPC,0+8) bad(read,disk0,-,0+8) ");
-    CHECK_INT(voters.disk[0]->repairs, 0);
+    /* The guest's writes are the only ones. */
+    CHECK_INT(voters.disk[0]->calls[QBR_CHILD_WRITE], 2);
     CHECK(disk_has_news(voters.disk[0], 512, 512));
     voters_close(&voters);
     qiov_free(old);
@@ -149,7 +150,7 @@ TEST(repair_is_left_out_when_a_write_was_in_flight_before_the_read)
     /* Two children have the new data already, one doesn't: it seems to be wrong. */
     CHECK_INT(quorum_read(&voters.bs, 0, old), 0);
     CHECK_CONTAINS(events_take(), "bad(read,disk2,-,0+8) ");
-    CHECK_INT(voters.disk[2]->repairs, 0);
+    CHECK_INT(voters.disk[2]->calls[QBR_CHILD_WRITE], 1);
     disk_release(voters.disk[2], QBR_CHILD_WRITE);
     CHECK_INT(quorum_finish(write), 0);
     CHECK(disk_has_news(voters.disk[0], 0, BYTES) && voters_agree(&voters));

@@ -80,18 +80,18 @@ TEST(quorum_says_when_it_is_degraded_and_when_it_is_whole_again)
     struct voters voters;
 
     voters_open(&voters, 3, LENGTH, MAJORITY);
-    CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:in-sync:0 disk1:in-sync:0 disk2:in-sync:0 ");
+    CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:assumed-equal:0 disk1:assumed-equal:0 disk2:assumed-equal:0 ");
     voters_miss(&voters, 1, 0, BYTES);
     disk_fail(voters.disk[1], QBR_CHILD_WRITE, ENOSPC);
     quorum_rounds(&voters.bs, 5);
     CHECK_CONTAINS(warning_take(), "'q' is degraded: children.1 (node 'disk1') has failed (Input/output error), and lacks 4096 bytes");
-    CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:in-sync:0 disk1:failed:4096 disk2:in-sync:0 ");
+    CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:assumed-equal:0 disk1:failed:4096 disk2:assumed-equal:0 ");
     CHECK_INT(infos_reported(), 0);
     disk_fail(voters.disk[1], QBR_CHILD_WRITE, 0);
     heal(&voters);
-    CHECK_CONTAINS(info_wait(0), "children.1 (node 'disk1') is in sync again");
+    CHECK_CONTAINS(info_wait(0), "children.1 (node 'disk1') has all writes since the open again");
     CHECK_CONTAINS(info_wait(1), "'q' is whole again");
-    CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:in-sync:0 disk1:in-sync:0 disk2:in-sync:0 ");
+    CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:assumed-equal:0 disk1:assumed-equal:0 disk2:assumed-equal:0 ");
     voters_close(&voters);
 }
 
@@ -279,7 +279,7 @@ TEST(resync_does_nothing_on_a_node_that_is_read_only_or_inactive)
         voters.bs.inactive = is_inactive;
         voters.bs.is_read_only = !is_inactive;
         CHECK_INT(quorum_rounds(&voters.bs, ENOUGH), 1);
-        CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:in-sync:0 disk1:stale:65536 ");
+        CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:assumed-equal:0 disk1:stale:65536 ");
         CHECK_CONTAINS(warning_take(), "is stale");
         CHECK_INT(voters_calls(&voters, QBR_CHILD_READ), 0);
         voters_close(&voters);
@@ -436,7 +436,7 @@ TEST(other_node_than_the_blank_one_that_was_named_is_not_added)
     error_free(error);
     CHECK_TEXT(voters_resync(&voters, "new:"), "");
     quorum.add_child(&voters.bs, &blank->bs, NULL);
-    CHECK_CONTAINS(quorum_query(&voters.bs)->text, "blank:in-sync:0");
+    CHECK_CONTAINS(quorum_query(&voters.bs)->text, "blank:assumed-equal:0");
     voters_close(&voters);
     disk_free(blank);
 }
@@ -451,7 +451,7 @@ TEST(source_that_fails_in_a_resync_does_not_lack_what_was_copied_from_it)
     CHECK_INT(quorum_flush(&voters.bs), 0);
     /* Beside a busy guest the first round copies only a part, and doesn't flush it. */
     quorum_rounds(&voters.bs, 1);
-    CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:resync:3145728 disk1:in-sync:0 ");
+    CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:resync:3145728 disk1:assumed-equal:0 ");
     disk_crash(voters.disk[1], false);
     CHECK_INT(quorum_write_news(&voters.bs, 7 * MIB, BYTES), 0);
     /* The target can't flush, and then loses the copies. */

@@ -183,6 +183,16 @@ TEST(fifo_read_goes_to_the_next_child_when_the_first_is_silent)
     qiov_free(qiov);
 }
 
+/* A write at offset 0 is always copied, as it may have the magic of a superblock. */
+static struct quorum_request *start_write_behind_the_first_sector(struct voters *voters, QEMUIOVector *qiov)
+{
+    struct quorum_request *rq = quorum_start(loop_main(), (struct quorum_request) {
+        .op = Q_WRITE, .bs = &voters->bs, .offset = BYTES, .bytes = BYTES, .qiov = qiov });
+
+    loop_main_turn();
+    return rq;
+}
+
 TEST(write_of_guest_memory_waits_for_a_silent_local_child_and_later_requests_do_not)
 {
     QEMUIOVector *news = qiov_of_news(BYTES);
@@ -191,10 +201,10 @@ TEST(write_of_guest_memory_waits_for_a_silent_local_child_and_later_requests_do_
 
     voters_open(&voters, 3, LENGTH, MAJORITY);
     disk_hang(voters.disk[2]);
-    rq = start(&voters, Q_WRITE, news);
+    rq = start_write_behind_the_first_sector(&voters, news);
     quorum_tick(&voters.bs, 2 * TIMEOUT);
     CHECK(!rq->has_ended);
-    CHECK_TEXT(events_take(), "bad(write,disk2,ETIMEDOUT,0+8) ");
+    CHECK_TEXT(events_take(), "bad(write,disk2,ETIMEDOUT,8+8) ");
     CHECK_INT(finish_after(&voters, start(&voters, Q_FLUSH, NULL), 0), 0);
     disk_resume(voters.disk[2]);
     loop_main_turn();
@@ -287,7 +297,7 @@ TEST(timeout_of_zero_means_no_timer_and_no_bounce_buffer)
     setenv("QBR_QUORUM_TIMEOUT", "0", 1);
     voters_open_nbd(&voters, 3, LENGTH, MAJORITY);
     disk_hang(voters.disk[0]);
-    rq = start(&voters, Q_WRITE, news);
+    rq = start_write_behind_the_first_sector(&voters, news);
     CHECK(!voters.bs.is_watched && voters.disk[0]->last[QBR_CHILD_WRITE].qiov == news);
     disk_resume(voters.disk[0]);
     loop_main_turn();
@@ -322,7 +332,7 @@ TEST(stale_child_does_not_make_the_only_child_in_sync_time_out)
         voters_miss(&voters, 1, 6 * BYTES, BYTES);
         /* The child works again, and still lacks the second range. */
         quorum_rounds(&voters.bs, 1);
-        CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:in-sync:0 disk1:resync:4096 ");
+        CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:assumed-equal:0 disk1:resync:4096 ");
         CHECK_CONTAINS(warning_take(), "is degraded");
         disk_hang(voters.disk[0]);
         rq = start(&voters, ops[i / 2], qiov);

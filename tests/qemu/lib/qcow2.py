@@ -7,8 +7,8 @@ ENTRY = struct.Struct(">Q")
 OFFSET = 0x00FFFFFFFFFFFE00
 
 
-def corrupt(path):
-    """Have the first cluster's data, of which there must be some, begin in the middle of a cluster.
+def corrupt(path, cluster=0):
+    """Have a cluster's data, of which there must be some, begin in the middle of a cluster.
 
     qcow2 finds that out when the cluster is read or written to. Such a request is an I/O error, and from then on the node has no
     image any more: all others are told that there is no medium.
@@ -19,7 +19,7 @@ def corrupt(path):
             file.seek(at)
             return ENTRY.unpack(file.read(ENTRY.size))[0]
 
-        table = entry(entry(40) & OFFSET) & OFFSET
+        table = (entry(entry(40) & OFFSET) & OFFSET) + cluster * ENTRY.size
         data = entry(table)
         file.seek(table)
         file.write(ENTRY.pack(data + 512))

@@ -19,6 +19,8 @@ pub(crate) use tally::{Tally, WINNER};
 use super::ledger::{ChildId, Event, Stamp};
 use super::mirror::{Member, Mirror};
 use super::settings::Settings;
+use super::superblock::DATA_OFFSET;
+use super::vote;
 use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, Job, Op, Running, Target};
 use crate::host::qemu::report_warning;
@@ -114,8 +116,37 @@ impl Fanout {
         job: Job<'_>,
         wanted: impl Fn(usize) -> bool,
     ) -> Result<(), Errno> {
+        let job = if self.mirror.has_superblocks() {
+            Job { range: job.range.shift(DATA_OFFSET), ..job }
+        } else {
+            job
+        };
+        self.run_unshifted(rq, operations, job, wanted, Member::refusal).await
+    }
+
+    /// Like [`Fanout::run`], with offsets from the start of the children. The job also reaches children that wait to be identified.
+    pub(crate) async fn run_on_headers(
+        &self,
+        rq: &Request,
+        operations: &mut ChildOperations,
+        job: Job<'_>,
+        wanted: impl Fn(usize) -> bool,
+    ) -> Result<(), Errno> {
+        let refusal = |member: &Member| member.refusal().filter(|_| !member.has_failed());
+        self.run_unshifted(rq, operations, job, wanted, refusal).await.inspect(|()| self.mirror.catch_up())
+    }
+
+    #[inline]
+    async fn run_unshifted(
+        &self,
+        rq: &Request,
+        operations: &mut ChildOperations,
+        job: Job<'_>,
+        wanted: impl Fn(usize) -> bool,
+        refusal: impl Fn(&Member) -> Option<Errno>,
+    ) -> Result<(), Errno> {
         let members = self.mirror.members();
-        let target = |index: usize| match members.get(index).filter(|_| wanted(index)).map(Member::refusal) {
+        let target = |index: usize| match members.get(index).filter(|_| wanted(index)).map(&refusal) {
             None => Target::Skipped,
             Some(Some(errno)) => Target::Refused(errno),
             Some(None) => Target::Chosen,
@@ -148,6 +179,29 @@ impl Fanout {
         Ok(())
     }
 
+    /// The children whose last operation has failed. Allocates only if there are any.
+    #[inline]
+    pub(crate) fn failed_children(&self, operations: &ChildOperations) -> Vec<ChildId> {
+        let members = self.mirror.members();
+        if (0..members.len()).all(|index| operations.result(index).is_ok()) {
+            return Vec::new();
+        }
+        members
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| operations.result(*index).is_err())
+            .map(|(_, member)| member.id)
+            .collect()
+    }
+
+    /// The most frequent error of the children, or `EIO`.
+    #[cold]
+    pub(crate) fn error_of(&self, operations: &ChildOperations) -> Errno {
+        let errors = (0..self.mirror.members().len())
+            .filter_map(|index| Some((index, operations.result(index).err()?)));
+        vote::on_errors(errors).unwrap_or(Errno::EIO)
+    }
+
     /// Whether a request that has failed is worth another attempt, as a child may stand in that got no operations when the attempt `began`.
     /// Waits for a silent child, which the node needs now.
     #[cold]
@@ -162,6 +216,11 @@ impl Fanout {
                 return false;
             }
         }
+    }
+
+    /// Waits for one tick. Returns false at once during a drain, in which the resync doesn't run.
+    pub(crate) async fn let_resync_work(&self, rq: &Request) -> bool {
+        !self.mirror.node().is_quiesced() && self.watch.next_tick(rq, self.mirror.node()).await.is_ok()
     }
 
     /// Counts a tick of a job that has not ended. Marks the children that have timed out, and abandons their operations if no
@@ -197,7 +256,7 @@ impl Fanout {
         }
         let ids: Vec<ChildId> =
             late.iter().map(|(_, member)| member.id).chain(overdue.iter().map(|(_, child)| *child)).collect();
-        let can_go_on = self.mirror.ledger().can_do_without(&ids, &usable, self.mirror.bs().whole());
+        let can_go_on = self.mirror.ledger().can_do_without(&ids, &usable, self.mirror.whole());
         let Some(timeout) = self.settings.timeout.filter(|_| can_go_on) else { return };
         // The first tick may come right after the last answer.
         let has_timed_out = TICK.saturating_mul(*ticks) >= timeout;

@@ -115,6 +115,11 @@ impl Account {
         self.has_flushed_data = false;
     }
 
+    pub(super) fn assign(&mut self, lacks: Ranges, has_flushed_data: bool) {
+        (self.lacks, self.has_flushed_data) = (lacks, has_flushed_data);
+        (self.unflushed, self.copied_in) = Default::default();
+    }
+
     pub(super) fn receive(&mut self, period: Period, range: ByteRange) {
         self.lacks.remove(range);
         self.unflushed.add(period, range);

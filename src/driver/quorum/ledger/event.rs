@@ -53,7 +53,7 @@ pub(crate) enum Event<'a> {
     Added { child: ChildId, origin: Origin, whole: ByteRange },
     /// A child was detached. Only if nothing is [`super::Ledger::irreplaceable`].
     Removed(ChildId),
-    /// A stored record tells of a removed child.
+    /// A superblock tells of a member that is missing.
     Restored { child: ChildId, lacks: &'a Ranges },
     /// A removed child won't be recognised when it returns.
     Forgotten(ChildId),
@@ -63,6 +63,8 @@ pub(crate) enum Event<'a> {
     Resized { length: i64, changed: ByteRange, failed: &'a [ChildId] },
     /// The child is known to lack these ranges, even if it was their last source.
     Lacks { child: ChildId, ranges: &'a Ranges },
+    /// The superblocks say what the child lacks. The child has had no write since.
+    Assigned { child: ChildId, lacks: &'a Ranges, has_flushed_data: bool },
     /// The child is known to have the range.
     Trusted { child: ChildId, range: ByteRange },
     /// The child is to be overwritten in these ranges, where one of the `witnesses` is a source.

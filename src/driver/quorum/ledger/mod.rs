@@ -17,6 +17,7 @@
 //! | source | the byte is unsettled, and another source is the first to complete a flush | `Lacks` |
 //! | source | [`Event::Distrusted`], if another source exists; [`Event::Lacks`] | `Lacks` |
 //! | `Lacks` | [`Event::Trusted`], [`Event::Replaced`], [`Event::Resized`] | `Durable` |
+//! | any | [`Event::Assigned`], by what a superblock says | `Durable` or `Lacks` |
 //!
 //! A byte is *unsettled* after a failed write: each source has the old or the new data, and both are valid. It is not copied until one
 //! source is left. A child that has failed the write may have a bad sector, so it gives way to a working source that has done the write.
@@ -199,8 +200,9 @@ impl Ledger {
         let has_succeeded = is_durable && self.are_enough(flush.began, failed);
         if has_succeeded {
             for account in &mut self.accounts {
-                account.has_flushed_data =
-                    kept.contains(&account.id) && !flush.incomplete.contains(&account.id);
+                account.has_flushed_data = kept.contains(&account.id)
+                    && !flush.incomplete.contains(&account.id)
+                    && account.revised_at <= flush.began;
             }
             // A child that has no space may keep its cache, or not.
             for child in failed {
@@ -261,6 +263,10 @@ impl Ledger {
             Event::Resized { length, changed, failed } => self.resize(length, changed, failed),
             Event::Lacks { child, ranges } => {
                 self.change(child, |account| ranges.iter().for_each(|range| account.forfeit(range)));
+                self.revise(child);
+            }
+            Event::Assigned { child, lacks, has_flushed_data } => {
+                self.change(child, |account| account.assign(lacks.clone(), has_flushed_data));
                 self.revise(child);
             }
             Event::Trusted { child, range } => self.change(child, |account| account.lacks.remove(range)),
@@ -536,6 +542,31 @@ impl Ledger {
     /// unflushed writes.
     pub(crate) fn with_flushed_data(&self) -> Vec<ChildId> {
         self.ids(|account| account.has_flushed_data)
+    }
+
+    /// Whether the child is among [`Ledger::with_flushed_data`].
+    pub(crate) fn has_flushed_data(&self, child: ChildId) -> bool {
+        self.account(child).is_some_and(|account| account.has_flushed_data)
+    }
+
+    /// The units of `whole` in which a child is not `Durable`, or may differ from another source. It may be a removed child. `unit` is a
+    /// power of two. The ranges may overlap.
+    pub(crate) fn doubts(&self, child: ChildId, unit: i64, whole: ByteRange) -> Vec<ByteRange> {
+        let Some(account) = self.account(child) else {
+            return self.lacking(child, whole).widened(unit, whole).collect();
+        };
+        let logged = self.log.entries().map(|(_, range)| range);
+        let volatile: Ranges = logged
+            .chain(account.unflushed.iter())
+            .chain(self.unsettled.iter())
+            .map(|range| range.widen_to(unit))
+            .collect();
+        volatile.within(whole).chain(account.lacks.widened(unit, whole)).collect()
+    }
+
+    /// The children, in the order in which they vote.
+    pub(crate) fn children(&self) -> Vec<ChildId> {
+        self.ids(|_| true)
     }
 
     /// Splits a range into sections, in each of which the same children are sources.

@@ -78,6 +78,16 @@ impl Ranges {
         self.0.range(first..range.end()).map(cut).filter(|part| !part.is_empty())
     }
 
+    /// The units of `whole` that the set touches. `unit` is a power of two. Takes time in proportion to the number of units.
+    pub(crate) fn widened(&self, unit: i64, whole: ByteRange) -> impl Iterator<Item = ByteRange> + '_ {
+        let mut rest = whole;
+        std::iter::from_fn(move || {
+            let wide = self.within(rest).next()?.widen_to(unit);
+            rest = ByteRange::between(wide.end(), whole.end());
+            Some(ByteRange::between(wide.offset(), wide.end().min(whole.end())))
+        })
+    }
+
     /// How many bytes of `range` the set contains.
     pub(crate) fn bytes_within(&self, range: ByteRange) -> i64 {
         self.within(range).map(ByteRange::bytes).sum()

@@ -56,6 +56,11 @@ impl Children {
         self.next_index = self.next_index.saturating_add(1);
     }
 
+    /// Passes over the name of a child that could not be opened.
+    pub fn skip_name(&mut self) {
+        self.next_index = self.next_index.saturating_add(1);
+    }
+
     /// Removes the child called `name`. Its number is reused only if it was the highest.
     pub fn remove(&mut self, child: Child, name: &str) -> Option<Removed> {
         let index = self.list.iter().position(|other| *other == child)?;

@@ -7,15 +7,10 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use sha2::{Digest, Sha256};
-
 use crate::driver::quorum::ledger::{ChildId, Health, Ledger, Ranges};
 use crate::errno::Errno;
 use crate::host::graph::Child;
 use crate::range::ByteRange;
-
-/// The longest file name that is used as a key. A migration takes names of bitmaps of up to 255 bytes.
-const MAX_KEY: usize = 200;
 
 /// How many failed reads of a child are remembered. A child that is unreachable fails all reads.
 const UNREADABLE_RANGES: usize = 16;
@@ -23,17 +18,8 @@ const UNREADABLE_RANGES: usize = 16;
 /// The longest suspension, in timeouts. A child without a timeout for twice as long starts anew.
 const MAX_SUSPENSION: u32 = 256;
 
-/// Identifies a child's image across a removal or a close: its file name or URI, or the SHA-256 of a long one. Main loop.
-pub(crate) fn key_of(child: Child) -> String {
-    let name = child.filename();
-    if name.len() <= MAX_KEY {
-        return name;
-    }
-    format!("{:x}", Sha256::digest(name))
-}
-
 /// A number that no child has had.
-pub(super) fn new_id() -> ChildId {
+pub(crate) fn new_id() -> ChildId {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     ChildId(NEXT.fetch_add(1, Ordering::Relaxed))
 }
@@ -43,12 +29,15 @@ pub(super) fn new_id() -> ChildId {
 pub(crate) struct Member {
     pub(crate) id: ChildId,
     pub(crate) child: Child,
-    /// The [`key_of`] the child when it was attached.
-    pub(crate) key: String,
+    /// The file name of the child's image when it was attached.
+    pub(super) key: String,
     /// Copies of the ledger's answers; see [`Member::publish`].
     refusal: AtomicI32,
     works: AtomicBool,
     is_silent: AtomicBool,
+    has_failed: AtomicBool,
+    /// Whether the child gets no request after a failure, until its header was read: another disk may have taken its place.
+    is_guarded: AtomicBool,
     /// Whether COLO has started with this child as a secondary's disk. It stays set after a stop.
     is_secondary: AtomicBool,
     /// The last answer of [`Child::is_remote`], which is too slow to ask in each request.
@@ -75,10 +64,12 @@ impl Member {
         Self {
             id: new_id(),
             child,
-            key: key_of(child),
+            key: child.filename(),
             refusal: AtomicI32::new(0),
             works: AtomicBool::new(true),
             is_silent: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
+            is_guarded: AtomicBool::new(false),
             is_secondary: AtomicBool::new(false),
             is_remote: AtomicBool::new(child.is_remote()),
             history: Mutex::default(),
@@ -98,12 +89,13 @@ impl Member {
         let refusal = match health {
             // A late write must not overwrite a newer one.
             Health::Silent | Health::Suspended => Errno::ETIMEDOUT.code(),
-            Health::Failed(errno) if self.is_secondary() => errno.code(),
+            Health::Failed(errno) if self.is_secondary() || self.is_guarded() => errno.code(),
             Health::Failed(_) | Health::InSync | Health::Stale => 0,
         };
         self.refusal.store(refusal, Ordering::Release);
         self.works.store(ledger.works(self.id), Ordering::Release);
         self.is_silent.store(health == Health::Silent, Ordering::Release);
+        self.has_failed.store(matches!(health, Health::Failed(_)), Ordering::Release);
     }
 
     /// The error with which operations fail without reaching the child; `None` if they reach it.
@@ -117,6 +109,21 @@ impl Member {
     #[inline]
     pub(crate) fn works(&self) -> bool {
         self.works.load(Ordering::Acquire)
+    }
+
+    /// Whether the child has failed, and may be probed: it is neither silent nor suspended.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Acquire)
+    }
+
+    /// Whether the child has to be identified after each failure.
+    pub(crate) fn is_guarded(&self) -> bool {
+        self.is_guarded.load(Ordering::Acquire)
+    }
+
+    /// Takes effect with the next change of the ledger.
+    pub(crate) fn set_guarded(&self, is_guarded: bool) {
+        self.is_guarded.store(is_guarded, Ordering::Release);
     }
 
     /// Whether an operation that has timed out is still in flight.

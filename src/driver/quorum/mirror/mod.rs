@@ -19,11 +19,13 @@ use std::time::Duration;
 use vacancies::Vacancies;
 
 pub use children::{Children, Removed};
-pub(crate) use member::{key_of, Member};
+pub(crate) use member::{new_id, Member};
 pub(crate) use vacancies::Vacancy;
 
 use super::ledger::{ChildId, Event, Flush, Ledger, Origin, Ranges, Rules, Stamp};
 use super::options::{Options, ReadPattern};
+use super::superblock::DATA_OFFSET;
+use crate::abi::QBR_REQ_FUA;
 use crate::errno::Errno;
 use crate::host::graph::{Child, FailedOp, Failure, Failures, GraphLocked, ImageId, QuorumNode};
 use crate::host::qemu::Bs;
@@ -42,6 +44,8 @@ pub(crate) struct Mirror {
     /// Copies of [`Ledger::first_difference`] and [`Ledger::now`].
     first_difference: AtomicI64,
     now: AtomicU64,
+    /// The length of the disk by the superblocks; negative for plain children.
+    size: AtomicI64,
     /// Whether a round of the resync is scheduled or running.
     has_round: AtomicBool,
     node: QuorumNode,
@@ -81,6 +85,7 @@ impl Mirror {
             failures: Arc::default(),
             first_difference: AtomicI64::new(i64::MAX),
             now: AtomicU64::new(0),
+            size: AtomicI64::new(-1),
             has_round: AtomicBool::new(false),
             node: QuorumNode::register(bs),
         }
@@ -100,6 +105,41 @@ impl Mirror {
     #[inline]
     pub(crate) fn bs(&self) -> Bs {
         self.node.bs()
+    }
+
+    /// Whether the children are members of a set.
+    #[inline]
+    pub(crate) fn has_superblocks(&self) -> bool {
+        self.size.load(Ordering::Acquire) >= 0
+    }
+
+    /// Makes the children members of a set whose disk has `size` bytes.
+    pub(crate) fn set_size(&self, size: i64) {
+        self.size.store(size, Ordering::Release);
+    }
+
+    /// The range that all children should have. That of a set may reach beyond the node's end, as it grows in chunks.
+    #[inline]
+    pub(crate) fn whole(&self) -> ByteRange {
+        match self.size.load(Ordering::Acquire) {
+            ..0 => self.bs().whole(),
+            size => ByteRange::ALL.truncate(size),
+        }
+    }
+
+    /// Where the disk's bytes begin on each child.
+    #[inline]
+    pub(crate) fn data_offset(&self) -> i64 {
+        if self.has_superblocks() {
+            DATA_OFFSET
+        } else {
+            0
+        }
+    }
+
+    /// How many bytes of the disk a child can hold without growing.
+    pub(crate) fn length_of(&self, member: &Member) -> i64 {
+        member.child.known_length().saturating_sub(self.data_offset()).max(0)
     }
 
     #[inline]
@@ -184,7 +224,7 @@ impl Mirror {
     /// See [`Ledger::begin_flush`].
     #[inline]
     pub(crate) fn begin_flush(&self) -> Flush {
-        let whole = self.bs().whole();
+        let whole = self.whole();
         self.lock().ledger.begin_flush(whole)
     }
 
@@ -215,6 +255,11 @@ impl Mirror {
         self.change(|state| state.ledger.apply(event));
     }
 
+    /// Gives the ledger several events, which may depend on its answers.
+    pub(crate) fn edit<T>(&self, edit: impl FnOnce(&mut Ledger) -> T) -> T {
+        self.change(|state| edit(&mut state.ledger))
+    }
+
     /// Records that a child lacks a range, even if it was the last source.
     pub(crate) fn note_lack(&self, child: ChildId, range: ByteRange) {
         if !range.is_empty() {
@@ -226,7 +271,7 @@ impl Mirror {
     pub(crate) fn time_out(&self, late: &[&Member], usable: &[ChildId], timeout: Duration) -> bool {
         let ids: Vec<ChildId> = late.iter().map(|member| member.id).collect();
         self.change(|state| {
-            let can = state.ledger.can_do_without(&ids, usable, self.bs().whole());
+            let can = state.ledger.can_do_without(&ids, usable, self.whole());
             for member in late.iter().filter(|_| can) {
                 let suspends = !member.is_silent() && member.count_timeout(timeout);
                 state.ledger.apply(Event::TimedOut { child: member.id, suspends });
@@ -247,41 +292,30 @@ impl Mirror {
         }
     }
 
-    /// Records a child that was added to the open node. Unless it `is_blank` or was removed earlier, it counts as a copy of the node.
+    /// Records a plain child that was added to the open node. Unless it `is_blank` or was removed earlier, it counts as a copy of the node.
     pub(crate) fn note_addition(&self, member: &Member, is_blank: bool) {
         self.change(|state| {
             let earlier = state.vacancies.note_addition(member.id, &member.key);
             let origin =
                 if is_blank { Origin::Blank } else { earlier.map_or(Origin::Copy, Origin::Returned) };
-            state.ledger.apply(Event::Added { child: member.id, origin, whole: self.bs().whole() });
+            state.ledger.apply(Event::Added { child: member.id, origin, whole: self.whole() });
             earlier.into_iter().for_each(|child| state.ledger.apply(Event::Forgotten(child)));
         });
     }
 
-    /// Records the removal of a child that has left the list. Main loop.
+    /// Records the removal of a plain child that has left the list. Main loop.
     pub(crate) fn note_removal(&self, member: &Member) {
         let Member { id, child, .. } = *member;
         // A secondary may fail over, so it must not be resynced if it comes back.
         let vacancy = (!member.is_secondary() && !child.is_replication()).then(|| Vacancy {
             id,
-            key: key_of(child),
+            key: child.filename(),
             name: child.name(),
             node: child.node_name(),
         });
         self.change(|state| {
             state.ledger.apply(Event::Removed(id));
             let forgotten = vacancy.map_or(Some(id), |vacancy| state.vacancies.note_removal(vacancy));
-            forgotten.into_iter().for_each(|child| state.ledger.apply(Event::Forgotten(child)));
-        });
-    }
-
-    /// Records a child that was removed before the open, from a stored record.
-    pub(crate) fn restore_vacancy(&self, key: &str, lacks: &Ranges) {
-        let id = member::new_id();
-        self.change(|state| {
-            state.ledger.apply(Event::Restored { child: id, lacks });
-            let vacancy = Vacancy { id, key: key.to_owned(), name: String::new(), node: key.to_owned() };
-            let forgotten = state.vacancies.note_removal(vacancy);
             forgotten.into_iter().for_each(|child| state.ledger.apply(Event::Forgotten(child)));
         });
     }
@@ -294,13 +328,6 @@ impl Mirror {
     /// Stops waiting for the removed child whose node was called `node`. Returns whether there is one.
     pub(crate) fn close_vacancy(&self, node: &str) -> bool {
         self.change(|state| state.vacancies.close(node))
-    }
-
-    /// Forgets the removed children.
-    pub(crate) fn forget_vacancies(&self) {
-        self.change(|state| {
-            state.vacancies.clear().into_iter().for_each(|id| state.ledger.apply(Event::Forgotten(id)))
-        });
     }
 
     /// Records that a new image of this child is a copy of the whole node, if the child gets it before the ledger is next used. Any other
@@ -364,7 +391,7 @@ impl Mirror {
 
     /// What a failed operation means for the ledger.
     fn event_of(&self, failure: &Failure) -> Option<Event<'static>> {
-        let Failure { child, op, range, errno } = *failure;
+        let Failure { child, op, range, flags, errno } = *failure;
         let member = self.member(child)?;
         member.refresh_location();
         let is_expected = match op {
@@ -378,13 +405,14 @@ impl Mirror {
         if is_expected {
             return None;
         }
-        if op == FailedOp::Read {
-            member.note_unreadable(range);
+        if op == FailedOp::Read && range.offset() >= self.data_offset() {
+            member.note_unreadable(range.shift(self.data_offset().saturating_neg()));
         }
         // The adapter fails a change beyond the end of a short child, and the server never sees it.
         let is_unsent = op == FailedOp::Change && range.end() > child.known_length() && !child.may_grow();
-        let has_lost_cache =
-            !is_refusal(errno) && !is_unsent && (op == FailedOp::Flush || member.is_remote());
+        // The block layer makes a flush of FUA where a child lacks that flag.
+        let has_flushed = op == FailedOp::Flush || (op == FailedOp::Change && flags & QBR_REQ_FUA != 0);
+        let has_lost_cache = !is_refusal(errno) && !is_unsent && (has_flushed || member.is_remote());
         Some(Event::Failed { child: member.id, errno, has_lost_cache })
     }
 

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The children that were removed, and whether others have taken their places.
+//! The plain children that were removed, and whether others have taken their places.
 
 use crate::driver::quorum::ledger::ChildId;
 
@@ -12,11 +12,11 @@ const REMEMBERED: usize = 8;
 #[derive(Debug, Clone)]
 pub(crate) struct Vacancy {
     pub(crate) id: ChildId,
-    /// Identifies the child's image; see `member::key_of`.
-    pub(crate) key: String,
-    /// The name that the child had, such as "children.0"; empty if it was removed before the open.
+    /// The file name of the child's image.
+    pub(super) key: String,
+    /// The name that the child had, such as "children.0".
     pub(crate) name: String,
-    /// The name of its node; the key if it was removed before the open.
+    /// The name of its node.
     pub(crate) node: String,
 }
 
@@ -58,7 +58,7 @@ impl Vacancies {
             match (open.next(), open.next()) {
                 (None, _) => self.spares.push(child),
                 (Some((_, is_open)), None) => *is_open = false,
-                // The record of a replaced child is not stored, so don't guess which one it is.
+                // Don't guess which one is replaced.
                 (Some(_), Some(_)) => {}
             }
         }
@@ -69,10 +69,5 @@ impl Vacancies {
     pub(super) fn close(&mut self, node: &str) -> bool {
         let found = self.removed.iter_mut().find(|(vacancy, is_open)| *is_open && vacancy.node == node);
         found.map(|(_, is_open)| *is_open = false).is_some()
-    }
-
-    /// Forgets all removed children, and returns them.
-    pub(super) fn clear(&mut self) -> Vec<ChildId> {
-        self.removed.drain(..).map(|(vacancy, _)| vacancy.id).collect()
     }
 }

@@ -9,6 +9,7 @@ use super::shared::{event_of, Requests};
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::fanout::{Tally, Tracked, WINNER};
 use crate::driver::quorum::ledger::{ChildId, Event, Section, Stamp};
+use crate::driver::quorum::metadata::Retries;
 use crate::driver::quorum::mirror::Member;
 use crate::driver::quorum::options::ReadPattern;
 use crate::errno::Errno;
@@ -66,6 +67,7 @@ impl Requests {
     pub(crate) async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         range.check_memory(iov.bytes())?;
         let (mirror, event) = (self.mirror(), event_of(QuorumOp::Read, range));
+        let mut retries = Retries::default();
         loop {
             let read = Read { iov, range, event, began: mirror.now() };
             let result = match mirror.options().pattern {
@@ -75,7 +77,7 @@ impl Requests {
             match result {
                 Ok(()) => return Ok(()),
                 Err(Miss::Revised) => {}
-                Err(Miss::Children(_)) if self.fanout.has_stand_in(rq, read.began).await => {}
+                Err(Miss::Children(_)) if self.metadata.has_stand_in(rq, read.began, &mut retries).await => {}
                 Err(Miss::Children(errno)) => {
                     // DIVERGES: that no child could be read is a QUORUM_FAILURE too; the C driver does not send one in fifo mode.
                     event.failure(mirror.bs());
@@ -126,7 +128,7 @@ impl Requests {
     fn check_answers(&self, operations: &ChildOperations, read: &Read<'_>) -> Result<(), Miss> {
         let mirror = self.mirror();
         if succeeded(operations, mirror.members().len()).count() < mirror.options().threshold {
-            return Err(Miss::Children(self.error_of(operations)));
+            return Err(Miss::Children(self.fanout().error_of(operations)));
         }
         if mirror.has_revised(|index| operations.result(index).is_ok(), read.began) {
             return Err(Miss::Revised);
@@ -143,11 +145,11 @@ impl Requests {
         event: Option<QuorumEvent>,
     ) -> Result<Answers<'_>, Errno> {
         let mirror = self.mirror();
-        let reading = mirror.options().rewrite_corrupted.then(|| self.fanout.repairs().begin_read(range));
+        let reading = mirror.options().rewrite_corrupted.then(|| self.fanout().repairs().begin_read(range));
         // Look this up before reading: a write that reaches a child during the read may be missing from the child's result.
         let sections = mirror.may_differ(range).then(|| mirror.ledger().sections(range).collect());
-        let mut operations = self.fanout.buffers(rq, range.len()).await?;
-        self.fanout.run(rq, &mut operations, Job { op: Op::Read, range, event }, |_| true).await?;
+        let mut operations = self.fanout().buffers(rq, range.len()).await?;
+        self.fanout().run(rq, &mut operations, Job { op: Op::Read, range, event }, |_| true).await?;
         Ok(Answers { operations, reading, sections })
     }
 
@@ -216,7 +218,7 @@ impl Requests {
         // The read has succeeded whatever becomes of this.
         let job = Job { op: Op::Copy { from: WINNER, flags: 0 }, range, event: None };
         if self
-            .fanout
+            .fanout()
             .run(rq, &mut answers.operations, job, |index| tally.losers.contains(&index))
             .await
             .is_ok()
@@ -264,16 +266,22 @@ impl Requests {
             self.mirror().members().iter().enumerate().filter(|(_, member)| is_source(member));
         let mut result = Err(Errno::EIO);
         while let Some((index, member)) = candidates.next() {
-            if self.fanout.bounces(member) && candidates.clone().any(|(_, other)| other.works()) {
-                let mut operations = self.fanout.buffers(rq, range.len()).await?;
+            if self.fanout().bounces(member) && candidates.clone().any(|(_, other)| other.works()) {
+                let mut operations = self.fanout().buffers(rq, range.len()).await?;
                 let job = Job { op: Op::Read, range, event: Some(event) };
-                self.fanout.run(rq, &mut operations, job, |other| other == index).await?;
+                self.fanout().run(rq, &mut operations, job, |other| other == index).await?;
                 let copy = |_| iov.copy_in(at, operations.bytes(index, range.len()), range.len());
                 result = operations.result(index).map(copy);
             } else {
-                let child = member.child;
+                let (child, range) = (member.child, range.shift(self.mirror().data_offset()));
                 let note = |errno: &Errno| {
-                    self.mirror().failures().push(Failure { child, op: FailedOp::Read, range, errno: *errno })
+                    self.mirror().failures().push(Failure {
+                        child,
+                        op: FailedOp::Read,
+                        range,
+                        flags: 0,
+                        errno: *errno,
+                    })
                 };
                 result = member
                     .refusal()

@@ -6,6 +6,7 @@
 use super::shared::{event_of, Requests};
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::{ChildId, Event};
+use crate::driver::quorum::metadata;
 use crate::driver::quorum::mirror::{Member, Mirror};
 use crate::errno::Errno;
 use crate::host::graph::{self, Child, FailedOp, NewLength, QuorumOp};
@@ -25,7 +26,10 @@ impl Requests {
         let begin = length.bytes.min(old);
         let changed = ByteRange::new(begin, i64::MAX.saturating_sub(begin))?;
         // Exclude repairs, which could bring truncated data back on one child.
-        let _write = self.begin_write(rq, changed).await?;
+        let _write = self.exclude_repairs(rq, changed).await?;
+        if mirror.has_superblocks() {
+            return metadata::resize(&self.metadata, rq, length).await;
+        }
 
         // A shrink can't be undone. So check first that all children can be resized.
         let (mut children, mut lost) = (Vec::new(), Vec::new());
@@ -102,6 +106,7 @@ fn resize(mirror: &Mirror, child: Child, length: NewLength) -> Result<(), Failur
             child,
             op: FailedOp::Resize,
             range: ByteRange::EMPTY,
+            flags: 0,
             errno,
         });
         mirror.catch_up();

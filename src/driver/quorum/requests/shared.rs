@@ -8,11 +8,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use super::slow_zeroes::SlowZeroes;
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::fanout::{Fanout, Writing};
-use crate::driver::quorum::ledger::ChildId;
+use crate::driver::quorum::metadata::{self, Intent, Metadata};
 use crate::driver::quorum::mirror::Mirror;
-use crate::driver::quorum::vote;
 use crate::errno::Errno;
-use crate::host::graph::{ChildOperations, QuorumEvent, QuorumOp};
+use crate::host::graph::{QuorumEvent, QuorumOp};
 use crate::host::Request;
 use crate::range::ByteRange;
 
@@ -36,27 +35,31 @@ pub(crate) struct Requests {
     pub(super) slow_zeroes: SlowZeroes,
     /// Whether the children's lengths were compared.
     pub(super) are_lengths_compared: AtomicBool,
-    pub(super) fanout: Fanout,
+    pub(super) metadata: Metadata,
 }
 
 impl Requests {
-    pub(crate) fn new(fanout: Fanout) -> Self {
+    pub(crate) fn new(metadata: Metadata) -> Self {
         Self {
             waiting_reads: AtomicUsize::new(0),
             slow_zeroes: SlowZeroes::new(),
             are_lengths_compared: AtomicBool::new(false),
-            fanout,
+            metadata,
         }
     }
 
     #[inline]
     pub(crate) fn fanout(&self) -> &Fanout {
-        &self.fanout
+        self.metadata.fanout()
+    }
+
+    pub(crate) fn metadata(&self) -> &Metadata {
+        &self.metadata
     }
 
     #[inline]
     pub(crate) fn mirror(&self) -> &Mirror {
-        self.fanout.mirror()
+        self.metadata.mirror()
     }
 
     /// Lets discards try fast zeroes again, which a new child may support.
@@ -72,45 +75,40 @@ impl Requests {
         }
     }
 
-    /// Begins a write. Waits for overlapping reads that want exclusive access, and for overlapping repairs. No overlapping repair
-    /// starts until the result is dropped.
+    /// Begins a write: members get room for it, and their superblocks mark it until the result is dropped.
     #[inline]
-    pub(super) async fn begin_write(&self, rq: &Request, range: ByteRange) -> Result<Writing<'_>, Errno> {
+    pub(super) async fn begin_write(
+        &self,
+        rq: &Request,
+        range: ByteRange,
+    ) -> Result<(Writing<'_>, Option<Intent<'_>>), Error> {
+        let mut intent = None;
+        if self.mirror().has_superblocks() {
+            let fail = |errno| self.fail(errno, event_of(QuorumOp::Write, range));
+            if range.end() > self.mirror().whole().end() {
+                metadata::grow(&self.metadata, rq, range.end()).await.map_err(fail)?;
+            }
+            intent = Some(self.metadata.mark(rq, range).await.map_err(fail)?);
+        }
+        Ok((self.exclude_repairs(rq, range).await?, intent))
+    }
+
+    /// Waits for overlapping reads that want exclusive access, and for overlapping repairs. No overlapping repair starts until the
+    /// result is dropped.
+    #[inline]
+    pub(super) async fn exclude_repairs(&self, rq: &Request, range: ByteRange) -> Result<Writing<'_>, Errno> {
         self.let_waiting_reads_go_first();
-        match self.fanout.repairs().try_count_write() {
+        match self.fanout().repairs().try_count_write() {
             Some(counted) => Ok(Writing::Counted(counted)),
-            None => self.fanout.repairs().begin_write(rq, range).await.map(Writing::Tracked),
+            None => self.fanout().repairs().begin_write(rq, range).await.map(Writing::Tracked),
         }
     }
 
-    /// The children whose last operation has failed. Allocates only if there are any.
-    #[inline]
-    pub(super) fn failed_children(&self, operations: &ChildOperations) -> Vec<ChildId> {
-        let members = self.mirror().members();
-        if (0..members.len()).all(|index| operations.result(index).is_ok()) {
-            return Vec::new();
-        }
-        members
-            .iter()
-            .enumerate()
-            .filter(|(index, _)| operations.result(*index).is_err())
-            .map(|(_, member)| member.id)
-            .collect()
-    }
-
-    /// Sends `QUORUM_FAILURE`, and returns the most frequent error of the children, or `EIO`.
+    /// Sends `QUORUM_FAILURE`, and returns the error.
     #[cold]
-    pub(super) fn fail(&self, operations: &ChildOperations, event: QuorumEvent) -> Error {
+    pub(super) fn fail(&self, errno: Errno, event: QuorumEvent) -> Error {
         event.failure(self.mirror().bs());
-        self.error_of(operations).into()
-    }
-
-    /// The most frequent error of the children, or `EIO`.
-    #[cold]
-    pub(super) fn error_of(&self, operations: &ChildOperations) -> Errno {
-        let errors = (0..self.mirror().members().len())
-            .filter_map(|index| Some((index, operations.result(index).err()?)));
-        vote::on_errors(errors).unwrap_or(Errno::EIO)
+        errno.into()
     }
 }
 

@@ -28,13 +28,16 @@ pub struct BlockStatus {
 }
 
 impl Requests {
-    /// The greatest length in bytes that at least the threshold of children reach. So no acknowledged write lies beyond it.
+    /// The length in the superblocks, or the greatest one that at least the threshold of plain children reach. So no acknowledged write lies beyond it.
     ///
     /// # Errors
     /// The most frequent error of the children, if fewer than the threshold report a length.
     // DIVERGES: one child of another length, or without a length, is ignored; in the C driver the node can't be opened then, and
     // if the length may change, every request fails.
     pub(crate) fn length(&self) -> Result<i64, Error> {
+        if self.mirror().has_superblocks() {
+            return Ok(self.mirror().whole().end());
+        }
         // The block layer asks for the length when a node was opened, and when it becomes active.
         self.compare_lengths();
         let answers =
@@ -103,9 +106,9 @@ impl Requests {
     ) -> Result<BlockStatus, Error> {
         let (mirror, began) = (self.mirror(), self.mirror().now());
         let degraded = mirror.may_differ(range).then(|| mirror.ledger().first_section(range));
-        let mut operations = self.fanout.slots()?;
+        let mut operations = self.fanout().slots()?;
         let job = Job { op: Op::BlockStatus(mode), range, event: Some(event_of(QuorumOp::Read, range)) };
-        self.fanout.run(rq, &mut operations, job, |_| true).await?;
+        self.fanout().run(rq, &mut operations, job, |_| true).await?;
         let mut zeroes = range.bytes();
         let mut data = 0;
         let mut answered = Vec::new();

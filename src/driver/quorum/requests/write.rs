@@ -9,8 +9,11 @@ use super::shared::{event_of, Requests};
 use crate::abi::{QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK};
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::Stamp;
+use crate::driver::quorum::metadata::{FlushFailure, Retries};
+use crate::driver::quorum::superblock::LABEL_MAGIC;
 use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, Job, Op, QuorumOp};
+use crate::host::qemu::report_warning;
 use crate::host::Request;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
@@ -18,6 +21,9 @@ use crate::range::ByteRange;
 /// Discards are split at multiples of this many bytes. It is a multiple of all cluster sizes, so a split creates no unaligned end
 /// that a child would refuse.
 const PIECE: i64 = 16 << 20;
+
+/// For how many ticks of the node's timer a flush waits until the resync has made one member complete.
+const PATIENCE: u32 = 100;
 
 impl Requests {
     /// Writes a range.
@@ -107,10 +113,10 @@ impl Requests {
     ) -> Result<(), Error> {
         let event = event_of(QuorumOp::Write, range);
         let children = self.mirror().children().get().list();
-        let mut operations = self.fanout.slots()?;
+        let mut operations = self.fanout().slots()?;
         let began = self.mirror().now();
         let fast = Job { op: Op::WriteZeroes(flags), range, event: None };
-        self.fanout.run(rq, &mut operations, fast, |_| true).await?;
+        self.fanout().run(rq, &mut operations, fast, |_| true).await?;
         let unable: Vec<bool> =
             (0..children.len()).map(|index| operations.result(index) == Err(Errno::ENOTSUP)).collect();
         if (0..children.len()).any(|index| operations.result(index).is_ok()) {
@@ -120,7 +126,7 @@ impl Requests {
         }
         // Some children may have zeroed all or a part of the range, so all children must.
         let slow = Job { op: Op::WriteZeroes(flags & !QBR_REQ_NO_FALLBACK), range, event: None };
-        self.fanout.run(rq, &mut operations, slow, |index| unable.get(index) == Some(&true)).await?;
+        self.fanout().run(rq, &mut operations, slow, |index| unable.get(index) == Some(&true)).await?;
         for (index, child) in children.iter().enumerate() {
             // A child that has refused is reported only if it has failed to write slow zeroes too.
             if let Err(errno) = operations.result(index) {
@@ -130,7 +136,7 @@ impl Requests {
         if self.end_change(&operations, range, began) {
             return Ok(());
         }
-        self.repeat(rq, &mut operations, Job { event: Some(event), ..slow }, began, |_| {}).await
+        self.repeat(rq, &mut operations, Job { event: Some(event), ..slow }, began, |_| Ok(())).await
     }
 
     /// Makes everything that was acknowledged durable.
@@ -140,17 +146,27 @@ impl Requests {
     // DIVERGES: children are flushed at the same time; the C driver flushes one after the other.
     pub(crate) async fn flush(&self, rq: &Request) -> Result<(), Error> {
         let event = event_of(QuorumOp::Flush, ByteRange::EMPTY);
-        let mut operations = self.fanout.slots()?;
-        let job = Job { op: Op::Flush, range: ByteRange::EMPTY, event: Some(event) };
+        let (mut retries, mut ticks) = (Retries::default(), 0..PATIENCE);
         loop {
-            let (began, flush) = (self.mirror().now(), self.mirror().begin_flush());
-            self.fanout.run(rq, &mut operations, job, |_| true).await?;
-            if self.mirror().end_flush(&flush, &self.failed_children(&operations)) {
-                return Ok(());
-            }
-            if !self.fanout.has_stand_in(rq, began).await {
+            let began = self.mirror().now();
+            let errno = match self.metadata.flush(rq, Some(event)).await {
+                Ok(()) => return Ok(()),
+                Err(FlushFailure::Own(errno)) => return Err(errno.into()),
+                Err(FlushFailure::NoCompleteMember)
+                    if ticks.next().is_some() && self.fanout().let_resync_work(rq).await =>
+                {
+                    continue
+                }
+                Err(FlushFailure::NoCompleteMember) => {
+                    let name = self.mirror().bs().name();
+                    report_warning(&format!("quorum node '{name}': a flush fails, as no member has all data until the resync has ended"));
+                    return Err(self.fail(Errno::EIO, event));
+                }
+                Err(FlushFailure::Children(errno)) => errno,
+            };
+            if !self.metadata.has_stand_in(rq, began, &mut retries).await {
                 // DIVERGES: a flush that fails sends QUORUM_FAILURE too; in the C driver it does not.
-                return Err(self.fail(&operations, event));
+                return Err(self.fail(errno, event));
             }
         }
     }
@@ -159,22 +175,30 @@ impl Requests {
     async fn change(&self, rq: &Request, op: Op<'_>, range: ByteRange) -> Result<(), Error> {
         let event = event_of(QuorumOp::Write, range);
         let _write = self.begin_write(rq, range).await?;
+        // The guest may change its memory at any time, so only a copy can be checked.
+        let is_checked = range.offset() == 0 && !self.mirror().has_superblocks();
         let bounced = if let Op::Write(iov, flags) = op {
-            self.fanout.bounces_writes().then_some((iov, flags))
+            (is_checked || self.fanout().bounces_writes()).then_some((iov, flags))
         } else {
             None
         };
         let mut operations = match bounced {
-            Some(_) => self.fanout.buffers(rq, range.len()).await?,
-            None => self.fanout.slots()?,
+            Some(_) => self.fanout().buffers(rq, range.len()).await?,
+            None => self.fanout().slots()?,
         };
         let op = bounced.map_or(op, |(_, flags)| Op::Copy { from: 0, flags });
         let fill = |operations: &mut ChildOperations| {
-            bounced.into_iter().for_each(|(iov, _)| operations.fill(0, iov))
+            let Some((iov, _)) = bounced else { return Ok(()) };
+            operations.fill(0, iov);
+            // DIVERGES: a write that would make plain children look like members fails; the C driver knows no superblocks.
+            if is_checked && operations.bytes(0, range.len()).starts_with(LABEL_MAGIC) {
+                return Err(Errno::EPERM);
+            }
+            Ok(())
         };
-        fill(&mut operations);
+        fill(&mut operations)?;
         let (job, began) = (Job { op, range, event: Some(event) }, self.mirror().now());
-        self.fanout.run(rq, &mut operations, job, |_| true).await?;
+        self.fanout().run(rq, &mut operations, job, |_| true).await?;
         if self.end_change(&operations, range, began) {
             return Ok(());
         }
@@ -189,22 +213,23 @@ impl Requests {
         operations: &mut ChildOperations,
         job: Job<'_>,
         mut began: Stamp,
-        fill: impl Fn(&mut ChildOperations),
+        fill: impl Fn(&mut ChildOperations) -> Result<(), Errno>,
     ) -> Result<(), Error> {
-        while self.fanout.has_stand_in(rq, began).await {
-            fill(operations);
+        let mut retries = Retries::default();
+        while self.metadata.has_stand_in(rq, began, &mut retries).await {
+            fill(operations)?;
             began = self.mirror().now();
-            self.fanout.run(rq, operations, job, |_| true).await?;
+            self.fanout().run(rq, operations, job, |_| true).await?;
             if self.end_change(operations, job.range, began) {
                 return Ok(());
             }
         }
-        Err(self.fail(operations, event_of(QuorumOp::Write, job.range)))
+        Err(self.fail(self.fanout().error_of(operations), event_of(QuorumOp::Write, job.range)))
     }
 
     /// Gives the ledger the results of a change. Returns whether the change has succeeded.
     #[inline]
     fn end_change(&self, operations: &ChildOperations, range: ByteRange, began: Stamp) -> bool {
-        self.mirror().end_write(range, began, &self.failed_children(operations))
+        self.mirror().end_write(range, began, &self.fanout().failed_children(operations))
     }
 }

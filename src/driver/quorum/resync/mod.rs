@@ -5,7 +5,8 @@
 //!
 //! A resync runs in *rounds*, which a timer starts while the node is not drained; `pace.rs` has the pauses between them. A round
 //! begins in the main loop with [`Resync::prepare`], and continues in the node's event loop with [`Resync::run`]. It counts as a request
-//! in flight. It first probes the children that have failed, and then gives each working child a *turn*.
+//! in flight. It first probes the children that have failed, then gives each working child a *turn*, and ends with the
+//! upkeep of the superblocks.
 //!
 //! Each copy is a repair in the sense of `fanout/repair.rs`, so it never puts old data over a newer write.
 
@@ -28,8 +29,8 @@ use turn::Turn;
 pub use permission::permissions;
 
 use super::error::Error;
-use super::fanout::Fanout;
 use super::ledger::{ChildId, Event, Health};
+use super::metadata::Metadata;
 use super::mirror::{Member, Mirror, FIRST_DELAY};
 use super::report::Resynced;
 use crate::host::graph::{Child, Permissions};
@@ -50,6 +51,8 @@ struct State {
     progress: BTreeMap<ChildId, Progress>,
     /// The pause before the next round, if the last round has chosen it. Delays count pauses instead of time, as timeouts count ticks.
     pause: Option<Duration>,
+    /// The pauses since the last upkeep of the superblocks.
+    waited: Duration,
     /// Whether the operator has changed something since the last round, so that stalled ranges are worth another attempt.
     has_changed: bool,
 }
@@ -92,9 +95,9 @@ impl Resync {
     }
 
     /// What the status says of a child's resync.
-    pub(super) fn status(&self, fanout: &Fanout, member: &Member) -> Resynced {
+    pub(super) fn status(&self, metadata: &Metadata, member: &Member) -> Resynced {
         let has_work =
-            Target::all(fanout).any(|target| target.member.id == member.id && self.needs_turn(target));
+            Target::all(metadata).any(|target| target.member.id == member.id && self.needs_turn(target));
         Resynced {
             has_work,
             copied_bytes: self.lock().progress.get(&member.id).map_or(0, |progress| progress.copied),
@@ -108,51 +111,55 @@ impl Resync {
 
     /// Begins a round, and takes the permission to write. Returns whether [`Resync::run`] has to follow; otherwise [`Resync::stop`] has to.
     /// In a coroutine of the main loop.
-    pub(super) fn prepare(&self, fanout: &Fanout) -> bool {
-        let mirror = fanout.mirror();
+    pub(super) fn prepare(&self, metadata: &Metadata) -> bool {
+        let mirror = metadata.mirror();
         self.count_pause(mirror);
-        let has_work = self.has_work(fanout);
+        let has_work = self.has_work(metadata);
         if has_work && mirror.bs().is_writable() {
             self.permission.begin_round(mirror);
         } else if !has_work {
             if !mirror.options().rewrite_corrupted {
-                fanout.repairs().stop_tracking();
+                metadata.fanout().repairs().stop_tracking();
             }
             self.permission.give_back(mirror);
         }
-        has_work
+        has_work || (metadata.is_ready() && metadata.needs_upkeep())
     }
 
     /// Ends the rounds, unless work has come meanwhile.
-    pub(super) fn stop(&self, fanout: &Fanout) {
+    pub(super) fn stop(&self, metadata: &Metadata) {
         self.pace.stop();
-        fanout.mirror().end_rounds();
-        if self.has_work(fanout) {
-            fanout.mirror().wake_resync();
+        metadata.mirror().end_rounds();
+        if self.has_work(metadata) || (metadata.is_ready() && metadata.needs_upkeep()) {
+            metadata.mirror().wake_resync();
         }
     }
 
     /// The rest of a round. Schedules the next one. In a coroutine of the node's event loop.
     // DIVERGES: a child that has missed writes gets them in the background; with the C driver it stays stale.
-    pub(super) async fn run(&self, rq: &Request, fanout: &Fanout) {
-        let (began, node) = (Instant::now(), fanout.mirror().node());
+    pub(super) async fn run(&self, rq: &Request, metadata: &Metadata) {
+        let (began, node) = (Instant::now(), metadata.mirror().node());
         let mut failed = Vec::new();
-        for target in Target::all(fanout).filter(|target| target.has_failed()) {
+        for target in Target::all(metadata).filter(|target| target.member.has_failed()) {
             if !node.is_quiesced() {
                 failed.push(target.member.id);
                 target.probe(rq).await;
             }
         }
         let mut copied: i64 = 0;
-        if self.permission.is_in_use() && fanout.repairs().start_tracking() {
+        if self.permission.is_in_use() && metadata.fanout().repairs().start_tracking() {
             for target in
-                Target::all(fanout).filter(|target| target.member.works() && self.needs_turn(*target))
+                Target::all(metadata).filter(|target| target.member.works() && self.needs_turn(*target))
             {
                 copied = copied
                     .saturating_add(self.take_turn(rq, target, failed.contains(&target.member.id)).await);
             }
         }
         self.permission.end_round();
+        if !node.is_quiesced() {
+            let waited = std::mem::take(&mut self.lock().waited);
+            metadata.upkeep(rq, waited.saturating_add(began.elapsed())).await;
+        }
         let pause = self.pace.pause(copied, began.elapsed());
         self.lock().pause = Some(pause);
         node.schedule_resync(pause);
@@ -177,6 +184,7 @@ impl Resync {
         let mut state = self.lock();
         let (pause, has_changed) =
             (state.pause.take().unwrap_or(FIRST_DELAY), std::mem::take(&mut state.has_changed));
+        state.waited = state.waited.saturating_add(pause);
         let is_present = |child: &ChildId| mirror.members().iter().any(|member| member.id == *child);
         state.progress.retain(|child, _| is_present(child));
         for progress in state.progress.values_mut() {
@@ -195,10 +203,10 @@ impl Resync {
     }
 
     /// Whether a round has something to do, or a child to wait for.
-    fn has_work(&self, fanout: &Fanout) -> bool {
-        fanout.mirror().catch_up();
-        !fanout.mirror().bs().is_inactive()
-            && Target::all(fanout).any(|target| !target.member.works() || self.needs_turn(target))
+    fn has_work(&self, metadata: &Metadata) -> bool {
+        metadata.mirror().catch_up();
+        metadata.is_ready()
+            && Target::all(metadata).any(|target| !target.member.works() || self.needs_turn(target))
     }
 
     /// Whether something is to be written to a child, or flushed.

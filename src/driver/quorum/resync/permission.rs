@@ -32,7 +32,14 @@ impl Permission {
         parents: Permissions,
     ) -> Permissions {
         if mirror.bs().is_inactive() {
-            return permissions(false, parents);
+            // DIVERGES: an inactive node lets others write to its children; with the C driver the locks on files stay, and the target of a
+            // migration can't take them.
+            let own = permissions(false, parents);
+            return Permissions { shared: own.shared | QBR_PERM_WRITE | QBR_PERM_RESIZE, ..own };
+        }
+        // Superblocks are written also when the last parent has gone, and a member that returns may have to grow.
+        if mirror.has_superblocks() && mirror.bs().is_writable() {
+            return permissions(true, Permissions { wanted: parents.wanted | QBR_PERM_RESIZE, ..parents });
         }
         // QEMU aborts if a permission goes while a write is in flight, and the parents know nothing of these writes.
         let is_writing = self.is_in_use() || mirror.members().iter().any(Member::is_silent);

@@ -6,6 +6,7 @@
 use crate::abi::QBR_REQ_MAY_UNMAP;
 use crate::driver::quorum::fanout::{Fanout, Tally, WINNER};
 use crate::driver::quorum::ledger::{ChildId, Event, Ranges, Section};
+use crate::driver::quorum::metadata::Metadata;
 use crate::driver::quorum::mirror::Member;
 use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, Job, Op};
@@ -41,6 +42,7 @@ pub(super) enum Outcome {
 /// One child, as the resync works on it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Target<'a> {
+    pub(super) metadata: &'a Metadata,
     pub(super) fanout: &'a Fanout,
     pub(super) index: usize,
     pub(super) member: &'a Member,
@@ -48,8 +50,10 @@ pub(super) struct Target<'a> {
 
 impl<'a> Target<'a> {
     /// All children that the resync may use. A secondary may have failed over, so it is left alone.
-    pub(super) fn all(fanout: &'a Fanout) -> impl Iterator<Item = Self> {
+    pub(super) fn all(metadata: &'a Metadata) -> impl Iterator<Item = Self> {
+        let fanout = metadata.fanout();
         let targets = fanout.mirror().members().iter().enumerate().map(move |(index, member)| Self {
+            metadata,
             fanout,
             index,
             member,
@@ -59,21 +63,20 @@ impl<'a> Target<'a> {
 
     /// The part of the node that can be written to the child: a short child grows only if the node's users may resize.
     pub(super) fn writable_range(self) -> ByteRange {
-        let (whole, child) = (self.fanout.mirror().bs().whole(), self.member.child);
+        let (whole, child) = (self.fanout.mirror().whole(), self.member.child);
         if child.may_grow() {
             whole
         } else {
-            whole.truncate(child.known_length())
+            whole.truncate(self.fanout.mirror().length_of(self.member))
         }
-    }
-
-    /// Whether the child has failed, and takes operations.
-    pub(super) fn has_failed(self) -> bool {
-        !self.member.works() && self.member.refusal().is_none()
     }
 
     /// Finds out whether a child that has failed works again.
     pub(super) async fn probe(self, rq: &Request) {
+        if self.member.is_guarded() {
+            self.metadata.identify(rq, self.member).await;
+            return;
+        }
         let began = self.fanout.mirror().now();
         if !self.flush(rq).await {
             return;

@@ -144,7 +144,7 @@ impl Turn<'_> {
                         }
                         None => self.stall(range),
                     }
-                    for source in Target::all(target.fanout).filter(|source| source.has_failed()) {
+                    for source in Target::all(target.metadata).filter(|source| source.member.has_failed()) {
                         source.probe(rq).await;
                     }
                 }

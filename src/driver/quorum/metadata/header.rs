@@ -1,0 +1,130 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Reads and writes the headers of children. The buffers don't come from the pool, as the requests that wait may hold all of that.
+
+use crate::abi::QBR_REQ_FUA;
+use crate::driver::quorum::fanout::Fanout;
+use crate::driver::quorum::ledger::ChildId;
+use crate::driver::quorum::mirror::Member;
+use crate::driver::quorum::superblock::{
+    Candidate, Header, Label, COPIES, HEADER_BYTES, LABEL_MAGIC, RECORD_BYTES, RECORD_MAGIC,
+};
+use crate::errno::Errno;
+use crate::host::graph::{ChildOperations, Job, Op};
+use crate::host::{Pooled, Request};
+use crate::range::ByteRange;
+
+const SECTOR: usize = 512;
+const PAGE: usize = 4096;
+
+/// Whether each `chosen` child has the magic of a member.
+pub(super) async fn find_magic(
+    rq: &Request,
+    fanout: &Fanout,
+    chosen: impl Fn(&Member) -> bool,
+) -> Result<Vec<(ChildId, Result<bool, Errno>)>, Errno> {
+    let mut answers =
+        read(rq, fanout, range(0, SECTOR), chosen, |_, bytes| bytes.starts_with(LABEL_MAGIC)).await?;
+    // One bad sector must not keep a plain child out of use.
+    let failed: Vec<ChildId> =
+        answers.iter().filter(|(_, answer)| answer.is_err()).map(|(child, _)| *child).collect();
+    if !failed.is_empty() {
+        let ([first, _], has_failed) = (COPIES, |member: &Member| failed.contains(&member.id));
+        answers.retain(|(_, answer)| answer.is_ok());
+        answers.extend(
+            read(rq, fanout, range(first, SECTOR), has_failed, |_, bytes| bytes.starts_with(RECORD_MAGIC))
+                .await?,
+        );
+    }
+    Ok(answers)
+}
+
+/// The header of each `chosen` child.
+pub(super) async fn read_headers(
+    rq: &Request,
+    fanout: &Fanout,
+    chosen: impl Fn(&Member) -> bool,
+) -> Result<Vec<(ChildId, Result<Candidate, Errno>)>, Errno> {
+    let decode = |member: &Member, bytes: &[u8]| Candidate {
+        child: member.id,
+        header: Header::decode(bytes),
+        length: fanout.mirror().length_of(member),
+    };
+    read(rq, fanout, range(0, HEADER_BYTES), chosen, decode).await
+}
+
+/// Replaces a child's header by one with this label and without a record, durably.
+pub(super) async fn write_label(
+    rq: &Request,
+    fanout: &Fanout,
+    child: ChildId,
+    label: Label,
+) -> Result<(), Errno> {
+    let mut bytes = label.encode();
+    bytes.resize(HEADER_BYTES, 0);
+    let stored = write(rq, fanout, range(0, HEADER_BYTES), &bytes, &[child]).await?;
+    if stored.is_empty() {
+        return Err(fanout.mirror().ledger().error(child).unwrap_or(Errno::EIO));
+    }
+    Ok(())
+}
+
+/// Writes a record to one copy on each target. Returns the children that have stored it durably.
+pub(super) async fn write_record(
+    rq: &Request,
+    fanout: &Fanout,
+    bytes: &[u8],
+    targets: &[(ChildId, usize)],
+) -> Result<Vec<ChildId>, Errno> {
+    let children = |copy| targets.iter().filter(|(_, own)| *own == copy).map(|(child, _)| *child).collect();
+    let groups = COPIES.into_iter().enumerate().map(|(copy, offset)| (offset, children(copy)));
+    let groups: Vec<(i64, Vec<ChildId>)> =
+        groups.filter(|(_, children): &(_, Vec<_>)| !children.is_empty()).collect();
+    let write_copy = async |rq: &Request, (offset, children): &(i64, Vec<ChildId>)| {
+        write(rq, fanout, range(*offset, RECORD_BYTES), bytes, children).await
+    };
+    let stored: Result<Vec<_>, Errno> = rq.join_all(groups.iter(), write_copy).await.into_iter().collect();
+    Ok(stored?.concat())
+}
+
+fn range(offset: i64, bytes: usize) -> ByteRange {
+    ByteRange::ALL.advance(offset).truncate(i64::try_from(bytes).unwrap_or(0))
+}
+
+async fn read<T>(
+    rq: &Request,
+    fanout: &Fanout,
+    range: ByteRange,
+    chosen: impl Fn(&Member) -> bool,
+    decode: impl Fn(&Member, &[u8]) -> T,
+) -> Result<Vec<(ChildId, Result<T, Errno>)>, Errno> {
+    let members = fanout.mirror().members();
+    let mut operations = ChildOperations::new(members.len(), range.len().next_multiple_of(PAGE))?;
+    let job = Job { op: Op::Read, range, event: None };
+    fanout.run_on_headers(rq, &mut operations, job, |index| members.get(index).is_some_and(&chosen)).await?;
+    let answer = |(index, member): (usize, &Member)| {
+        (member.id, operations.result(index).map(|_| decode(member, operations.bytes(index, range.len()))))
+    };
+    Ok(members.iter().enumerate().filter(|(_, member)| chosen(member)).map(answer).collect())
+}
+
+async fn write(
+    rq: &Request,
+    fanout: &Fanout,
+    range: ByteRange,
+    bytes: &[u8],
+    children: &[ChildId],
+) -> Result<Vec<ChildId>, Errno> {
+    let members = fanout.mirror().members();
+    let is_chosen = |index: usize| members.get(index).is_some_and(|member| children.contains(&member.id));
+    let mut operations = ChildOperations::new(members.len(), range.len().next_multiple_of(PAGE))?;
+    operations.store(0, bytes);
+    let job = Job { op: Op::Copy { from: 0, flags: QBR_REQ_FUA }, range, event: None };
+    fanout.run_on_headers(rq, &mut operations, job, is_chosen).await?;
+    let stored = members
+        .iter()
+        .enumerate()
+        .filter(|(index, _)| is_chosen(*index) && operations.result(*index).is_ok());
+    Ok(stored.map(|(_, member)| member.id).collect())
+}

@@ -1,0 +1,253 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The start of a session: finds out whether the children have superblocks, and assembles, creates or examines their set.
+
+use serde_json::{json, Value};
+
+use super::header;
+use super::store::{FlushFailure, Metadata};
+use crate::driver::quorum::error::Error;
+use crate::driver::quorum::ledger::{ChildId, Event};
+use crate::driver::quorum::mirror::{new_id, Member, Mirror};
+use crate::driver::quorum::options::Action;
+use crate::driver::quorum::superblock::{
+    Assembly, BadLabel, Candidate, Label, Membership, Refusal, Standing, Uuid, DATA_OFFSET, MAX_MEMBERS,
+};
+use crate::errno::Errno;
+use crate::host::qemu::report_info;
+use crate::host::{random, Request};
+use crate::range::ByteRange;
+
+/// How often the headers are read while another process keeps changing them.
+const ATTEMPTS: usize = 5;
+
+/// The headers of all children, or why they could not be read.
+type Headers = Vec<(ChildId, Result<Candidate, Errno>)>;
+
+/// Whether a child has a superblock. If none has, the node is ready, and a child that could not be read stays out of use until it can.
+pub(crate) async fn find_members(metadata: &Metadata, rq: &Request) -> Result<bool, Error> {
+    let mirror = metadata.mirror();
+    // The replication node of a primary answers no read.
+    let answers = header::find_magic(rq, metadata.fanout(), |member| !member.child.is_replication()).await?;
+    if answers.iter().any(|(_, has_magic)| *has_magic == Ok(true)) {
+        return Ok(true);
+    }
+    for member in mirror.members() {
+        member.set_guarded(answers.iter().any(|(child, answer)| *child == member.id && answer.is_err()));
+    }
+    // Publishes their refusals.
+    if mirror.members().iter().any(Member::is_guarded) {
+        mirror.edit(|_| {});
+    }
+    metadata.set_loaded();
+    Ok(false)
+}
+
+/// Opens the set of the children, or carries out the `action`. A writable node has the permission to write to its children.
+pub(crate) async fn open(metadata: &Metadata, rq: &Request, action: Option<Action>) -> Result<(), Error> {
+    let mirror = metadata.mirror();
+    mirror.members().iter().for_each(|member| member.set_guarded(true));
+    // The reads of the headers show which children have failed.
+    for member in mirror.members() {
+        mirror.apply(Event::Recovered { child: member.id, began: mirror.now() });
+    }
+    let session = u64::try_from(random()? >> 64).unwrap_or_default();
+    match action {
+        Some(Action::Examine) => return examine(metadata, rq).await,
+        Some(Action::Create { size, chunk }) => create(metadata, rq, size, chunk, session).await?,
+        Some(Action::Choose) => {
+            let headers = header::read_headers(rq, metadata.fanout(), |_| true).await?;
+            let winner = headers.first().map_or(Err(Errno::EINVAL), |(_, winner)| winner.clone())?;
+            let assembly = Assembly::choose(&winner, &candidates(&headers), session);
+            load(metadata, &assembly.map_err(|refusal| refused(mirror, &refusal, &headers))?, session);
+        }
+        None => load(metadata, &assemble(metadata, rq).await?, session),
+    }
+    if mirror.bs().is_writable() {
+        // The flush makes durable what the source has kept from before a crash, as the guest may read it from now on. It has to follow a
+        // write: QEMU passes no flush on to a child that it has not written.
+        metadata.settle(rq).await.map_err(Error::Start)?;
+        metadata.flush(rq, None).await.map_err(|error| match error {
+            FlushFailure::Children(errno) | FlushFailure::Own(errno) => Error::Start(errno),
+            FlushFailure::NoCompleteMember => Error::Start(Errno::EIO),
+        })?;
+    }
+    metadata.set_loaded();
+    mirror.wake_resync();
+    Ok(())
+}
+
+/// Reads the superblocks again after another process may have used the children.
+pub(crate) async fn activate(metadata: &Metadata, rq: &Request) -> Result<(), Error> {
+    if !metadata.mirror().has_superblocks() {
+        return Ok(());
+    }
+    open(metadata, rq, None).await
+}
+
+async fn assemble(metadata: &Metadata, rq: &Request) -> Result<Assembly, Error> {
+    let mut headers = header::read_headers(rq, metadata.fanout(), |_| true).await?;
+    // The source of a migration writes records meanwhile, so one child may seem older than another.
+    for _ in 1..ATTEMPTS {
+        if Assembly::new(&candidates(&headers)).is_ok() {
+            break;
+        }
+        let again = header::read_headers(rq, metadata.fanout(), |_| true).await?;
+        if std::mem::replace(&mut headers, again) == headers {
+            break;
+        }
+    }
+    Assembly::new(&candidates(&headers)).map_err(|refusal| refused(metadata.mirror(), &refusal, &headers))
+}
+
+fn candidates(headers: &Headers) -> Vec<Candidate> {
+    headers.iter().filter_map(|(_, candidate)| candidate.clone().ok()).collect()
+}
+
+fn load(metadata: &Metadata, assembly: &Assembly, session: u64) {
+    let mirror = metadata.mirror();
+    mirror.set_size(assembly.size());
+    metadata.load(|old, ledger| {
+        old.iter().flat_map(Membership::members).for_each(|(child, _)| ledger.apply(Event::Forgotten(child)));
+        Some(Membership::open(assembly, ledger, mirror.options().threshold, session, new_id))
+    });
+    for member in mirror.members() {
+        let standing =
+            assembly.standings().find(|(child, ..)| *child == member.id).map(|(_, standing, _)| standing);
+        metadata.note_standing(member, standing);
+        match standing {
+            // A member that stays short has failed.
+            Some(Standing::Member | Standing::Older) => drop(metadata.fit(member)),
+            Some(Standing::Foreign(_)) | None => {
+                let errno = mirror.ledger().error(member.id).unwrap_or(Errno::EMEDIUMTYPE);
+                mirror.apply(Event::Failed { child: member.id, errno, has_lost_cache: false });
+            }
+        }
+    }
+}
+
+/// Makes the children a new set. Their data is equal.
+async fn create(metadata: &Metadata, rq: &Request, size: i64, chunk: i64, session: u64) -> Result<(), Error> {
+    let (mirror, set) = (metadata.mirror(), Uuid(random()?));
+    if mirror.members().len() > MAX_MEMBERS {
+        return Err(Error::TooManyMembers);
+    }
+    let wanted = size.saturating_add(DATA_OFFSET);
+    if let Some(Member { child, .. }) =
+        mirror.members().iter().find(|member| member.child.known_length() < wanted)
+    {
+        return Err(Error::TooShort { node: child.node_name(), bytes: child.known_length(), wanted });
+    }
+    let mut labels = Vec::new();
+    for member in mirror.members() {
+        let label = Label { set, member: Uuid(random()?) };
+        header::write_label(rq, metadata.fanout(), member.id, label).await.map_err(Error::Start)?;
+        labels.push((member.id, label));
+    }
+    mirror.set_size(size);
+    metadata.load(|_, _| Membership::create(&labels, size, chunk, mirror.options().threshold, session));
+    Ok(())
+}
+
+fn refused(mirror: &Mirror, refusal: &Refusal, headers: &Headers) -> Error {
+    let label = |child: &ChildId| {
+        mirror.members().iter().find(|member| member.id == *child).map(Member::label).unwrap_or_default()
+    };
+    let list = |members: &[Uuid]| members.iter().map(Uuid::to_string).collect::<Vec<_>>().join(", ");
+    let choose = "or name the child whose data is to count with 'qemu-block-rs quorum choose'";
+    let reason = match refusal {
+        Refusal::Version(child, version) => {
+            format!("{} has a superblock of version {version}, which this driver doesn't know", label(child))
+        }
+        Refusal::SeveralSets => {
+            "the children are members of different sets; compare them with 'qemu-block-rs quorum examine'"
+                .to_owned()
+        }
+        Refusal::NoRecord => {
+            "no valid superblock was found; if 'qemu-block-rs quorum create' was interrupted, run it again"
+                .to_owned()
+        }
+        Refusal::Clones(one, other) => {
+            format!(
+                "{} and {} are copies of the same member; leave out the one that is the clone",
+                label(one),
+                label(other)
+            )
+        }
+        Refusal::SplitBrain(one, other) => {
+            format!(
+                "split brain: {} and {} were written apart from each other; leave one out, {choose}",
+                label(one),
+                label(other)
+            )
+        }
+        Refusal::MayBeNewer(members) => {
+            format!("a member that is missing or was exchanged may have had newer data ({}); bring it back, {choose}", list(members))
+        }
+        Refusal::NoSource(members) => {
+            format!("all members with the newest data are missing, exchanged or too short ({}); bring one back, {choose}", list(members))
+        }
+    };
+    let errors = headers
+        .iter()
+        .filter_map(|(child, candidate)| Some(format!("; {}: {}", label(child), candidate.as_ref().err()?)));
+    Error::Assembly(reason + &errors.collect::<String>())
+}
+
+/// Logs the header of each child, and what an open would decide, as JSON. The node has no data.
+async fn examine(metadata: &Metadata, rq: &Request) -> Result<(), Error> {
+    let (mirror, headers) = (metadata.mirror(), header::read_headers(rq, metadata.fanout(), |_| true).await?);
+    for (member, (_, candidate)) in mirror.members().iter().zip(&headers) {
+        let mut line = describe(candidate);
+        line.as_object_mut().map(|line| line.insert("child".to_owned(), member.child.name().into()));
+        report_info(&format!("superblock: {line}"));
+    }
+    let is_plain = candidates(&headers).iter().all(|candidate| candidate.header == Err(BadLabel::NoMagic));
+    let verdict = match Assembly::new(&candidates(&headers)) {
+        Err(_) if is_plain => json!({ "verdict": "plain" }),
+        Err(refusal) => {
+            json!({ "verdict": "refused", "reason": refused(mirror, &refusal, &headers).to_string() })
+        }
+        Ok(assembly) => {
+            let state = |member: &Member| match assembly.standings().find(|(child, ..)| *child == member.id) {
+                Some((_, Standing::Member, true)) => "current",
+                Some((_, Standing::Member, false)) => "stale",
+                Some((_, Standing::Older, _)) => "older",
+                Some((_, Standing::Foreign(_), _)) => "foreign",
+                None => "unreadable",
+            };
+            let children: Vec<&str> = mirror.members().iter().map(state).collect();
+            let missing: Vec<String> = assembly.missing().map(|member| member.to_string()).collect();
+            json!({ "verdict": "ok", "children": children, "missing": missing })
+        }
+    };
+    report_info(&format!("superblock: {verdict}"));
+    Ok(())
+}
+
+fn describe(candidate: &Result<Candidate, Errno>) -> Value {
+    let header = match candidate.as_ref().map(|candidate| &candidate.header) {
+        Ok(Ok(header)) => header,
+        Ok(Err(BadLabel::NoMagic)) => return json!({ "kind": "none" }),
+        Ok(Err(BadLabel::Damaged)) => return json!({ "kind": "damaged", "error": "wrong checksum" }),
+        Ok(Err(BadLabel::Version(version))) => {
+            return json!({ "kind": "damaged", "error": format!("unknown version {version}") })
+        }
+        Err(errno) => return json!({ "kind": "unreadable", "error": errno.to_string() }),
+    };
+    let (set, member) = (header.label.set.to_string(), header.label.member.to_string());
+    let Some(record) = &header.record else {
+        return json!({ "kind": "member", "set": set, "member": member });
+    };
+    let members = record
+        .entries
+        .iter()
+        .map(|entry| json!({ "member": entry.member.to_string(), "current": entry.is_current }));
+    json!({
+        "kind": "member", "set": set, "member": member, "events": record.written.events, "size": record.size,
+        "chunk-size": record.chunk, "vote-threshold": record.threshold, "closed": record.is_closed,
+        "intent-bytes": record.intent.bytes_within(ByteRange::ALL), "missed-bytes": record.missed.bytes_within(ByteRange::ALL),
+        "members": members.collect::<Vec<_>>(),
+    })
+}

@@ -1,0 +1,490 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Keeps the superblocks of an open node up to date.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::header;
+use super::roster::{Missing, Role, Roster};
+use crate::driver::quorum::fanout::Fanout;
+use crate::driver::quorum::ledger::{ChildId, Event, Health, Ledger, Origin, Stamp};
+use crate::driver::quorum::mirror::{Member, Mirror};
+use crate::driver::quorum::superblock::{Foreign, Membership, Standing, Uuid, DATA_OFFSET};
+use crate::errno::Errno;
+use crate::host::graph::{Job, NewLength, Op, QuorumEvent};
+use crate::host::qemu::report_warning;
+use crate::host::{random, Request, RwLock};
+use crate::range::ByteRange;
+
+/// A chunk loses its mark after one to two of these intervals without a write.
+const SWEEP: Duration = Duration::from_secs(5);
+
+/// The superblocks of a node. Any thread.
+#[derive(Debug)]
+pub(crate) struct Metadata {
+    /// Taken before the ledger's mutex.
+    state: Mutex<State>,
+    /// One write of a record, or one resize, at a time.
+    pub(super) updates: RwLock<()>,
+    /// One flush of members at a time: the ledger's last flush has to be the one that is acknowledged.
+    flushes: RwLock<()>,
+    /// One identification at a time: a header must not change between its read and its judgement.
+    probes: RwLock<()>,
+    /// Whether the membership comes from superblocks that no other process has changed since.
+    is_loaded: AtomicBool,
+    fanout: Fanout,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// `None` for plain children.
+    set: Option<Membership>,
+    roster: Roster,
+    since_sweep: Duration,
+    /// Whether a warning has said that records can't be committed.
+    is_stuck: bool,
+}
+
+/// Keeps the chunks of a write marked until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Intent<'a>(&'a Metadata, ByteRange);
+
+impl Drop for Intent<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        self.0.with_set(|set| set.end_write(self.1));
+    }
+}
+
+/// Why a flush has failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FlushFailure {
+    /// Too few children have done it, or have stored the record.
+    Children(Errno),
+    /// The data is durable, but no single member has all of it, so no superblock could say where it is.
+    NoCompleteMember,
+    /// The driver has failed.
+    Own(Errno),
+}
+
+/// What one request has tried after its failures.
+#[derive(Debug, Default)]
+pub(crate) struct Retries {
+    has_identified: bool,
+}
+
+/// Requests.
+impl Metadata {
+    pub(crate) fn new(fanout: Fanout) -> Self {
+        let (updates, flushes, probes) = (RwLock::new(()), RwLock::new(()), RwLock::new(()));
+        Self { state: Mutex::default(), updates, flushes, probes, is_loaded: AtomicBool::new(false), fanout }
+    }
+
+    #[inline]
+    pub(crate) fn fanout(&self) -> &Fanout {
+        &self.fanout
+    }
+
+    #[inline]
+    pub(crate) fn mirror(&self) -> &Mirror {
+        self.fanout.mirror()
+    }
+
+    /// Waits until the superblocks mark the chunks of a write to members.
+    // DIVERGES: children may have a superblock with a write-intent bitmap; the C driver takes all children for equal at each open.
+    #[inline]
+    pub(crate) async fn mark(&self, rq: &Request, range: ByteRange) -> Result<Intent<'_>, Errno> {
+        let is_marked = self.with_set(|set| {
+            set.begin_write(range);
+            set.is_marked(range)
+        });
+        let intent = Intent(self, range);
+        if is_marked == Some(false) {
+            self.write_marks(rq, range).await?;
+        }
+        Ok(intent)
+    }
+
+    #[cold]
+    async fn write_marks(&self, rq: &Request, range: ByteRange) -> Result<(), Errno> {
+        // An inactivation that fails further up leaves the node active, without a callback.
+        self.is_loaded.store(true, Ordering::Release);
+        self.mirror().wake_resync();
+        let mut retries = Retries::default();
+        loop {
+            let began = self.mirror().now();
+            // A shrink ends the wait, as no record marks anything beyond the end.
+            match self
+                .update_until(rq, |set, _| {
+                    set.is_marked(range.truncate(set.whole().end().saturating_sub(range.offset())))
+                })
+                .await
+            {
+                Err(_) if self.has_stand_in(rq, began, &mut retries).await => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// One attempt to make all acknowledged writes durable, and to record which members have them.
+    #[inline]
+    pub(crate) async fn flush(&self, rq: &Request, event: Option<QuorumEvent>) -> Result<(), FlushFailure> {
+        if !self.mirror().has_superblocks() || !self.mirror().bs().is_writable() {
+            return self.flush_children(rq, event).await;
+        }
+        let _flushing = self.flushes.write(rq).await.map_err(FlushFailure::Own)?;
+        self.flush_children(rq, event).await?;
+        self.settle(rq).await.map_err(FlushFailure::Children)?;
+        // A member that has lost its data meanwhile has left the record, and may have been the only one.
+        match self.ask(Membership::has_complete_member) {
+            Some(false) => Err(FlushFailure::NoCompleteMember),
+            _ => Ok(()),
+        }
+    }
+
+    #[inline]
+    async fn flush_children(&self, rq: &Request, event: Option<QuorumEvent>) -> Result<(), FlushFailure> {
+        let mut operations = self.fanout.slots().map_err(FlushFailure::Own)?;
+        let (flush, job) =
+            (self.mirror().begin_flush(), Job { op: Op::Flush, range: ByteRange::EMPTY, event });
+        self.fanout.run(rq, &mut operations, job, |_| true).await.map_err(FlushFailure::Own)?;
+        if self.mirror().end_flush(&flush, &self.fanout.failed_children(&operations)) {
+            return Ok(());
+        }
+        Err(FlushFailure::Children(self.fanout.error_of(&operations)))
+    }
+
+    /// Whether a request that has failed is worth another attempt; see [`Fanout::has_stand_in`]. Once for each request, it also
+    /// identifies the children that get no requests until then: the resync may be a second away, and doesn't run in a drain.
+    #[cold]
+    pub(crate) async fn has_stand_in(&self, rq: &Request, began: Stamp, retries: &mut Retries) -> bool {
+        let mut is_back = false;
+        if !std::mem::replace(&mut retries.has_identified, true) {
+            for member in self.mirror().members().iter().filter(|member| member.is_guarded()) {
+                is_back |= self.identify(rq, member).await;
+            }
+        }
+        is_back || self.fanout.has_stand_in(rq, began).await
+    }
+
+    /// Writes records until they say all that the ledger knows.
+    pub(super) async fn settle(&self, rq: &Request) -> Result<(), Errno> {
+        self.update_until(rq, Membership::is_settled).await
+    }
+
+    async fn update_until(
+        &self,
+        rq: &Request,
+        goal: impl Fn(&Membership, &Ledger) -> bool,
+    ) -> Result<(), Errno> {
+        while self.ask(&goal) == Some(false) {
+            let _updating = self.updates.write(rq).await?;
+            // The holder before this one has marked all writes that were waiting.
+            if self.ask(&goal) == Some(false) {
+                self.update(rq).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn update(&self, rq: &Request) -> Result<(), Errno> {
+        let mirror = self.mirror();
+        if !mirror.bs().is_writable() || !mirror.members().iter().all(|member| member.child.may_be_written())
+        {
+            return Err(Errno::EPERM);
+        }
+        let update = self.with_set(|set| {
+            let (record, targets) = set.begin_update(&mirror.ledger());
+            (record.encode(), targets)
+        });
+        let (bytes, targets) = update.ok_or(Errno::EINVAL)?;
+        let stored = header::write_record(rq, &self.fanout, &bytes, &targets).await?;
+        let is_committed = self.with_set(|set| set.end_update(&stored)) == Some(true);
+        let was_stuck = std::mem::replace(&mut self.lock().is_stuck, !is_committed);
+        if is_committed {
+            return Ok(());
+        }
+        if !was_stuck && self.is_ready() {
+            let name = mirror.bs().name();
+            report_warning(&format!(
+                "quorum node '{name}': too few members can store their superblock, so writes and flushes fail; bring the others back, or \
+                 give up those that are lost for good with 'qom-set /quorum/{name} resync lost:CHILD'"
+            ));
+        }
+        let error = self.ask(|set, ledger| set.members().find_map(|(child, _)| ledger.error(child)));
+        Err(error.flatten().filter(|errno| *errno != Errno::EMEDIUMTYPE).unwrap_or(Errno::EIO))
+    }
+
+    pub(super) fn with_set<T>(&self, change: impl FnOnce(&mut Membership) -> T) -> Option<T> {
+        self.lock().set.as_mut().map(change)
+    }
+
+    fn ask<T>(&self, question: impl FnOnce(&Membership, &Ledger) -> T) -> Option<T> {
+        self.with_set(|set| question(set, &self.mirror().ledger()))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The background, and the end of a session.
+impl Metadata {
+    /// Whether the rounds of the resync may use the children.
+    pub(crate) fn is_ready(&self) -> bool {
+        !self.mirror().bs().is_inactive() && self.is_loaded.load(Ordering::Acquire)
+    }
+
+    /// Takes over the membership of a new session, or for plain children none. `load` gets the old membership.
+    pub(super) fn load(&self, load: impl FnOnce(Option<Membership>, &mut Ledger) -> Option<Membership>) {
+        let mut state = self.lock();
+        state.set = self.mirror().edit(|ledger| load(state.set.take(), ledger));
+    }
+
+    pub(super) fn set_loaded(&self) {
+        self.is_loaded.store(true, Ordering::Release);
+    }
+
+    /// Whether a later [`Metadata::upkeep`] may have something to write.
+    pub(crate) fn needs_upkeep(&self) -> bool {
+        self.mirror().bs().is_writable()
+            && self.ask(|set, ledger| set.has_marks() || is_outdated(set, ledger)) == Some(true)
+    }
+
+    /// Records which members are in sync, also if the guest never flushes, and clears the marks of idle chunks. `elapsed` is the time
+    /// since the last call. A failure leaves the work to a later call.
+    pub(crate) async fn upkeep(&self, rq: &Request, elapsed: Duration) {
+        if !self.mirror().has_superblocks() || !self.mirror().bs().is_writable() {
+            return;
+        }
+        let is_due = {
+            let since = &mut self.lock().since_sweep;
+            *since = Some(since.saturating_add(elapsed)).filter(|since| *since < SWEEP).unwrap_or_default();
+            since.is_zero() && !elapsed.is_zero()
+        };
+        let sweeps = is_due && self.ask(Membership::can_clear) == Some(true);
+        if sweeps || self.ask(is_outdated) == Some(true) {
+            let _flushed = self.flush(rq, None).await;
+            self.with_set(|set| sweeps.then(|| set.review()));
+            let _settled = self.settle(rq).await;
+        }
+        self.with_set(|set| is_due.then(|| set.forget_writes()));
+    }
+
+    /// Ends the session, so that the next open has nothing to reconcile. After a failure that open finds the state of a crash.
+    pub(crate) async fn close(&self, rq: &Request) {
+        self.is_loaded.store(false, Ordering::Release);
+        let _flushed = self.flush(rq, None).await;
+        self.with_set(Membership::close);
+        let _settled = self.settle(rq).await;
+    }
+}
+
+/// Whether the record doesn't say which members are in sync.
+fn is_outdated(set: &Membership, ledger: &Ledger) -> bool {
+    let is_in_sync = |child| ledger.health(child, set.whole()) == Health::InSync;
+    !set.is_settled(ledger) || set.members().any(|(child, _)| set.is_current(child) != is_in_sync(child))
+}
+
+/// Children that come and go.
+impl Metadata {
+    /// Reads the header of a guarded child that has failed, and lets the child work again if it is what it should be. Returns whether
+    /// the child works.
+    pub(crate) async fn identify(&self, rq: &Request, member: &Member) -> bool {
+        self.mirror().catch_up();
+        if !member.has_failed() {
+            return member.works();
+        }
+        let Ok(_probing) = self.probes.write(rq).await else { return false };
+        // A record that was begun before the failure may still be on its way. No later one goes to the child.
+        drop(self.updates.write(rq).await);
+        if member.has_failed() {
+            let began = self.mirror().now();
+            let is_admitted = if self.mirror().has_superblocks() {
+                self.admit(rq, member).await
+            } else {
+                self.is_plain(rq, member).await
+            };
+            // No resize may come between the check of the length and the child's return.
+            let _updating = self.updates.write(rq).await;
+            if is_admitted == Ok(true) && self.fit(member).is_ok() {
+                self.mirror().apply(Event::Recovered { child: member.id, began });
+            }
+        }
+        member.works()
+    }
+
+    /// Whether a child of a plain node, whose start could not be read at the open, has no superblock.
+    async fn is_plain(&self, rq: &Request, member: &Member) -> Result<bool, Errno> {
+        let (_, has_magic) = header::find_magic(rq, &self.fanout, |other| other.id == member.id)
+            .await?
+            .pop()
+            .ok_or(Errno::EIO)?;
+        if !has_magic? {
+            member.set_guarded(false);
+            return Ok(true);
+        }
+        if self.lock().roster.note_header(member.id, Some(Foreign::OtherSet)) {
+            report_warning(&format!(
+                "quorum node '{}': {} has a superblock, and is not used, as the other children have none; they may be blank disks, so \
+                 stop the VM, and check the children with 'qemu-block-rs quorum examine'",
+                self.mirror().bs().name(),
+                member.label()
+            ));
+        }
+        Ok(false)
+    }
+
+    async fn admit(&self, rq: &Request, member: &Member) -> Result<bool, Errno> {
+        let (mirror, child) = (self.mirror(), member.id);
+        if self.lock().roster.is_joining(child) {
+            let joined = self.join(rq, member).await;
+            self.lock().roster.note_header(child, None);
+            return joined.map(|()| true);
+        }
+        let (_, candidate) = header::read_headers(rq, &self.fanout, |other| other.id == child)
+            .await?
+            .pop()
+            .ok_or(Errno::EIO)?;
+        let standing = candidate
+            .map(|candidate| self.with_set(|set| mirror.edit(|ledger| set.identify(&candidate, ledger))));
+        self.note_standing(member, standing.ok().flatten());
+        Ok(matches!(standing?, Some(Standing::Member | Standing::Older)))
+    }
+
+    /// Records what a child's header has shown; `None` if it could not be read. Warns of a disk that is not what it should be.
+    pub(super) fn note_standing(&self, member: &Member, standing: Option<Standing>) {
+        let reason = if let Some(Standing::Foreign(reason)) = standing { Some(reason) } else { None };
+        let is_news = self.lock().roster.note_header(member.id, reason);
+        let (name, label) = (self.mirror().bs().name(), member.label());
+        if let Some(reason) = reason.filter(|_| is_news) {
+            self.mirror().apply(Event::Failed {
+                child: member.id,
+                errno: Errno::EMEDIUMTYPE,
+                has_lost_cache: false,
+            });
+            report_warning(&format!(
+                "quorum node '{name}': {label} {reason}, and is neither read nor written; to overwrite it with the quorum's data, run \
+                 'qom-set /quorum/{name} resync new:{}'",
+                member.child.node_name()
+            ));
+        } else if standing == Some(Standing::Older) && !self.mirror().bs().is_inactive() {
+            report_warning(&format!(
+                "quorum node '{name}': {label} is an older copy of a member, and gets all data again"
+            ));
+        }
+    }
+
+    /// Makes a member long enough for the disk.
+    pub(super) fn fit(&self, member: &Member) -> Result<(), Errno> {
+        let (mirror, bytes) = (self.mirror(), self.mirror().whole().end().saturating_add(DATA_OFFSET));
+        if !mirror.has_superblocks() || member.child.known_length() >= bytes {
+            return Ok(());
+        }
+        let length = NewLength { bytes, exact: false, preallocation: 0, flags: 0 };
+        if member.child.may_grow() && member.child.truncate(length).is_ok() {
+            return Ok(());
+        }
+        if mirror.ledger().error(member.id) != Some(Errno::EFBIG) {
+            report_warning(&format!(
+                "quorum node '{}': {} has {} bytes and can't grow, but a member needs {bytes}",
+                mirror.bs().name(),
+                member.label(),
+                member.child.known_length()
+            ));
+        }
+        mirror.apply(Event::Failed { child: member.id, errno: Errno::EFBIG, has_lost_cache: false });
+        Err(Errno::EFBIG)
+    }
+
+    /// Gives a child the label of a new member.
+    async fn join(&self, rq: &Request, member: &Member) -> Result<(), Errno> {
+        let label = self.with_set(|set| random().map(|number| set.label_for(member.id, Uuid(number))));
+        let label =
+            label.transpose()?.flatten().filter(|_| member.child.may_be_written()).ok_or(Errno::EPERM)?;
+        self.fit(member)?;
+        header::write_label(rq, &self.fanout, member.id, label).await?;
+        self.with_set(|set| self.mirror().edit(|ledger| set.join(member.id, label.member, ledger)));
+        self.lock().roster.set_joining(member.id, false);
+        Ok(())
+    }
+
+    /// Records a child that was added to a set. It gets no request until its header was read.
+    pub(crate) fn note_addition(&self, member: &Member) {
+        let (mirror, child) = (self.mirror(), member.id);
+        member.set_guarded(true);
+        self.lock().roster.note_addition(child);
+        mirror.apply(Event::Added { child, origin: Origin::Blank, whole: mirror.whole() });
+        mirror.apply(Event::Failed { child, errno: Errno::EAGAIN, has_lost_cache: false });
+    }
+
+    /// Records the removal of a child from a set. A member stays in the set, and is missing.
+    pub(crate) fn note_removal(&self, member: &Member) {
+        let is_member = self.with_set(|set| set.member_of(member.id)).flatten().is_some();
+        self.lock()
+            .roster
+            .note_removal(member.id, is_member.then(|| (member.child.name(), member.child.node_name())));
+        self.mirror().apply(Event::Removed(member.id));
+        if !is_member {
+            self.mirror().apply(Event::Forgotten(member.id));
+        }
+    }
+
+    /// Whether the set has room for a new member in the place of `child`.
+    pub(crate) fn has_room(&self, child: Option<ChildId>) -> bool {
+        self.with_set(|set| set.has_room(child)) == Some(true)
+    }
+
+    /// Has the resync overwrite a child that doesn't work, and make it a new member.
+    pub(crate) fn request_join(&self, child: ChildId) {
+        self.lock().roster.set_joining(child, true);
+        self.mirror().wake_resync();
+    }
+
+    /// Takes a member out of the set, which may be missing.
+    pub(crate) fn retire(&self, child: ChildId) -> Result<(), &'static str> {
+        let retire = |set: &mut Membership| {
+            set.member_of(child)
+                .ok_or("that child is no member; name a missing member by the UUID that the status shows")?;
+            set.members().find(|(other, _)| *other != child).ok_or("that is the last member")?;
+            self.mirror().edit(|ledger| {
+                ledger.apply(Event::Failed { child, errno: Errno::EMEDIUMTYPE, has_lost_cache: false });
+                set.retire(child, ledger);
+            });
+            Ok(())
+        };
+        self.with_set(retire).unwrap_or(Ok(()))
+    }
+
+    /// See [`Membership::is_current`].
+    pub(crate) fn is_current(&self, child: ChildId) -> bool {
+        self.with_set(|set| set.is_current(child)) == Some(true)
+    }
+
+    pub(crate) fn role(&self, child: ChildId) -> Role {
+        let state = self.lock();
+        state.set.as_ref().map_or(Role::Plain, |set| state.roster.role(child, set))
+    }
+
+    /// The members, or the plain children, that the node waits for.
+    pub(crate) fn missing(&self) -> Vec<Missing> {
+        let (state, mirror) = (self.lock(), self.mirror());
+        let Some(set) = &state.set else {
+            let vacancies = mirror.vacancies().into_iter();
+            return vacancies
+                .map(|vacancy| Missing {
+                    id: vacancy.id,
+                    member: None,
+                    name: vacancy.name,
+                    node: vacancy.node,
+                })
+                .collect();
+        };
+        let missing =
+            set.members().filter(|(child, _)| !mirror.members().iter().any(|member| member.id == *child));
+        missing.map(|(child, member)| state.roster.missing(child, member)).collect()
+    }
+}

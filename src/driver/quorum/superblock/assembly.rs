@@ -1,0 +1,239 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The decision of an open: which record is the newest, what each child is, and whether the children that are present are enough.
+
+use std::cmp::Reverse;
+
+use super::format::{BadLabel, Header};
+use super::record::{Entry, Foreign, Point, Record, Standing, Uuid, Voters};
+use crate::driver::quorum::ledger::{ChildId, Ranges};
+
+/// A child whose header could be read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Candidate {
+    pub(crate) child: ChildId,
+    pub(crate) header: Result<Header, BadLabel>,
+    /// How many bytes of the disk the child can hold.
+    pub(crate) length: i64,
+}
+
+impl Candidate {
+    pub(super) fn member(&self) -> Option<Uuid> {
+        self.header.as_ref().ok().map(|header| header.label.member)
+    }
+
+    pub(super) fn record(&self) -> Option<&Record> {
+        self.header.as_ref().ok()?.record.as_ref()
+    }
+
+    fn events(&self) -> Option<u64> {
+        self.record().map(|record| record.written.events)
+    }
+
+    /// What the child is to the set of `record`. `events` tells what a member is known to have stored.
+    pub(super) fn standing(&self, record: &Record, events: impl Fn(Uuid) -> Option<u64>) -> Standing {
+        match &self.header {
+            Ok(Header { label, record: own, .. }) => record.judge(*label, own.as_ref(), events(label.member)),
+            Err(BadLabel::NoMagic) => Standing::Foreign(Foreign::Blank),
+            Err(BadLabel::Damaged | BadLabel::Version(_)) => Standing::Foreign(Foreign::Unusable),
+        }
+    }
+
+    /// What a member may lack if it has missed records up to the `newest`. Its disk may be a copy from the time of its own record.
+    pub(super) fn own_doubts(&self, newest: &Record) -> Ranges {
+        let own = self.record().filter(|own| own.written.events < newest.written.events).zip(self.member());
+        own.map(|(own, member)| own.doubts(member).within(newest.whole()).collect()).unwrap_or_default()
+    }
+}
+
+/// Why a set is not opened.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    /// The child has a later format.
+    Version(ChildId, u32),
+    /// No set has more than half of the children with a label.
+    SeveralSets,
+    NoRecord,
+    /// The two children are the same member.
+    Clones(ChildId, ChildId),
+    SplitBrain(ChildId, ChildId),
+    /// These members may have newer data than the others.
+    MayBeNewer(Vec<Uuid>),
+    /// Only these members have all flushed data.
+    NoSource(Vec<Uuid>),
+}
+
+/// A set that may be opened.
+#[derive(Debug, Clone)]
+pub(crate) struct Assembly {
+    /// The newest record.
+    pub(super) record: Record,
+    /// Whether enough members are known to have stored the record.
+    pub(super) is_committed: bool,
+    pub(super) children: Vec<(Candidate, Standing)>,
+    /// The child whose data counts where the members may differ.
+    pub(super) source: ChildId,
+}
+
+impl Assembly {
+    /// Finds the newest record among the children, and proves that no missing member has a newer one.
+    pub(crate) fn new(candidates: &[Candidate]) -> Result<Self, Refusal> {
+        let of_set = members_of_one_set(candidates)?;
+        let newest = of_set.iter().max_by_key(|candidate| candidate.events());
+        let (holder, mut record) = newest
+            .and_then(|newest| Some((newest.child, newest.record()?.clone())))
+            .ok_or(Refusal::NoRecord)?;
+        let (events, content) = (record.written.events, record.content);
+        // Opens that have failed may have left several first records of the same content.
+        let is_latest = |own: &&Record| own.written.events == events && own.content == content;
+        // A crash may have left the record after the newest on a missing member. Nothing depends on that record.
+        for own in of_set.iter().filter_map(|candidate| candidate.record()).filter(is_latest) {
+            own.history.iter().for_each(|point| record.adopt(*point));
+            record.adopt(Point { events: events.saturating_add(1), ..own.written });
+        }
+        let children = judge_all(&record, candidates);
+        if let Some((other, _)) =
+            children.iter().find(|(_, standing)| *standing == Standing::Foreign(Foreign::Diverged))
+        {
+            return Err(Refusal::SplitBrain(holder, other.child));
+        }
+        let find = |member: Uuid, wanted: Standing| {
+            let found = children
+                .iter()
+                .find(|(child, standing)| child.member() == Some(member) && *standing == wanted);
+            found.map(|(child, _)| child)
+        };
+        let is_witness = |member| find(member, Standing::Member).is_some();
+        let holds_newest =
+            |member| find(member, Standing::Member).is_some_and(|child| child.events() == Some(events));
+        let is_committed = record.previous.agree(holds_newest, |_| true);
+        // After a close all voters have to store the next record, so an older copy of one of them can't hide that record.
+        let is_present = |member| {
+            is_witness(member) || (needs_all_voters(&record) && find(member, Standing::Older).is_some())
+        };
+        if !record.voters.would_show(is_present) || !(is_committed || record.previous.would_show(is_witness))
+        {
+            let voters =
+                record.voters.members.iter().chain(record.previous.members.iter().filter(|_| !is_committed));
+            let mut missing: Vec<Uuid> = voters.copied().filter(|member| !is_witness(*member)).collect();
+            missing.sort_unstable();
+            missing.dedup();
+            return Err(Refusal::MayBeNewer(missing));
+        }
+        let current = || record.entries.iter().filter(|entry| entry.is_current).map(|entry| entry.member);
+        let sources = current()
+            .filter_map(|member| find(member, Standing::Member))
+            .filter(|child| child.length >= record.size);
+        let source = sources.min_by_key(|child| (Reverse(child.events()), child.child));
+        let source = source.ok_or_else(|| Refusal::NoSource(current().collect()))?.child;
+        Ok(Self { record, is_committed, children, source })
+    }
+
+    /// Takes the data of the `winner` for right, whatever the other members have. The record is the first of `session`.
+    pub(crate) fn choose(
+        winner: &Candidate,
+        candidates: &[Candidate],
+        session: u64,
+    ) -> Result<Self, Refusal> {
+        let (member, own) = winner.member().zip(winner.record()).ok_or(Refusal::NoRecord)?;
+        if winner.length < own.size {
+            return Err(Refusal::NoSource(vec![member]));
+        }
+        let mut record = own.clone();
+        // A missing member that has a later record has a split brain with the winner.
+        record.adopt(own.written);
+        let others = candidates.iter().filter(|other| other.child != winner.child);
+        let of_set =
+            others.filter(|other| other.header.as_ref().is_ok_and(|header| header.label.set == own.set));
+        let mut events = own.written.events;
+        for other in of_set.clone() {
+            other.record().into_iter().for_each(|other| record.adopt(other.content));
+            events = events.max(other.events().unwrap_or(0));
+        }
+        record.written = Point { session, events: events.saturating_add(2) };
+        let is_present = |member| of_set.clone().any(|other| other.member() == Some(member));
+        // Any missing member may be ahead of a stale winner. It leaves the set, so nothing overwrites it when it returns.
+        record
+            .entries
+            .retain(|entry| entry.member != member && (own.is_current(member) || is_present(entry.member)));
+        for entry in &mut record.entries {
+            entry.is_current = false;
+            // The losers count as older copies, and get all of the winner's data.
+            if is_present(entry.member) {
+                entry.events = record.written.events;
+            }
+        }
+        record.entries.insert(0, Entry { member, is_current: true, events: own.written.events });
+        record.voters = Voters { members: vec![member], needed: 1 };
+        (record.content, record.previous, record.is_closed) = (record.written, record.voters.clone(), false);
+        record.missed.extend(own.intent.iter());
+        let mut children = judge_all(&record, candidates);
+        for (_, standing) in children
+            .iter_mut()
+            .filter(|(child, _)| child.child != winner.child && child.member() == Some(member))
+        {
+            *standing = Standing::Foreign(Foreign::OtherMember);
+        }
+        Ok(Self { record, is_committed: false, children, source: winner.child })
+    }
+
+    /// The length of the disk in bytes.
+    pub(crate) fn size(&self) -> i64 {
+        self.record.size
+    }
+
+    /// What each child is, and whether it has all flushed data.
+    pub(crate) fn standings(&self) -> impl Iterator<Item = (ChildId, Standing, bool)> + '_ {
+        self.children.iter().map(|(child, standing)| {
+            let is_current = child.member().is_some_and(|member| self.record.is_current(member));
+            (child.child, *standing, is_current && *standing == Standing::Member)
+        })
+    }
+
+    /// The child that is this member.
+    pub(super) fn child_of(&self, member: Uuid) -> Option<&(Candidate, Standing)> {
+        self.children.iter().find(|(child, standing)| {
+            child.member() == Some(member) && !matches!(standing, Standing::Foreign(_))
+        })
+    }
+
+    /// The members that are no children.
+    pub(crate) fn missing(&self) -> impl Iterator<Item = Uuid> + '_ {
+        self.record.entries.iter().map(|entry| entry.member).filter(|member| self.child_of(*member).is_none())
+    }
+}
+
+/// Whether all voters have to store the record that follows, although one would be enough otherwise.
+pub(super) fn needs_all_voters(record: &Record) -> bool {
+    record.is_closed && record.voters.needed == 1
+}
+
+fn judge_all(record: &Record, candidates: &[Candidate]) -> Vec<(Candidate, Standing)> {
+    let events = |member| record.entry(member).map(|entry| entry.events);
+    candidates.iter().map(|candidate| (candidate.clone(), candidate.standing(record, events))).collect()
+}
+
+/// The children of the set to which most labels belong.
+fn members_of_one_set(candidates: &[Candidate]) -> Result<Vec<&Candidate>, Refusal> {
+    let mut labelled = Vec::new();
+    for candidate in candidates {
+        match &candidate.header {
+            Ok(header) => labelled.push((header.label.set, candidate)),
+            Err(BadLabel::Version(version)) => return Err(Refusal::Version(candidate.child, *version)),
+            Err(BadLabel::NoMagic | BadLabel::Damaged) => {}
+        }
+    }
+    let of_set =
+        |set: Uuid| labelled.iter().filter(move |(own, _)| *own == set).map(|(_, candidate)| *candidate);
+    let set = labelled.iter().map(|(set, _)| *set).find(|set| of_set(*set).count() > labelled.len() / 2);
+    let members: Vec<&Candidate> =
+        of_set(set.ok_or(if labelled.is_empty() { Refusal::NoRecord } else { Refusal::SeveralSets })?)
+            .collect();
+    for (index, one) in members.iter().enumerate() {
+        if let Some(clone) = members.iter().take(index).find(|other| other.member() == one.member()) {
+            return Err(Refusal::Clones(clone.child, one.child));
+        }
+    }
+    Ok(members)
+}

@@ -1,0 +1,26 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Children with a superblock, the *members* of a *set*: what the superblock says, and when it has to be written. No I/O, no lock, no
+//! type of QEMU.
+//!
+//! | module | what it decides |
+//! | --- | --- |
+//! | `record` | the content of a superblock, and how two superblocks are related |
+//! | `format` | its bytes |
+//! | `assembly` | whether the children that are present may be opened, and what each of them lacks |
+//! | `membership` | the next record of an open set, and when a record counts as written |
+//!
+//! `docs/quorum-format.md` has the format and the rules. `tests/search` checks the rules against model disks.
+
+mod assembly;
+mod format;
+mod membership;
+mod record;
+
+pub(crate) use assembly::{Assembly, Candidate, Refusal};
+pub use format::{BadLabel, Header};
+pub(crate) use format::{COPIES, DATA_OFFSET, HEADER_BYTES, LABEL_MAGIC, RECORD_BYTES, RECORD_MAGIC};
+pub(crate) use membership::Membership;
+pub(crate) use record::{Foreign, Standing, DEFAULT_CHUNK, MAX_MEMBERS, MAX_SIZE};
+pub use record::{Label, Record, Uuid};

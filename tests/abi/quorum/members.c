@@ -1,0 +1,752 @@
+/* SPDX-License-Identifier: GPL-2.0-or-later */
+/* Copyright (c) 2026 The qemu-block-rs authors */
+/* Children with a superblock. */
+
+#include "quorum.h"
+
+#include <stdio.h>
+
+#define BYTES 4096
+#define CHUNK 65536
+#define LENGTH (8 * CHUNK)
+#define ENOUGH 100
+#define ONE "vote-threshold=#1,read-pattern=fifo"
+#define TWO "vote-threshold=#2,rewrite-corrupted=?on"
+#define AB "children.0=disk0,children.1=disk1,"
+#define ABC AB "children.2=disk2,"
+#define IN_SYNC "disk0:in-sync:0 disk1:in-sync:0 "
+
+/* All that a disk has durably. */
+struct image {
+    unsigned char *bytes;
+    int64_t length;
+};
+
+static struct image image_of(const struct disk *disk)
+{
+    return (struct image) { memcpy(malloc(disk->length), disk->durable, disk->length), disk->length };
+}
+
+/* Frees the image. */
+static void restore(struct disk *disk, struct image image)
+{
+    disk->length = image.length;
+    memcpy(disk->content, image.bytes, image.length);
+    memcpy(disk->durable, image.bytes, image.length);
+    free(image.bytes);
+}
+
+static void check_unchanged(const struct disk *disk, struct image image)
+{
+    CHECK(disk->length == image.length && !memcmp(disk->content, image.bytes, image.length));
+    free(image.bytes);
+}
+
+static void wipe(struct disk *disk)
+{
+    memset(disk->content, 0, disk->length);
+    memset(disk->durable, 0, disk->length);
+}
+
+/* The message of the error, or "". */
+static const char *try_open(struct voters *voters, const char *options)
+{
+    static char text[600];
+    Error *error = NULL;
+
+    if (quorum_open(&voters->bs, options, &error) == 0) {
+        voters->bs.length = quorum.getlength(&voters->bs);
+    }
+    snprintf(text, sizeof(text), "%s", error ? error->message : "");
+    error_free(error);
+    return text;
+}
+
+#define OPEN(voters, options) CHECK_TEXT(try_open(voters, options), "")
+
+/* A new set on servers with caches; @rules are ONE or TWO. */
+static void create(struct voters *voters, unsigned count, const char *rules)
+{
+    char options[300];
+    unsigned i;
+
+    voters_open_nbd(voters, count, DATA_OFFSET + LENGTH, rules);
+    quorum.close(&voters->bs);
+    for (i = 0; i < count; i++) {
+        disk_add_cache(voters->disk[i]);
+    }
+    snprintf(options, sizeof(options), "%s%s,superblock=create,superblock-size=%u,superblock-chunk-size=%u", count == 2 ? AB : ABC, rules,
+             LENGTH, CHUNK);
+    OPEN(voters, options);
+}
+
+static void finish(struct voters *voters)
+{
+    unsigned i;
+
+    if (voters->bs.state) {
+        quorum.close(&voters->bs);
+    }
+    for (i = 0; i < voters->count; i++) {
+        disk_free(voters->disk[i]);
+    }
+    events_take();
+    messages_forget();
+}
+
+/* QEMU dies, and the servers lose their caches. */
+static void crash(struct voters *voters)
+{
+    struct image images[MAX_VOTERS];
+    unsigned i;
+
+    for (i = 0; i < voters->count; i++) {
+        images[i] = image_of(voters->disk[i]);
+    }
+    quorum.close(&voters->bs);
+    for (i = 0; i < voters->count; i++) {
+        restore(voters->disk[i], images[i]);
+        disk_restart(voters->disk[i]);
+        voters->disk[i]->has_lost_connection = false;
+    }
+}
+
+static void write_durably(struct voters *voters, int64_t offset)
+{
+    CHECK_INT(quorum_write_news(&voters->bs, offset, BYTES), 0);
+    CHECK_INT(quorum_flush(&voters->bs), 0);
+}
+
+static bool reads_news(struct voters *voters, int64_t offset)
+{
+    QEMUIOVector *news = qiov_of_news(BYTES), *read = qiov_flat(BYTES);
+    bool is_same;
+
+    CHECK_INT(quorum_read(&voters->bs, offset, read), 0);
+    is_same = !memcmp(news->iov[0].iov_base, read->iov[0].iov_base, BYTES);
+    qiov_free(news);
+    qiov_free(read);
+    return is_same;
+}
+
+static const char *states(struct voters *voters)
+{
+    return quorum_query(&voters->bs)->text;
+}
+
+/* Runs the resync to its end; the children have equal data then. */
+static void heal(struct voters *voters)
+{
+    unsigned i;
+
+    CHECK(quorum_rounds(&voters->bs, ENOUGH) < ENOUGH);
+    for (i = 0; i < voters->bs.child_count; i++) {
+        const struct disk *first = child_disk(voters->bs.children[0]), *disk = child_disk(voters->bs.children[i]);
+
+        CHECK(!memcmp(first->durable + DATA_OFFSET, disk->durable + DATA_OFFSET, quorum.getlength(&voters->bs)));
+    }
+}
+
+/* Child @away misses a flushed write at offset 0, and stays away. */
+static void miss_a_write(struct voters *voters, unsigned away)
+{
+    disk_crash(voters->disk[away], true);
+    write_durably(voters, 0);
+}
+
+static int resize(struct voters *voters, int64_t length)
+{
+    Error *error = NULL;
+    int ret = quorum_run((struct quorum_request) { .op = Q_TRUNCATE, .bs = &voters->bs, .offset = length, .exact = true, .errp = &error });
+
+    error_free(error);
+    return ret;
+}
+
+/* --- Requests -------------------------------------------------------------------------------------------------------------- */
+
+TEST(member_has_the_disk_behind_its_header)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    CHECK_INT(quorum.getlength(&voters.bs), LENGTH);
+    write_durably(&voters, 0);
+    CHECK(disk_has_news(voters.disk[0], DATA_OFFSET, BYTES) && disk_has_news(voters.disk[1], DATA_OFFSET, BYTES));
+    CHECK(reads_news(&voters, 0));
+    CHECK_TEXT(states(&voters), IN_SYNC);
+    finish(&voters);
+}
+
+TEST(requests_to_a_marked_chunk_cost_no_further_operation)
+{
+    struct voters voters;
+    unsigned writes, flushes, reads;
+
+    create(&voters, 3, TWO);
+    write_durably(&voters, 0);
+    writes = voters_calls(&voters, QBR_CHILD_WRITE);
+    flushes = voters_calls(&voters, QBR_CHILD_FLUSH);
+    reads = voters_calls(&voters, QBR_CHILD_READ);
+    write_durably(&voters, BYTES);
+    CHECK(reads_news(&voters, BYTES) && !reads_news(&voters, 5 * CHUNK));
+    CHECK_INT(voters_calls(&voters, QBR_CHILD_WRITE) - writes, 3);
+    CHECK_INT(voters_calls(&voters, QBR_CHILD_FLUSH) - flushes, 3);
+    CHECK_INT(voters_calls(&voters, QBR_CHILD_READ) - reads, 6);
+    finish(&voters);
+}
+
+TEST(write_whose_mark_is_not_stored_reaches_no_member)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    disk_fail(voters.disk[0], QBR_CHILD_WRITE, ENOSPC);
+    disk_fail(voters.disk[1], QBR_CHILD_WRITE, ENOSPC);
+    CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), -ENOSPC);
+    CHECK(voters.disk[0]->last[QBR_CHILD_WRITE].offset < DATA_OFFSET && voters.disk[1]->last[QBR_CHILD_WRITE].offset < DATA_OFFSET);
+    disk_restart(voters.disk[0]);
+    disk_restart(voters.disk[1]);
+    write_durably(&voters, 0);
+    heal(&voters);
+    finish(&voters);
+}
+
+TEST(members_get_no_fua_for_zeroes_as_only_a_flush_updates_the_superblocks)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    CHECK_INT(voters.bs.flags.zero & QBR_REQ_FUA, 0);
+    finish(&voters);
+}
+
+TEST(flush_waits_for_the_resync_if_no_member_has_all_data)
+{
+    struct quorum_request *flush;
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    write_durably(&voters, 2 * BYTES);
+    disk_fail_some(voters.disk[0], QBR_CHILD_WRITE, 0, 1, ENOSPC);
+    CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
+    disk_fail(voters.disk[1], QBR_CHILD_WRITE, ENOSPC);
+    CHECK_INT(quorum_write_news(&voters.bs, BYTES, BYTES), 0);
+    disk_restart(voters.disk[1]);
+    flush = quorum_start(loop_main(), (struct quorum_request) { .op = Q_FLUSH, .bs = &voters.bs });
+    quorum_tick(&voters.bs, 3);
+    CHECK(!flush->has_ended);
+    quorum_rounds(&voters.bs, ENOUGH);
+    quorum_tick(&voters.bs, 1);
+    CHECK_INT(quorum_finish(flush), 0);
+    crash(&voters);
+    OPEN(&voters, AB ONE);
+    CHECK(reads_news(&voters, 0) && reads_news(&voters, BYTES));
+    finish(&voters);
+}
+
+TEST(guest_can_not_write_a_label_to_plain_children)
+{
+    QEMUIOVector *label = qiov_flat(512);
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    memcpy(label->iov[0].iov_base, voters.disk[0]->content, 512);
+    CHECK_INT(quorum_write(&voters.bs, 0, label), 0);
+    finish(&voters);
+    voters_open(&voters, 2, LENGTH, ONE);
+    CHECK_INT(quorum_write(&voters.bs, 0, label), -EPERM);
+    CHECK_INT(voters_calls(&voters, QBR_CHILD_WRITE), 0);
+    CHECK_INT(quorum_write(&voters.bs, 512, label), 0);
+    voters_close(&voters);
+    qiov_free(label);
+}
+
+/* --- Crashes --------------------------------------------------------------------------------------------------------------- */
+
+TEST(member_that_had_dropped_out_is_stale_after_a_crash)
+{
+    struct voters voters;
+
+    create(&voters, 2, "vote-threshold=#1,rewrite-corrupted=?on");
+    miss_a_write(&voters, 0);
+    crash(&voters);
+    OPEN(&voters, AB "vote-threshold=#1,rewrite-corrupted=?on");
+    CHECK_TEXT(states(&voters), "disk0:resync:65536 disk1:in-sync:0 ");
+    CHECK(reads_news(&voters, 0));
+    heal(&voters);
+    CHECK_TEXT(states(&voters), IN_SYNC);
+    finish(&voters);
+}
+
+TEST(member_that_drops_out_is_recorded_also_if_the_guest_never_flushes)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    disk_crash(voters.disk[0], true);
+    CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
+    quorum_rounds(&voters.bs, 1);
+    crash(&voters);
+    OPEN(&voters, AB ONE);
+    CHECK(reads_news(&voters, 0));
+    finish(&voters);
+}
+
+TEST(write_that_was_in_flight_at_a_crash_reads_the_same_before_and_after_a_failover)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    CHECK_INT(quorum_write_news(&voters.bs, 3 * CHUNK, BYTES), 0);
+    memcpy(voters.disk[0]->durable, voters.disk[0]->content, DATA_OFFSET + LENGTH);
+    crash(&voters);
+    OPEN(&voters, AB ONE);
+    CHECK(reads_news(&voters, 3 * CHUNK));
+    heal(&voters);
+    CHECK_INT(quorum_query(&voters.bs)->copied_bytes, CHUNK);
+    disk_crash(voters.disk[0], true);
+    CHECK(reads_news(&voters, 3 * CHUNK));
+    finish(&voters);
+}
+
+TEST(nothing_is_copied_after_a_close_or_after_a_crash_of_an_idle_node)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
+    quorum.close(&voters.bs);
+    OPEN(&voters, AB ONE);
+    CHECK_TEXT(states(&voters), IN_SYNC);
+    CHECK_INT(quorum_write_news(&voters.bs, CHUNK, BYTES), 0);
+    heal(&voters);
+    crash(&voters);
+    OPEN(&voters, AB ONE);
+    CHECK_TEXT(states(&voters), IN_SYNC);
+    CHECK_INT(warnings_reported(), 0);
+    finish(&voters);
+}
+
+TEST(blank_disk_that_was_being_filled_at_a_crash_is_no_source)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    miss_a_write(&voters, 0);
+    wipe(voters.disk[0]);
+    disk_restart(voters.disk[0]);
+    quorum_rounds(&voters.bs, 2);
+    CHECK_TEXT(voters_resync(&voters, "new:disk0"), "");
+    /* The label is written, and the first copy fails. */
+    disk_fail_some(voters.disk[0], QBR_CHILD_WRITE, 1, 1, ENOSPC);
+    quorum_rounds(&voters.bs, 1);
+    crash(&voters);
+    OPEN(&voters, AB ONE);
+    CHECK_TEXT(states(&voters), "disk0:resync:524288 disk1:in-sync:0 ");
+    CHECK(reads_news(&voters, 0));
+    heal(&voters);
+    finish(&voters);
+}
+
+/* --- Other disks ----------------------------------------------------------------------------------------------------------- */
+
+TEST(server_that_returns_with_a_blank_disk_is_not_written_until_the_operator_says_so)
+{
+    struct voters voters;
+    struct image blank;
+
+    create(&voters, 2, ONE);
+    miss_a_write(&voters, 0);
+    wipe(voters.disk[0]);
+    blank = image_of(voters.disk[0]);
+    disk_restart(voters.disk[0]);
+    write_durably(&voters, CHUNK);
+    quorum_rounds(&voters.bs, 10);
+    CHECK_TEXT(states(&voters), "disk0:foreign:524288 disk1:in-sync:0 ");
+    CHECK_CONTAINS(warnings_keep(0), "children.0 (node 'disk0') has no superblock, and is neither read nor written");
+    CHECK(reads_news(&voters, 0));
+    check_unchanged(voters.disk[0], blank);
+    CHECK_CONTAINS(voters_resync(&voters, "disk0"), "name it with 'new:'");
+    CHECK_TEXT(voters_resync(&voters, "new:disk0"), "");
+    heal(&voters);
+    CHECK_TEXT(states(&voters), IN_SYNC);
+    finish(&voters);
+}
+
+TEST(server_that_returns_with_an_older_copy_gets_all_data)
+{
+    struct voters voters;
+    struct image old;
+
+    create(&voters, 2, ONE);
+    old = image_of(voters.disk[0]);
+    write_durably(&voters, 2 * CHUNK);
+    heal(&voters);
+    miss_a_write(&voters, 0);
+    restore(voters.disk[0], old);
+    disk_restart(voters.disk[0]);
+    heal(&voters);
+    CHECK(reads_news(&voters, 0) && reads_news(&voters, 2 * CHUNK));
+    CHECK_TEXT(states(&voters), IN_SYNC);
+    finish(&voters);
+}
+
+TEST(older_copy_is_resynced_at_the_open_after_a_close)
+{
+    struct voters voters;
+    struct image old;
+
+    create(&voters, 2, ONE);
+    old = image_of(voters.disk[0]);
+    write_durably(&voters, 0);
+    quorum.close(&voters.bs);
+    restore(voters.disk[0], old);
+    OPEN(&voters, AB ONE);
+    CHECK(reads_news(&voters, 0));
+    heal(&voters);
+    finish(&voters);
+}
+
+TEST(older_copy_of_the_only_member_that_may_have_the_newest_data_stops_the_open)
+{
+    struct voters voters;
+    struct image old;
+
+    create(&voters, 2, ONE);
+    old = image_of(voters.disk[0]);
+    write_durably(&voters, CHUNK);
+    heal(&voters);
+    miss_a_write(&voters, 1);
+    crash(&voters);
+    restore(voters.disk[0], old);
+    CHECK_CONTAINS(try_open(&voters, AB ONE), "may have had newer data");
+    finish(&voters);
+}
+
+TEST(clone_of_a_member_stops_the_open)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    quorum.close(&voters.bs);
+    restore(voters.disk[1], image_of(voters.disk[0]));
+    CHECK_CONTAINS(try_open(&voters, AB ONE), "are copies of the same member");
+    finish(&voters);
+}
+
+TEST(member_of_another_set_is_left_alone)
+{
+    struct image other;
+    struct voters voters;
+
+    create(&voters, 3, TWO);
+    other = image_of(voters.disk[2]);
+    finish(&voters);
+    create(&voters, 3, TWO);
+    quorum.close(&voters.bs);
+    restore(voters.disk[2], other);
+    other = image_of(voters.disk[2]);
+    CHECK_CONTAINS(try_open(&voters, "children.0=disk0,children.1=disk2," ONE), "members of different sets");
+    OPEN(&voters, ABC TWO);
+    write_durably(&voters, 0);
+    quorum_rounds(&voters.bs, 10);
+    CHECK_CONTAINS(states(&voters), IN_SYNC "disk2:foreign:524288 ");
+    check_unchanged(voters.disk[2], other);
+    finish(&voters);
+}
+
+TEST(member_that_was_replaced_is_foreign_on_an_old_command_line)
+{
+    struct disk *blank = disk_new("blank", DATA_OFFSET + LENGTH);
+    struct voters voters;
+
+    disk_add_cache(blank);
+    create(&voters, 2, ONE);
+    CHECK_TEXT(voters_resync(&voters, "new:blank"), "");
+    quorum.add_child(&voters.bs, &blank->bs, NULL);
+    heal(&voters);
+    CHECK_TEXT(voters_remove(&voters, 0), "");
+    CHECK_TEXT(states(&voters), "disk1:in-sync:0 blank:in-sync:0 disk0:missing:0 ");
+    CHECK_TEXT(voters_resync(&voters, "lost:disk0"), "");
+    write_durably(&voters, 0);
+    quorum.close(&voters.bs);
+    CHECK_CONTAINS(try_open(&voters, AB ONE), "may have had newer data");
+    OPEN(&voters, AB "children.2=blank," ONE);
+    CHECK_TEXT(states(&voters), "disk0:foreign:524288 disk1:in-sync:0 blank:in-sync:0 ");
+    CHECK(reads_news(&voters, 0));
+    finish(&voters);
+    disk_free(blank);
+}
+
+TEST(member_that_was_unreadable_at_the_open_is_not_written_as_a_plain_child)
+{
+    struct voters voters;
+    struct image member;
+
+    create(&voters, 2, ONE);
+    quorum.close(&voters.bs);
+    member = image_of(voters.disk[0]);
+    wipe(voters.disk[1]);
+    disk_fail(voters.disk[0], QBR_CHILD_READ, EIO);
+    OPEN(&voters, AB ONE);
+    disk_restart(voters.disk[0]);
+    write_durably(&voters, 0);
+    quorum_rounds(&voters.bs, 10);
+    CHECK_CONTAINS(warnings_keep(0), "has a superblock, and is not used");
+    check_unchanged(voters.disk[0], member);
+    finish(&voters);
+}
+
+TEST(plain_child_with_a_bad_first_sector_is_used)
+{
+    struct voters voters;
+
+    voters_open(&voters, 2, LENGTH, TWO);
+    quorum.close(&voters.bs);
+    voters.disk[0]->bad_bytes = 512;
+    OPEN(&voters, AB TWO);
+    write_durably(&voters, CHUNK);
+    finish(&voters);
+}
+
+/* --- Missing members ------------------------------------------------------------------------------------------------------- */
+
+TEST(two_of_three_start_without_any_one_member_which_rejoins_later)
+{
+    struct voters voters;
+
+    create(&voters, 3, TWO);
+    quorum.close(&voters.bs);
+    voters.disk[0]->refusal = "Connection refused";
+    OPEN(&voters, ABC TWO);
+    CHECK_TEXT(child_name(voters.bs.children[0]), "children.1");
+    write_durably(&voters, 0);
+    voters.disk[0]->refusal = NULL;
+    quorum.add_child(&voters.bs, &voters.disk[0]->bs, NULL);
+    CHECK_CONTAINS(states(&voters), "disk0:unidentified:");
+    CHECK(reads_news(&voters, 0));
+    heal(&voters);
+    CHECK_INT(quorum_query(&voters.bs)->copied_bytes, BYTES);
+    CHECK_TEXT(states(&voters), "disk1:in-sync:0 disk2:in-sync:0 disk0:in-sync:0 ");
+    finish(&voters);
+}
+
+TEST(one_of_two_starts_alone_only_if_it_knows_that_the_other_is_stale)
+{
+    struct voters voters;
+    struct image before;
+
+    create(&voters, 2, ONE);
+    miss_a_write(&voters, 0);
+    crash(&voters);
+    before = image_of(voters.disk[0]);
+    CHECK_CONTAINS(try_open(&voters, "children.0=disk0," ONE), "'qemu-block-rs quorum choose'");
+    check_unchanged(voters.disk[0], before);
+    OPEN(&voters, "children.0=disk1," ONE);
+    CHECK(reads_news(&voters, 0));
+    finish(&voters);
+}
+
+TEST(split_brain_stops_the_open_until_the_operator_chooses)
+{
+    struct image first, second;
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    miss_a_write(&voters, 0);
+    crash(&voters);
+    OPEN(&voters, "children.0=disk0,superblock=choose," ONE);
+    write_durably(&voters, CHUNK);
+    quorum.close(&voters.bs);
+    first = image_of(voters.disk[0]);
+    second = image_of(voters.disk[1]);
+    CHECK_CONTAINS(try_open(&voters, AB ONE), "split brain");
+    check_unchanged(voters.disk[0], first);
+    check_unchanged(voters.disk[1], second);
+    OPEN(&voters, "children.0=disk1,children.1=disk0,superblock=choose," ONE);
+    crash(&voters);
+    OPEN(&voters, AB ONE);
+    heal(&voters);
+    CHECK(reads_news(&voters, 0) && !reads_news(&voters, CHUNK));
+    finish(&voters);
+}
+
+TEST(copies_of_a_set_that_have_both_run_are_a_split_brain)
+{
+    struct image copy[2], original;
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    quorum.close(&voters.bs);
+    copy[0] = image_of(voters.disk[0]);
+    copy[1] = image_of(voters.disk[1]);
+    OPEN(&voters, AB ONE);
+    write_durably(&voters, 0);
+    quorum.close(&voters.bs);
+    original = image_of(voters.disk[0]);
+    restore(voters.disk[0], copy[0]);
+    restore(voters.disk[1], copy[1]);
+    OPEN(&voters, AB ONE);
+    write_durably(&voters, CHUNK);
+    quorum.close(&voters.bs);
+    restore(voters.disk[0], original);
+    CHECK_CONTAINS(try_open(&voters, AB ONE), "split brain");
+    finish(&voters);
+}
+
+TEST(only_current_member_is_not_removed)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    disk_crash(voters.disk[0], true);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    disk_restart(voters.disk[0]);
+    /* A request that fails identifies both members, and no flush follows. */
+    disk_fail_some(voters.disk[1], QBR_CHILD_READ, 0, 1, EIO);
+    CHECK(!reads_news(&voters, 0));
+    CHECK_CONTAINS(voters_remove(&voters, 1), "the only member that is known to have all flushed data");
+    finish(&voters);
+}
+
+/* --- Modes of the node ----------------------------------------------------------------------------------------------------- */
+
+TEST(read_only_node_reads_the_newest_data_and_writes_no_superblock)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    miss_a_write(&voters, 0);
+    crash(&voters);
+    voters.bs.is_read_only = voters.bs.has_no_writer = true;
+    OPEN(&voters, AB ONE);
+    CHECK(reads_news(&voters, 0));
+    CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
+    CHECK_TEXT(states(&voters), "disk0:stale:65536 disk1:in-sync:0 ");
+    finish(&voters);
+}
+
+TEST(open_fails_if_a_member_can_not_store_that_the_set_is_in_use)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    quorum.close(&voters.bs);
+    disk_fail(voters.disk[1], QBR_CHILD_WRITE, ENOSPC);
+    CHECK_CONTAINS(try_open(&voters, AB ONE), "Cannot write the superblocks of enough members: No space left on device");
+    disk_restart(voters.disk[1]);
+    OPEN(&voters, AB ONE);
+    CHECK_TEXT(states(&voters), IN_SYNC);
+    finish(&voters);
+}
+
+TEST(actions_need_their_mode_and_their_size)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    quorum.close(&voters.bs);
+    CHECK_CONTAINS(try_open(&voters, AB ONE ",superblock=examine"), "a read-only one");
+    CHECK_CONTAINS(try_open(&voters, AB ONE ",superblock=create"), "with a superblock-size");
+    CHECK_CONTAINS(try_open(&voters, AB ONE ",superblock=create,superblock-size=1048576"), "of 1572864 bytes");
+    voters.bs.is_read_only = true;
+    CHECK_CONTAINS(try_open(&voters, AB ONE ",superblock=choose"), "need a writable node");
+    finish(&voters);
+}
+
+static void activate(void *bs)
+{
+    Error *error = NULL;
+
+    qbr_quorum_co_invalidate_cache(bs, &error);
+    CHECK(!error);
+}
+
+TEST(node_that_becomes_active_reads_the_superblocks_again)
+{
+    struct image before[2], after[2];
+    struct voters voters;
+    unsigned i;
+
+    create(&voters, 2, ONE);
+    for (i = 0; i < 2; i++) {
+        before[i] = image_of(voters.disk[i]);
+    }
+    miss_a_write(&voters, 0);
+    crash(&voters);
+    for (i = 0; i < 2; i++) {
+        after[i] = image_of(voters.disk[i]);
+        restore(voters.disk[i], before[i]);
+    }
+    voters.bs.inactive = true;
+    OPEN(&voters, AB ONE);
+    for (i = 0; i < 2; i++) {
+        restore(voters.disk[i], after[i]);
+    }
+    voters.bs.inactive = false;
+    co_join(co_start(loop_default(), activate, &voters.bs));
+    CHECK(reads_news(&voters, 0));
+    heal(&voters);
+    finish(&voters);
+}
+
+/* --- The length ------------------------------------------------------------------------------------------------------------ */
+
+TEST(write_beyond_the_end_grows_the_members_by_a_chunk)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    write_durably(&voters, LENGTH + BYTES);
+    crash(&voters);
+    OPEN(&voters, AB ONE);
+    CHECK_INT(voters.bs.length, LENGTH + CHUNK);
+    CHECK(reads_news(&voters, LENGTH + BYTES));
+    heal(&voters);
+    finish(&voters);
+}
+
+TEST(disk_that_shrinks_and_grows_has_zeroes_also_on_a_device_and_on_a_member_that_was_away)
+{
+    static const unsigned char zeroes[CHUNK];
+    struct voters voters;
+
+    create(&voters, 3, TWO);
+    voters.disk[0]->is_device = true;
+    disk_crash(voters.disk[2], true);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    CHECK_INT(resize(&voters, LENGTH - CHUNK), 0);
+    CHECK_INT(voters.disk[1]->length, DATA_OFFSET + LENGTH - CHUNK);
+    CHECK_INT(resize(&voters, LENGTH), 0);
+    crash(&voters);
+    OPEN(&voters, ABC TWO);
+    heal(&voters);
+    CHECK(!memcmp(voters.disk[0]->durable + DATA_OFFSET + LENGTH - CHUNK, zeroes, CHUNK));
+    finish(&voters);
+}
+
+TEST(member_that_was_away_during_a_resize_grows_when_it_returns)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    miss_a_write(&voters, 0);
+    CHECK_INT(resize(&voters, 2 * LENGTH), 0);
+    disk_restart(voters.disk[0]);
+    heal(&voters);
+    CHECK_TEXT(states(&voters), IN_SYNC);
+    finish(&voters);
+}
+
+TEST(devices_that_are_full_refuse_a_resize_and_a_write_beyond_the_end)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    voters.disk[0]->is_device = voters.disk[1]->is_device = true;
+    CHECK_INT(resize(&voters, 2 * LENGTH), -ENOSPC);
+    CHECK_INT(quorum_write_news(&voters.bs, LENGTH, BYTES), -ENOSPC);
+    CHECK_TEXT(states(&voters), IN_SYNC);
+    finish(&voters);
+}
