@@ -2,9 +2,9 @@
 // Copyright (c) 2026 The qemu-block-rs authors
 
 //! An exhaustive search over the quorum's real ledger: all sequences of events up to a depth, with no promise that any child is in sync.
-//! `world.rs` has the disks, the events and the properties.
+//! `world/` has the disks, the events and the properties, and for children with superblocks the crashes and opens.
 //!
-//! Usage: `search [--long] [PART-OF-NAME]`, or `search CHILDREN THRESHOLD fifo|quorum SECTORS OVERLAP all|main DEPTH`.
+//! Usage: `search [--long] [PART-OF-NAME]`, or `search CHILDREN THRESHOLD fifo|quorum SECTORS OVERLAP all|main DEPTH [set]`.
 
 #[expect(dead_code, reason = "the search needs only a part")]
 #[path = "../../src/errno.rs"]
@@ -18,10 +18,13 @@ mod range;
 mod driver {
     pub mod quorum {
         pub mod ledger;
+        #[expect(unused_imports, reason = "likewise")]
+        pub mod superblock;
         pub mod vote;
     }
 }
 
+mod walk;
 mod world;
 
 use std::collections::HashSet;
@@ -33,7 +36,8 @@ use stateright::{Checker, HasDiscoveries, Model, Property};
 
 use driver::quorum::ledger::{Ledger, Rules};
 use world::{
-    Action, OldRule, Outside, Setup, World, ADVISES_WELL, COPIES_NEW_DATA, HEALS, KEEPS_DATA, READS_NEW_DATA,
+    Action, OldRule, Outside, Setup, World, ADVISES_WELL, COPIES_NEW_DATA, HEALS, KEEPS_DATA, OPENS,
+    READS_NEW_DATA, SPARES_OTHERS,
 };
 
 /// A depth at which no search has new states.
@@ -51,6 +55,23 @@ const SEARCHES: [(usize, usize, usize, bool, [usize; 2]); 9] = [
     (2, 2, 1, true, [2, 4]),
     (3, 2, 1, true, [2, 3]),
 ];
+
+/// The searches of children with superblocks: children, threshold, and then as above. One action may write several records.
+const SET_SEARCHES: [(usize, usize, usize, usize, bool, [usize; 2]); 9] = [
+    (2, 1, 1, 0, false, [3, 5]),
+    (2, 1, 2, 1, false, [2, 4]),
+    (2, 2, 1, 0, false, [3, 5]),
+    (3, 1, 1, 0, false, [2, 3]),
+    (3, 2, 1, 0, false, [2, 4]),
+    (3, 2, 2, 1, false, [2, 3]),
+    (2, 1, 1, 0, true, [3, 5]),
+    (2, 1, 2, 0, true, [2, 4]),
+    (3, 2, 1, 0, true, [2, 3]),
+];
+
+/// The depth of the random walks through each of these, and how many states they visit in the short and the long run.
+const WALK: usize = 30;
+const WALKED_STATES: [usize; 2] = [15_000, 1_500_000];
 
 #[derive(Debug, Clone)]
 struct State {
@@ -81,7 +102,12 @@ struct Search {
 
 impl Search {
     fn world(&self, state: &State) -> World<'_> {
-        World { setup: &self.setup, ledger: Ledger::clone(&state.ledger), outside: state.outside.clone() }
+        World {
+            setup: &self.setup,
+            ledger: Ledger::clone(&state.ledger),
+            outside: state.outside.clone(),
+            fault: None,
+        }
     }
 
     fn state(&self, mut world: World<'_>, depth: usize) -> State {
@@ -128,6 +154,8 @@ impl Model for Search {
             Property::always(READS_NEW_DATA, |search: &Self, state: &State| {
                 state.outside.broken != Some(READS_NEW_DATA) && search.world(state).reads_new_data()
             }),
+            Property::always(OPENS, |_, state: &State| state.outside.broken != Some(OPENS)),
+            Property::always(SPARES_OTHERS, |_, state: &State| state.outside.broken != Some(SPARES_OTHERS)),
             Property::always(HEALS, |search: &Self, state| search.world(state).heals()),
         ]
     }
@@ -137,6 +165,8 @@ impl Model for Search {
 struct Case {
     setup: Setup,
     depth: usize,
+    /// If set, random walks of that depth visit so many states, in place of the exhaustive search.
+    walked_states: Option<usize>,
     breaks: Option<&'static str>,
 }
 
@@ -156,13 +186,19 @@ impl Case {
             overlap,
             has_forgotten: false,
             has_all_events: true,
+            has_superblocks: false,
             old_rule: None,
         };
-        Self { setup, depth, breaks: None }
+        Self { setup, depth, walked_states: None, breaks: None }
     }
 
     fn with_all_events(mut self, has_all_events: bool) -> Self {
         self.setup.has_all_events = has_all_events;
+        self
+    }
+
+    fn with_superblocks(mut self, has_superblocks: bool) -> Self {
+        self.setup.has_superblocks = has_superblocks;
         self
     }
 
@@ -177,12 +213,23 @@ impl Case {
     }
 
     fn name(&self) -> String {
-        let Setup { children, sectors, rules, overlap, has_forgotten, has_all_events, old_rule } = self.setup;
+        let Setup {
+            children,
+            sectors,
+            rules,
+            overlap,
+            has_forgotten,
+            has_all_events,
+            has_superblocks,
+            old_rule,
+        } = self.setup;
         let pattern = if rules.is_fifo { "fifo" } else { "quorum" };
         let forgotten = if has_forgotten { ", a child is stale from an earlier open" } else { "" };
         let events = if has_all_events { "all events" } else { "main events" };
+        let set = if has_superblocks { ", superblocks" } else { "" };
+        let set = if self.walked_states.is_some() { ", superblocks, random walks" } else { set };
         let rule = old_rule.map(|rule| format!(", finds the old rule {rule:?}")).unwrap_or_default();
-        format!("search: {} of {children}, {pattern}, sectors {sectors}, overlap {overlap}, {events}{forgotten}{rule}", rules.threshold)
+        format!("search: {} of {children}, {pattern}, sectors {sectors}, overlap {overlap}, {events}{set}{forgotten}{rule}", rules.threshold)
     }
 
     /// Searches, and prints the result. Returns whether it is as expected.
@@ -191,6 +238,9 @@ impl Case {
             .breaks
             .map_or(HasDiscoveries::AnyFailures, |property| HasDiscoveries::AnyOf([property].into()));
         let search = Search { setup: self.setup, depth: self.depth, ledgers: Mutex::default() };
+        if let Some(steps) = self.walked_states {
+            return walk::run(&search, &self.name(), steps);
+        }
         let checker = search.checker().threads(1).finish_when(end).spawn_bfs().join();
         let mut found = checker.discoveries();
         found.retain(|property, _| self.breaks.is_none_or(|expected| expected == *property));
@@ -236,26 +286,35 @@ fn cases(is_long: bool) -> Vec<Case> {
             cases.push(case.with_all_events(has_all_events));
         }
     }
+    for (children, threshold, sectors, overlap, has_all_events, depths) in SET_SEARCHES {
+        let case =
+            Case::new(children, threshold, threshold == 1, sectors, overlap, depths[usize::from(is_long)]);
+        let case = case.with_all_events(has_all_events).with_superblocks(true);
+        cases.push(Case { depth: WALK, walked_states: Some(WALKED_STATES[usize::from(is_long)]), ..case });
+        cases.push(case);
+    }
     cases
 }
 
 fn main() -> ExitCode {
     let words: Vec<String> = std::env::args().skip(1).collect();
     let number = |word: &String| word.parse().expect("a number");
-    let cases = if let [children, threshold, pattern, sectors, overlap, events, depth] = words.as_slice() {
-        vec![Case::new(
-            number(children),
-            number(threshold),
-            pattern == "fifo",
-            number(sectors),
-            number(overlap),
-            number(depth),
-        )
-        .with_all_events(events == "all")]
-    } else {
-        let (options, parts): (Vec<_>, Vec<_>) = words.iter().partition(|word| *word == "--long");
-        let is_named = |case: &Case| parts.iter().all(|part| case.name().contains(*part));
-        cases(!options.is_empty()).into_iter().filter(is_named).collect()
-    };
+    let cases =
+        if let [children, threshold, pattern, sectors, overlap, events, depth, set @ ..] = words.as_slice() {
+            vec![Case::new(
+                number(children),
+                number(threshold),
+                pattern == "fifo",
+                number(sectors),
+                number(overlap),
+                number(depth),
+            )
+            .with_all_events(events == "all")
+            .with_superblocks(set == ["set"])]
+        } else {
+            let (options, parts): (Vec<_>, Vec<_>) = words.iter().partition(|word| *word == "--long");
+            let is_named = |case: &Case| parts.iter().all(|part| case.name().contains(*part));
+            cases(!options.is_empty()).into_iter().filter(is_named).collect()
+        };
     ExitCode::from(u8::from(cases.iter().filter(|case| !case.run()).count() > 0))
 }

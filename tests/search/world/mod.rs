@@ -5,6 +5,12 @@
 //!
 //! The data of a sector is a version number: a later write has a greater one, and 0 is any data that is older than the last flush.
 
+mod set;
+
+use set::{Fault, SetAction, Superblocks};
+
+pub use set::{OPENS, SPARES_OTHERS};
+
 use crate::driver::quorum::ledger::{
     ChildId, Event, Flush, Health, Ledger, Origin, Ranges, Rules, Section, Stamp,
 };
@@ -49,6 +55,8 @@ pub struct Setup {
     /// Whether all events are searched. Without them the search gets much deeper: no child times out, the operator only chooses sources
     /// and gets no advice, and a child that has failed works again at once, which allows all that it could do otherwise.
     pub has_all_events: bool,
+    /// Whether the children are members of a set. Then all events are the operator's backups, blank disks and choices of a winner.
+    pub has_superblocks: bool,
     pub old_rule: Option<OldRule>,
 }
 
@@ -216,6 +224,24 @@ pub enum Action {
         child: usize,
     },
     HandOver,
+    Set(SetAction, Option<Fault>),
+}
+
+impl Action {
+    /// A random walk chooses each kind of action equally often.
+    pub fn kind(&self) -> u8 {
+        match self {
+            Self::Set(SetAction::Open(_), None) => 0,
+            Self::Set(SetAction::Open(_), Some(_)) => 1,
+            Self::Set(SetAction::Write(_), None) => 2,
+            Self::Set(SetAction::Flush | SetAction::Sweep, None) => 3,
+            Self::Set(SetAction::Resync(_), _) => 4,
+            Self::Set(_, None) => 5,
+            Self::Set(_, Some(_)) => 6,
+            Self::Run(..) => 7,
+            _ => 8,
+        }
+    }
 }
 
 /// All of a state but the ledger.
@@ -226,6 +252,7 @@ pub struct Outside {
     operations: Vec<Operation>,
     /// The sectors that were copied since their last write. Only for [`OldRule::CopiesAreShared`].
     copied: Set,
+    set: Option<Box<Superblocks>>,
     /// The property that the last action has broken.
     pub broken: Option<&'static str>,
 }
@@ -234,6 +261,8 @@ pub struct World<'a> {
     pub setup: &'a Setup,
     pub ledger: Ledger,
     pub outside: Outside,
+    /// What is going to happen to a record of the current action.
+    pub fault: Option<Fault>,
 }
 
 /// The actions.
@@ -248,17 +277,33 @@ impl<'a> World<'a> {
             disk.durable = disk.cache;
         }
         let promises = [Promise { flushed: 1, acknowledged: 1 }; SECTORS];
-        Self {
-            setup,
-            ledger,
-            outside: Outside { disks, promises, operations: Vec::new(), copied: 0, broken: None },
+        let outside = Outside { disks, promises, operations: Vec::new(), copied: 0, set: None, broken: None };
+        let mut world = Self { setup, ledger, outside, fault: None };
+        if setup.has_superblocks {
+            world.create();
         }
+        world
+    }
+
+    /// Whether children time out, and the operator adds, removes and overwrites plain children.
+    fn has_all_plain_events(&self) -> bool {
+        self.setup.has_all_events && !self.setup.has_superblocks
     }
 
     /// All actions that may be possible. [`World::act`] refuses some.
     pub fn actions(&self, actions: &mut Vec<Action>) {
         let (children, sectors, Outside { disks, operations, .. }) =
             (self.children(), 0..self.setup.sectors, &self.outside);
+        if self.setup.has_superblocks {
+            self.set_actions(actions);
+        }
+        if self.is_down() {
+            return actions.extend((0..self.setup.children).map(|child| Action::Restart {
+                child,
+                loses: Set::MAX,
+                is_noticed: false,
+            }));
+        }
         let mut requests = vec![Request::Flush];
         requests
             .extend(sectors.clone().flat_map(|sector| [Request::Write { sector }, Request::Read { sector }]));
@@ -285,7 +330,7 @@ impl<'a> World<'a> {
                     .map(|is_applied| Action::Answer { child, is_applied }),
             );
             actions.push(Action::Choose { child });
-            if self.setup.has_all_events {
+            if self.has_all_plain_events() {
                 actions.extend([Action::Hang { child }, Action::Resync { child }, Action::GiveUp { child }]);
             }
         }
@@ -306,7 +351,7 @@ impl<'a> World<'a> {
             actions.extend(fates.into_iter().map(|fate| Action::Step(index, fate)));
         }
         // QEMU drains the node for these.
-        if self.setup.has_all_events && operations.is_empty() && !disks.iter().any(|disk| disk.is_silent) {
+        if self.has_all_plain_events() && operations.is_empty() && !disks.iter().any(|disk| disk.is_silent) {
             actions.push(Action::HandOver);
             for child in 0..self.setup.children {
                 if children.contains(&child) {
@@ -337,7 +382,7 @@ impl<'a> World<'a> {
             fates.push(Fate { fails, ..Fate::default() });
             fates.extend((fails & written != 0).then_some(Fate { fails, is_applied: true, silent: None }));
             let silent =
-                (0..CHILDREN).filter(|child| self.setup.has_all_events && has(written & !fails, *child));
+                (0..CHILDREN).filter(|child| self.has_all_plain_events() && has(written & !fails, *child));
             fates.extend(silent.map(|child| Fate { fails, is_applied: false, silent: Some(child) }));
         }
         fates
@@ -406,6 +451,7 @@ impl<'a> World<'a> {
                 self.ledger.apply(Event::Lacks { child: id(child), ranges: &Ranges::from_iter([whole]) });
             }
             Action::HandOver => self.ledger.apply(Event::HandedOver),
+            Action::Set(action, fault) => self.act_on_set(action, fault)?,
         }
         Some(())
     }
@@ -419,6 +465,9 @@ impl<'a> World<'a> {
     }
 
     fn begin(&mut self, request: Request) -> Option<Operation> {
+        if let Request::Write { sector } = request {
+            require(self.mark(sector))?;
+        }
         let began = self.ledger.now();
         let operations = &self.outside.operations;
         Some(match request {
@@ -480,6 +529,7 @@ impl<'a> World<'a> {
                     require(!self.setup.has_forgotten)?;
                 }
                 self.outside.copied &= !(1 << sector);
+                self.change_set(|set, _| set.end_write(range(sector)));
                 None
             }
             Operation::Flush { flush, covers, failed: None } => Some(Operation::Flush {
@@ -488,7 +538,7 @@ impl<'a> World<'a> {
                 failed: Some(all & !self.reach(all, None, true, fate)?),
             }),
             Operation::Flush { flush, covers, failed: Some(failed) } => {
-                if self.end_flush(&flush, failed) {
+                if self.end_flush(&flush, failed) && self.record_flush() {
                     self.outside
                         .promises
                         .iter_mut()
@@ -645,7 +695,9 @@ impl<'a> World<'a> {
 
     fn probe(&mut self) {
         for child in self.children() {
-            if !self.ledger.works(id(child)) && !self.outside.disks[child].is_silent {
+            if self.setup.has_superblocks {
+                self.identify(child);
+            } else if !self.ledger.works(id(child)) && !self.outside.disks[child].is_silent {
                 let began = self.ledger.now();
                 if self.reach(1 << child, None, false, Fate::default()) != Some(0) {
                     self.ledger.apply(Event::Recovered { child: id(child), began });
@@ -747,12 +799,13 @@ impl<'a> World<'a> {
                 .iter_mut()
                 .for_each(|version| **version = if **version < flushed { 0 } else { rank(**version) });
         }
-        if !self.setup.has_all_events {
+        if !self.setup.has_all_events && !self.setup.has_superblocks {
             self.ledger.forget_failures_and_advice();
         }
         // No operation is in flight when the order of the children has changed.
         let mut order = self.children();
-        if order.iter().enumerate().any(|(position, child)| position != *child) {
+        if !self.setup.has_superblocks && order.iter().enumerate().any(|(position, child)| position != *child)
+        {
             order.extend((0..CHILDREN).filter(|child| !has(self.present(), *child)));
             self.outside.disks = std::array::from_fn(|position| self.outside.disks[order[position]]);
             self.ledger.rename(|old| id(order.iter().position(|child| id(*child) == old).unwrap()));
@@ -788,7 +841,8 @@ impl<'a> World<'a> {
 
     /// The children that get no operations.
     fn refusing(&self) -> Set {
-        self.those(|child| self.outside.disks[child.0 as usize].is_silent)
+        let is_guarded = |child| self.setup.has_superblocks && !self.ledger.works(child);
+        self.those(|child| self.outside.disks[child.0 as usize].is_silent || is_guarded(child))
     }
 
     /// The children whose next operation can succeed.
@@ -832,7 +886,7 @@ impl World<'_> {
 
     /// Whether the resync makes the children equal once no fault happens any more, and reads and flushes succeed then.
     pub fn heals(mut self) -> bool {
-        if !self.outside.operations.is_empty() || self.setup.has_forgotten {
+        if !self.outside.operations.is_empty() || self.setup.has_forgotten || self.is_down() {
             return true;
         }
         let (children, whole) = (self.children(), self.setup.whole());
@@ -843,6 +897,11 @@ impl World<'_> {
         }
         self.reach(self.present(), None, false, Fate::default());
         self.probe();
+        for &child in children.iter().filter(|_| self.setup.has_superblocks) {
+            if !self.ledger.works(id(child)) {
+                self.join(child);
+            }
+        }
         self.choose(children[0]);
         let is_in_sync = |world: &Self| {
             children.iter().all(|child| world.ledger.health(id(*child), whole) == Health::InSync)
@@ -864,6 +923,7 @@ impl World<'_> {
                 .sections(whole)
                 .all(|section| self.elect(&section, self.present()).is_some_and(|(_, verdict)| verdict[0]))
             && self.end_flush(&flush, 0)
+            && self.records_health()
     }
 
     /// A child's turn in a round of the resync.
@@ -889,7 +949,8 @@ impl Outside {
         let Promise { flushed, acknowledged } = &mut self.promises[sector];
         let mut versions = Vec::with_capacity(16);
         versions.extend([flushed, acknowledged]);
-        for Disk { cache, durable, late_write, .. } in &mut self.disks {
+        let backup = self.set.as_mut().and_then(|set| set.backup.as_mut()).map(|(_, disk, _)| disk);
+        for Disk { cache, durable, late_write, .. } in self.disks.iter_mut().chain(backup) {
             versions.extend([&mut cache[sector], &mut durable[sector]]);
             versions
                 .extend(late_write.as_mut().filter(|(own, _)| *own == sector).map(|(_, version)| version));
