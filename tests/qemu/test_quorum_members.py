@@ -1,0 +1,457 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""Children with a superblock, on qemu-nbd servers and in files: other disks, crashes, missing members, and a format on top."""
+
+import contextlib
+import json
+import os
+import random
+
+from lib.harness import Skip, cases, check, check_equal, test, wait_for
+from lib.nbd import WRITE, Client
+from lib.nbd_server import Server
+from lib.qmp import Daemon, Machine, QmpError
+from lib.quorum import answer, file_node, is_self, quorum_node, raw_files
+from test_quorum_faults import add_blank, children, cluster, fill, guest_of, resync, set_speed, states
+
+MIB = 1 << 20
+HEADER, SIZE = MIB, 4 * MIB
+OLD, NEW = b"o" * SIZE, b"n" * SIZE
+FIFO = {"read-pattern": "fifo"}
+REPAIRS = {"rewrite-corrupted": True}
+
+
+def act(t, nodes, threshold, action, **more):
+    """Opens the nodes for an action of `qemu-block-rs quorum`."""
+    if is_self():
+        raise Skip("the C driver has no superblocks")
+    node = quorum_node(nodes, threshold, superblock=action, **{key.replace("_", "-"): value for key, value in more.items()})
+    t.io("json:" + json.dumps(node), "flush", options=(), quiet=False)
+
+
+def nodes_of(servers):
+    return [server.node() for server in servers]
+
+
+@contextlib.contextmanager
+def members(t, names, threshold, program=Daemon, **more):
+    """A daemon, and servers that are a set with OLD data."""
+    with cluster(t, names, HEADER + SIZE, program=program, content=bytes(HEADER) + OLD, **more) as (daemon, *servers):
+        act(t, nodes_of(servers), threshold, "create", superblock_size=SIZE, superblock_chunk_size=MIB)
+        yield daemon, *servers
+
+
+def write(t, daemon, data):
+    with guest_of(t, daemon) as guest:
+        fill(guest, data)
+    daemon.unexport("q")
+
+
+def check_reads(t, daemon, data, node="q"):
+    with Client(t.work, daemon.export(node), node) as guest:
+        check(all(guest.read(at, MIB) == data[at:at + MIB] for at in range(0, len(data), MIB)), "the guest reads other data")
+    daemon.unexport(node)
+
+
+def wait_until_in_sync(daemon):
+    wait_for(lambda: set(states(daemon).values()) == {"in-sync"}, 120, "the resync")
+
+
+def check_healed(daemon, servers, data):
+    wait_until_in_sync(daemon)
+    check(all(server.content()[HEADER:HEADER + len(data)] == data for server in servers), "an image has other data")
+
+
+def refusal(daemon, node):
+    try:
+        daemon.add(node)
+    except QmpError as error:
+        return str(error)
+    return ""
+
+
+def exchange(server, content=b""):
+    """The server returns with another disk."""
+    server.kill()
+    with open(server.path, "wb") as file:
+        file.write(content)
+        file.truncate(HEADER + SIZE)
+    server.start()
+
+
+# --- other disks --------------------------------------------------------------------------------------------------------
+
+
+@test(core=True)
+def server_that_returns_with_an_empty_disk_is_not_used_until_the_operator_names_it(t):
+    with members(t, "ab", 1) as (daemon, a, b):
+        daemon.add(quorum_node(nodes_of((a, b)), 1, **FIFO))
+        exchange(a)
+        write(t, daemon, NEW[:MIB])
+        wait_for(lambda: states(daemon)["a"] == "foreign", 120, "the identification")
+        check_reads(t, daemon, NEW[:MIB] + OLD[MIB:])
+        check(not any(a.content()) and "resync new:a" in daemon.output() and "whole again" not in daemon.output(), daemon.output())
+        resync(daemon, "new:a")
+        check_healed(daemon, (a, b), NEW[:MIB] + OLD[MIB:])
+
+
+@test()
+def two_empty_disks_do_not_outvote_the_third(t):
+    with members(t, "abc", 2) as (daemon, a, b, c):
+        daemon.add(quorum_node(nodes_of((a, b, c)), 2, **REPAIRS))
+        exchange(a)
+        exchange(b)
+        with guest_of(t, daemon) as guest:
+            wait_for(lambda: answer(guest.read, 0, 4096)[0] and list(states(daemon).values()).count("foreign") == 2, 120, "both disks")
+        daemon.unexport("q")
+        resync(daemon, "new:a")
+        resync(daemon, "new:b")
+        check_healed(daemon, (a, b, c), OLD)
+
+
+@test()
+def dead_image_that_is_made_anew_while_the_vm_is_off_is_not_used(t):
+    with members(t, "ab", 1) as (daemon, a, b):
+        daemon.add(node := quorum_node(nodes_of((a, b)), 1, **FIFO))
+        a.kill()
+        write(t, daemon, NEW)
+        daemon.remove("q")
+        exchange(a)
+        daemon.add(node)
+        check_reads(t, daemon, NEW)
+        check(states(daemon)["a"] == "foreign" and not any(a.content()), children(daemon))
+
+
+@test()
+def image_from_a_backup_is_resynced(t):
+    with members(t, "ab", 1) as (daemon, a, b):
+        backup = a.content()
+        daemon.add(node := quorum_node(nodes_of((a, b)), 1, **FIFO))
+        write(t, daemon, NEW)
+        daemon.remove("q")
+        exchange(a, backup)
+        daemon.add(node)
+        check_reads(t, daemon, NEW)
+        check_healed(daemon, (a, b), NEW)
+
+
+@test(core=True)
+def server_that_is_down_at_the_start_gets_what_it_has_missed_when_it_is_added(t):
+    with members(t, "abc", 2) as (daemon, a, b, c):
+        a.kill()
+        daemon.add(quorum_node(nodes_of((a, b, c)), 2, **FIFO))
+        check("children.0 can't be opened, and is left out" in daemon.output(), daemon.output())
+        write(t, daemon, NEW[:MIB])
+        a.start()
+        daemon.add(a.node())
+        daemon.raw("x-blockdev-change", {"parent": "q", "node": "a"})
+        check_healed(daemon, (a, b, c), NEW[:MIB] + OLD[MIB:])
+        check_equal(children(daemon)["a"]["copied-bytes"], MIB)
+
+
+@test()
+def old_command_line_after_a_replacement_gives_no_old_data(t):
+    with members(t, "abc", 2) as (daemon, a, b, c), Server(t, "n", HEADER + SIZE) as blank:
+        daemon.add(node := quorum_node(nodes_of((a, b, c)), 2, **FIFO))
+        add_blank(daemon, blank)
+        wait_until_in_sync(daemon)
+        daemon.raw("x-blockdev-change", {"parent": "q", "child": "children.0"})
+        resync(daemon, "lost:a")
+        write(t, daemon, NEW)
+        check(daemon.quit() == 0, daemon.output())
+        with Daemon(t.cell, t.work) as later:
+            later.add(node)
+            check_reads(t, later, NEW)
+            check(states(later)["a"] == "foreign" and "is no longer a member" in later.output(), later.output())
+
+
+@test(core=True)
+def split_brain_stops_the_open_and_changes_nothing(t):
+    with members(t, "ab", 1) as (daemon, a, b):
+        daemon.add(both := quorum_node(nodes_of((a, b)), 1, **FIFO))
+        a.kill()
+        write(t, daemon, NEW)
+        daemon.remove("q")
+        a.start()
+        check("may have had newer data" in refusal(daemon, alone := quorum_node([a.node()], 1)), "the stale child starts by itself")
+        act(t, [a.node()], 1, "choose")
+        daemon.add(alone)
+        write(t, daemon, b"s" * MIB)
+        daemon.remove("q")
+        before = a.content(), b.content()
+        check("split brain" in refusal(daemon, both) and (a.content(), b.content()) == before, daemon.output())
+        act(t, nodes_of((b, a)), 1, "choose")
+        daemon.add(both)
+        check_healed(daemon, (a, b), NEW)
+
+
+# --- crashes ------------------------------------------------------------------------------------------------------------
+
+
+@test(core=True)
+def server_that_had_dropped_out_does_not_overwrite_the_other_after_a_kill(t):
+    with members(t, "ab", 1) as (daemon, a, b):
+        daemon.add(node := quorum_node(nodes_of((b, a)), 1, **REPAIRS))
+        a.kill()
+        write(t, daemon, NEW)
+        daemon.kill()
+        a.start()
+        with Daemon(t.cell, t.work) as later:
+            later.add(node)
+            check_reads(t, later, NEW)
+            check_healed(later, (a, b), NEW)
+
+
+@test()
+def blank_disk_that_was_being_filled_at_a_kill_is_filled_up(t):
+    with members(t, "b", 1) as (daemon, b), Server(t, "a", HEADER + SIZE) as a:
+        daemon.add(quorum_node([b.node()], 1))
+        set_speed(daemon, 65536)
+        add_blank(daemon, a)
+        wait_for(lambda: children(daemon)["a"]["copied-bytes"] > 65536, 120, "a part of the resync")
+        daemon.kill()
+        with Daemon(t.cell, t.work) as later:
+            later.add(quorum_node(nodes_of((a, b)), 1, **FIFO))
+            check_reads(t, later, OLD)
+            check_healed(later, (a, b), OLD)
+
+
+def write_in_flight(t, count):
+    size, at = 100 << 30, 77 << 30
+    paths = raw_files(t, count, HEADER + size)
+    nodes = [file_node(path, **{"node-name": f"c{number}"}) for number, path in enumerate(paths)]
+    act(t, nodes, 1, "create", superblock_size=size)
+    with Daemon(t.cell, t.work) as daemon:
+        daemon.add(node := quorum_node(nodes, 1, **FIFO))
+        with guest_of(t, daemon) as guest:
+            guest.write(at, NEW[:4096])
+            daemon.kill()
+    with open(paths[-1], "r+b") as file:
+        file.seek(HEADER + at)
+        file.write(bytes(4096))
+    with Daemon(t.cell, t.work) as daemon:
+        daemon.add(node)
+        wait_until_in_sync(daemon)
+        copied = sum(child["copied-bytes"] for child in children(daemon).values())
+        t.note(f"{copied // MIB} MiB copied")
+        check(0 < copied <= 128 * MIB, copied)
+    for path in paths:
+        with open(path, "rb") as file:
+            check(os.pread(file.fileno(), 4096, HEADER + at) == NEW[:4096], f"{path} differs")
+
+
+cases("quorum_members", [(f"write in flight at a kill on a disk of 100 gib is reconciled on {count} members", write_in_flight, count)
+                         for count in (2, 3)])
+
+
+def qcow2_on(node):
+    return {"driver": "qcow2", "node-name": "top", "discard": "unmap", "file": node}
+
+
+@test(core=True)
+def qcow2_on_top_reads_its_tables_from_the_newest_member_after_a_kill(t):
+    with cluster(t, "ab", HEADER + 16 * MIB) as (daemon, a, b):
+        act(t, nodes_of((a, b)), 1, "create", superblock_size=16 * MIB)
+        daemon.add(node := quorum_node(nodes_of((a, b)), 1, **FIFO))
+        daemon.job("blockdev-create", {"options": {"driver": "qcow2", "file": "q", "size": 8 * MIB}})
+        daemon.add(qcow2_on("q"))
+        a.kill()
+        with Client(t.work, daemon.export("top"), "top") as guest:
+            fill(guest, NEW)
+            daemon.kill()
+        a.start()
+        with Daemon(t.cell, t.work) as later:
+            later.add(qcow2_on(node))
+            with Client(t.work, later.export("top"), "top") as guest:
+                guest.write(6 * MIB, OLD[:4096])
+            later.unexport("top")
+            check_reads(t, later, NEW, "top")
+            wait_until_in_sync(later)
+        t.img("check", "-q", "json:" + json.dumps(qcow2_on({"driver": "raw", "offset": HEADER, "file": a.node()})))
+
+
+@test()
+def qcow2_on_top_grows_members_that_are_files_and_gives_space_back(t):
+    paths = raw_files(t, 2, HEADER)
+    act(t, nodes := [file_node(path) for path in paths], 1, "create", superblock_size=0, superblock_chunk_size=MIB)
+    with Daemon(t.cell, t.work) as daemon:
+        daemon.add(node := quorum_node(nodes, 1))
+        daemon.job("blockdev-create", {"options": {"driver": "qcow2", "file": "q", "size": 64 * MIB}})
+        daemon.add(qcow2_on("q"))
+        with Client(t.work, daemon.export("top"), "top") as guest:
+            fill(guest, NEW * 2)
+            used = os.stat(paths[1]).st_blocks * 512
+            guest.trim(SIZE, SIZE)
+            guest.flush()
+            check(os.stat(paths[1]).st_blocks * 512 <= used - SIZE // 2, "the discard has freed no space")
+            daemon.kill()
+    url = "json:" + json.dumps(qcow2_on(node))
+    t.io(url, f"read -P 0x6e 0 {SIZE}", f"read -P 0 {SIZE} {SIZE}", options=(), quiet=False)
+    t.img("check", "-q", url, quiet=False)
+
+
+@test()
+def resize_survives_a_kill_and_reaches_a_member_that_was_left_out(t):
+    paths = raw_files(t, 3, HEADER + SIZE)
+    act(t, nodes := [file_node(path) for path in paths], 2, "create", superblock_size=SIZE)
+    with Daemon(t.cell, t.work) as daemon:
+        daemon.add(quorum_node(nodes[1:], 2))
+        daemon.command("block_resize", node_name="q", size=2 * SIZE)
+        write(t, daemon, OLD + NEW)
+    with Daemon(t.cell, t.work) as daemon:
+        daemon.add(node := quorum_node(nodes, 2))
+        wait_until_in_sync(daemon)
+    check_equal(json.loads(t.img("info", "--output=json", "json:" + json.dumps(node)).out)["virtual-size"], 2 * SIZE)
+    with open(paths[0], "rb") as file:
+        check(file.read()[HEADER:] == OLD + NEW, "the member that was left out has other data")
+
+
+@test()
+def guest_can_not_make_plain_children_look_like_members(t):
+    path, = raw_files(t, 1, HEADER + SIZE, "member")
+    act(t, [file_node(path)], 1, "create", superblock_size=SIZE)
+    with open(path, "rb") as file, Daemon(t.cell, t.work) as daemon:
+        daemon.add(quorum_node([file_node(path) for path in raw_files(t, 2, SIZE)], 1))
+        with guest_of(t, daemon) as guest:
+            check_equal(answer(guest.write, 0, file.read(HEADER))[0], 1)
+
+
+@test()
+def set_of_more_than_16_members_is_not_created(t):
+    node = quorum_node([file_node(path) for path in raw_files(t, 17, HEADER)], 1, superblock="create", **{"superblock-size": 0})
+    t.fails("qemu-io", "-c", "flush", "json:" + json.dumps(node), names=("at most 16 members",))
+
+
+@test()
+def set_in_an_iothread_opens_and_closes(t):
+    paths = raw_files(t, 2, HEADER + SIZE)
+    act(t, [file_node(path) for path in paths], 1, "create", superblock_size=SIZE)
+    with Daemon(t.cell, t.work, "--object", "iothread,id=io") as daemon:
+        for name, path in zip("ab", paths):
+            daemon.add(file_node(path, **{"node-name": name}))
+            daemon.raw("x-blockdev-set-iothread", {"node-name": name, "iothread": "io"})
+        daemon.add(quorum_node(["a", "b"], 1))
+        daemon.raw("x-blockdev-set-iothread", {"node-name": "q", "iothread": "io", "force": True})
+        daemon.remove("q")
+        check(daemon.quit() == 0, daemon.output())
+
+
+@test()
+def vm_migrates_with_a_member_missing_which_rejoins_on_the_target(t):
+    paths = raw_files(t, 1, HEADER + SIZE, "shared")
+    with cluster(t, "a", HEADER + SIZE, program=Machine) as (source, a), Machine(t.cell, t.work, "-incoming", "defer") as target:
+        act(t, nodes := [a.node(), file_node(paths[0], **{"node-name": "b", "locking": "on"})], 1, "create", superblock_size=SIZE)
+        source.add(node := quorum_node(nodes, 1, **FIFO))
+        a.kill()
+        write(t, source, OLD)
+        target.add(node)
+        write(t, source, NEW)
+        target.raw("migrate-incoming", {"uri": "unix:move"})
+        source.raw("migrate", {"uri": "unix:move"})
+        wait_for(lambda: target.command("query-status")["status"] != "inmigrate", 60, "the end of the migration")
+        check(source.quit() == 0, source.output())
+        check_reads(t, target, NEW)
+        a.start()
+        target.add(a.node())
+        target.raw("x-blockdev-change", {"parent": "q", "node": "a"})
+        check_healed(target, (a,), NEW)
+
+
+# --- random kills -------------------------------------------------------------------------------------------------------
+
+# Each block has a cluster of its own, so a server that is killed loses the first write to it since a flush.
+BLOCKS, STRIDE, BLOCK = 2048, 65536, 4096
+
+
+class Writer:
+    """A guest that knows which versions each block may have."""
+
+    def __init__(self, rng):
+        self.rng, self.version, self.lost = rng, 0, 0
+        # By block: the versions that a crash may leave, and those that the next flush makes durable.
+        self.durable, self.acknowledged = {}, {}
+
+    def start_writes(self, guest):
+        """The blocks and versions of the new writes, by their handles."""
+        writes = {}
+        for block in self.rng.sample(range(BLOCKS), self.rng.randint(1, 6)):
+            self.version += 1
+            self.durable.setdefault(block, {0}).add(self.version)
+            self.acknowledged.setdefault(block, set(self.durable[block])).add(self.version)
+            writes[guest.submit(WRITE, block * STRIDE, data=self.version.to_bytes(8, "big") * (BLOCK // 8))] = block, self.version
+        return writes
+
+    def work(self, guest):
+        writes = self.start_writes(guest)
+        while guest.in_flight:
+            handle, error, _ = guest.receive()
+            if not error:
+                block, version = writes[handle]
+                self.acknowledged[block] = {version}
+        if self.rng.random() < 0.5 and not answer(guest.flush)[0]:
+            self.durable.update(self.acknowledged)
+            self.acknowledged = {}
+
+    def check(self, guest, blocks):
+        """After a start. What the guest reads has to stay."""
+        for block in blocks:
+            data = guest.read(block * STRIDE, BLOCK)
+            version = int.from_bytes(data[:8], "big")
+            check(data == data[:8] * (BLOCK // 8) and version in self.durable[block], f"block {block} has {version}: {self.durable[block]}")
+            self.lost += version not in self.acknowledged.get(block, {version})
+            self.durable[block] = {version}
+        self.acknowledged = {}
+
+
+def start_vm(t, node, down):
+    """Starts with a server down if the others allow that."""
+    daemon = Daemon(t.cell, t.work)
+    if not down or refusal(daemon, node):
+        for server in down:
+            server.start()
+        down.clear()
+        daemon.add(node)
+    return daemon
+
+
+def random_kills(t, names, threshold, options):
+    seed, kills, size = int(os.environ.get("QBR_SEED", 1)), int(os.environ.get("QBR_CRASHES", 10)), BLOCKS * STRIDE
+    rng = random.Random(seed)
+    writer, down, recent, server_kills = Writer(rng), [], set(), 0
+    with cluster(t, names, HEADER + size, image_format="qcow2") as (first, *servers):
+        first.kill()
+        act(t, nodes_of(servers), threshold, "create", superblock_size=size, superblock_chunk_size=4 * STRIDE)
+        node = quorum_node(nodes_of(servers), threshold, **options)
+        for _ in range(kills):
+            with start_vm(t, node, down) as daemon, guest_of(t, daemon) as guest:
+                writer.check(guest, recent)
+                before = writer.version
+                if not down and rng.random() < 0.3:
+                    wait_until_in_sync(daemon)
+                for _ in range(rng.randint(1, 8)):
+                    writer.work(guest)
+                    if rng.random() < 0.15 and (server := rng.choice(servers)) not in down:
+                        server.kill()
+                        server_kills += 1
+                        (server.start if rng.random() < 0.5 else lambda: down.append(server))()
+                writer.start_writes(guest)
+                daemon.kill()
+            recent = {block for block, versions in writer.durable.items() if max(versions) > before - 50}
+            for server in (server for server in servers if server not in down and rng.random() < 0.5):
+                server.kill()
+                server_kills += 1
+                down.append(server)
+            while len(down) > (rng.random() < 0.3):
+                down.pop().start()
+        for server in down:
+            server.start()
+        with start_vm(t, node, []) as daemon, guest_of(t, daemon) as guest:
+            writer.check(guest, writer.durable)
+            wait_until_in_sync(daemon)
+        data = ["json:" + json.dumps({"driver": "raw", "offset": HEADER, "file": server.node()}) for server in servers]
+        for other in data[1:]:
+            t.img("compare", "-q", data[0], other)
+    t.note(f"seed {seed}: {kills} kills of QEMU, {server_kills} of servers, {writer.version} writes, {writer.lost} unflushed ones lost")
+
+
+cases("quorum_members", [("random kills of qemu and servers lose no flushed write with 1 of 2", random_kills, "ab", 1, FIFO),
+                         ("random kills of qemu and servers lose no flushed write with 2 of 3", random_kills, "abc", 2, REPAIRS)])
