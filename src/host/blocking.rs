@@ -9,9 +9,10 @@
 use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{mpsc, Arc, Condvar, Mutex, PoisonError};
+use std::sync::{mpsc, Arc};
 use std::time::Duration;
 
+use super::mutex::{Condvar, Mutex};
 use super::request::Request;
 use super::{thread, unwind};
 use crate::errno::Errno;
@@ -55,7 +56,7 @@ where
         let signal = token.signal();
         let started = start(Box::new(move || {
             if let Ok(value) = unwind::catch(call) {
-                *result.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
+                *result.lock() = Some(value);
             }
             drop(signal);
         }));
@@ -64,7 +65,7 @@ where
     });
     async move {
         done.await?;
-        let value = value.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let value = value.lock().take();
         value.ok_or(Errno::EIO)
     }
 }
@@ -107,7 +108,7 @@ where
 
 /// Gives a job to an idle thread, or to a new one. The error is the job, if there is no thread for it.
 fn start(job: Job) -> Result<(), Job> {
-    let mut pool = POOL.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut pool = POOL.lock();
     if pool.idle <= pool.jobs.len() && thread::spawn("qbr-blocking", work).is_err() {
         return Err(job);
     }
@@ -119,16 +120,16 @@ fn start(job: Job) -> Result<(), Job> {
 
 /// The main loop of a pool thread.
 fn work() {
-    let mut pool = POOL.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut pool = POOL.lock();
     loop {
         if let Some(job) = pool.jobs.pop_front() {
             drop(pool);
             job();
-            pool = POOL.lock().unwrap_or_else(PoisonError::into_inner);
+            pool = POOL.lock();
             continue;
         }
         pool.idle = pool.idle.saturating_add(1);
-        let (guard, timeout) = WORK.wait_timeout(pool, KEEP_ALIVE).unwrap_or_else(PoisonError::into_inner);
+        let (guard, timeout) = WORK.wait_timeout(pool, KEEP_ALIVE);
         pool = guard;
         pool.idle = pool.idle.saturating_sub(1);
         if timeout.timed_out() && pool.jobs.is_empty() {

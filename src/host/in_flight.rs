@@ -5,8 +5,9 @@
 //! only while the table grows.
 
 use std::ops::Deref;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use super::mutex::Mutex;
 
 /// The table.
 #[derive(Debug)]
@@ -41,13 +42,9 @@ impl<T> Default for InFlight<T> {
 }
 
 impl<T> InFlight<T> {
-    fn lock(&self) -> MutexGuard<'_, Slots<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds an item to `table`. Without memory the item is left out.
     pub fn add<R: Deref<Target = Self>>(table: R, item: T) -> InFlightEntry<T, R> {
-        let mut state = table.lock();
+        let mut state = table.0.lock();
         let Slots { slots, free } = &mut *state;
         if *free == slots.len() && slots.try_reserve(1).is_ok() {
             slots.push(Slot::Free(free.saturating_add(1)));
@@ -66,7 +63,7 @@ impl<T> InFlight<T> {
     /// The oldest item for which `select` returns something, and its age. An age counts from the first call that saw the item. No item leaves
     /// the table while `select` runs.
     pub fn oldest<S>(&self, now: Instant, select: impl Fn(&T) -> Option<S>) -> Option<(S, Duration)> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let selected = state.slots.iter_mut().filter_map(|slot| {
             let Slot::Used(item, since) = slot else { return None };
             let age = now.saturating_duration_since(*since.get_or_insert(now));
@@ -79,7 +76,7 @@ impl<T> InFlight<T> {
 impl<T, R: Deref<Target = InFlight<T>>> InFlightEntry<T, R> {
     /// Changes the item, which keeps its age.
     pub fn update(&self, change: impl FnOnce(&mut T)) {
-        let mut state = self.table.lock();
+        let mut state = self.table.0.lock();
         if let Some(Slot::Used(item, _)) = state.slots.get_mut(self.index) {
             change(item);
         }
@@ -88,7 +85,7 @@ impl<T, R: Deref<Target = InFlight<T>>> InFlightEntry<T, R> {
 
 impl<T, R: Deref<Target = InFlight<T>>> Drop for InFlightEntry<T, R> {
     fn drop(&mut self) {
-        let mut state = self.table.lock();
+        let mut state = self.table.0.lock();
         let Slots { slots, free } = &mut *state;
         if let Some(slot) = slots.get_mut(self.index) {
             *slot = Slot::Free(std::mem::replace(free, self.index));
@@ -122,6 +119,6 @@ mod tests {
             drop(entries);
             assert_eq!(table.oldest(begin, |_| Some(())), None);
         }
-        assert_eq!(table.lock().slots.len(), 5);
+        assert_eq!(table.0.lock().slots.len(), 5);
     }
 }

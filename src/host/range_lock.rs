@@ -4,8 +4,8 @@
 //! A lock on ranges of numbers. A request waits while another request holds an overlapping range.
 
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use super::mutex::Mutex;
 use super::request::Request;
 use super::token::Signal;
 use crate::errno::Errno;
@@ -29,10 +29,6 @@ pub struct RangeGuard<'a> {
 }
 
 impl RangeLock {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Locks a range. Waits while another request holds an overlapping range.
     ///
     /// # Errors
@@ -41,7 +37,7 @@ impl RangeLock {
         loop {
             let mut is_acquired = false;
             let woken = rq.submit(|token| {
-                let mut state = self.state();
+                let mut state = self.0.lock();
                 let signal = token.signal();
                 if state.is_held(&range) {
                     state.waiting.push(signal);
@@ -62,7 +58,7 @@ impl RangeLock {
 
     /// Locks a range; `None` if another request holds an overlapping range.
     pub fn try_lock(&self, range: Range<u64>) -> Option<RangeGuard<'_>> {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         if state.is_held(&range) {
             return None;
         }
@@ -79,7 +75,7 @@ impl State {
 
 impl Drop for RangeGuard<'_> {
     fn drop(&mut self) {
-        let mut state = self.ranges.state();
+        let mut state = self.ranges.0.lock();
         if let Some(index) = state.held.iter().position(|range| *range == self.range) {
             state.held.swap_remove(index);
         }
@@ -109,7 +105,7 @@ mod tests {
                         send.send(()).unwrap();
                     })
                 });
-                while ranges.state().waiting.is_empty() {
+                while ranges.0.lock().waiting.is_empty() {
                     std::thread::yield_now();
                 }
                 assert!(receive.try_recv().is_err());

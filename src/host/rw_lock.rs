@@ -10,8 +10,9 @@ use std::cell::UnsafeCell;
 use std::collections::VecDeque;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use super::mutex::Mutex;
 use super::reader_count::ReaderCount;
 use super::request::Request;
 use super::token::Signal;
@@ -36,14 +37,10 @@ struct RawLock {
 }
 
 impl RawLock {
-    fn lock(&self) -> MutexGuard<'_, Waiters> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Releases a read lock. The last reader wakes the waiting writer.
     fn leave(&self) {
         if self.readers.leave() {
-            let mut waiting = self.lock();
+            let mut waiting = self.waiting.lock();
             // This was the last reader. But the lock may have been opened since, and closed by another writer that waits for other readers.
             let writer = if self.readers.is_closed_and_empty() { waiting.next_writer.take() } else { None };
             drop(waiting);
@@ -86,7 +83,7 @@ impl<T> RwLock<T> {
                 return Ok(guard);
             }
             let opened = rq.submit(|token| {
-                let mut waiting = self.raw.lock();
+                let mut waiting = self.raw.waiting.lock();
                 let signal = token.signal();
                 if self.raw.readers.is_closed() {
                     waiting.readers.push(signal);
@@ -118,7 +115,7 @@ impl<T> RwLock<T> {
     /// `ENOMEM`.
     pub async fn write(&self, rq: &Request) -> Result<WriteGuard<'_, T>, Errno> {
         let acquired = rq.submit(|token| {
-            let mut waiting = self.raw.lock();
+            let mut waiting = self.raw.waiting.lock();
             let signal = token.signal();
             if self.raw.readers.is_closed() {
                 waiting.writers.push_back(signal);
@@ -137,7 +134,7 @@ impl<T> RwLock<T> {
     /// Takes the lock for writing, if nobody holds it or waits for it.
     pub fn try_write(&self) -> Option<WriteGuard<'_, T>> {
         // Under the mutex, so that no other writer closes the lock at the same time.
-        let waiting = self.raw.lock();
+        let waiting = self.raw.waiting.lock();
         let acquired = self.raw.readers.try_close().then(|| WriteGuard(self));
         drop(waiting);
         acquired
@@ -145,7 +142,7 @@ impl<T> RwLock<T> {
 
     /// Releases the write lock: hands it to the next writer, or else admits the readers.
     fn open(&self) {
-        let mut waiting = self.raw.lock();
+        let mut waiting = self.raw.waiting.lock();
         if let Some(next) = waiting.writers.pop_front() {
             // A reader that was not admitted may still be counted, but none holds the lock.
             drop(waiting);

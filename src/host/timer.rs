@@ -3,9 +3,9 @@
 
 //! One thread for the timers of all nodes. It runs as long as a [`Ticker`] exists, and never waits for a server.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use super::mutex::{Condvar, Mutex};
 use super::request::Request;
 use super::token::{Completion, Signal};
 use super::{thread, unwind};
@@ -49,10 +49,6 @@ impl State {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// A function that the thread calls again and again. Dropping this waits for a call that is running, and drops the function.
 #[derive(Debug)]
 pub struct Ticker(u64);
@@ -63,7 +59,7 @@ impl Ticker {
     /// # Errors
     /// The system's if it has no threads.
     pub fn start(tick: impl FnMut(Instant) -> Duration + Send + 'static) -> Result<Self, Errno> {
-        let (mut tickers, mut state, now) = (lock(&TICKERS), lock(&STATE), Instant::now());
+        let (mut tickers, mut state, now) = (TICKERS.lock(), STATE.lock(), Instant::now());
         if !state.is_running {
             thread::spawn("qbr-timer", run)?;
             state.is_running = true;
@@ -77,8 +73,8 @@ impl Ticker {
 
 impl Drop for Ticker {
     fn drop(&mut self) {
-        lock(&TICKERS).retain(|(number, ..)| *number != self.0);
-        lock(&STATE).schedule(Instant::now());
+        TICKERS.lock().retain(|(number, ..)| *number != self.0);
+        STATE.lock().schedule(Instant::now());
     }
 }
 
@@ -99,7 +95,7 @@ impl Alarm {
 
 impl Drop for Alarm {
     fn drop(&mut self) {
-        let mut state = lock(&STATE);
+        let mut state = STATE.lock();
         let index = state.sleepers.iter().position(|(_, number, _)| *number == self.number);
         let sleeper = index.map(|index| state.sleepers.swap_remove(index));
         drop(state);
@@ -120,7 +116,7 @@ impl Request {
     /// Completes after `time` or a little later, or as soon as the alarm is dropped. Fails with `ENOMEM`, or with `ENOMEDIUM` unless a
     /// [`Ticker`] exists.
     pub fn sleep_with_alarm(&self, time: Duration) -> (Completion, Alarm) {
-        let (mut state, now) = (lock(&STATE), Instant::now());
+        let (mut state, now) = (STATE.lock(), Instant::now());
         let (number, deadline) = (state.new_number(), now.checked_add(time).unwrap_or(now));
         let woken = self.submit(|token| {
             if !state.is_running {
@@ -139,12 +135,12 @@ impl Request {
 fn run() {
     let mut due = Vec::new();
     loop {
-        let (mut tickers, now) = (lock(&TICKERS), Instant::now());
+        let (mut tickers, now) = (TICKERS.lock(), Instant::now());
         let after = |pause| now.checked_add(pause).unwrap_or(now);
         for (_, at, tick) in tickers.iter_mut().filter(|(_, at, _)| *at <= now) {
             *at = after(unwind::catch(|| tick(now)).unwrap_or(IDLE));
         }
-        let mut state = lock(&STATE);
+        let mut state = STATE.lock();
         if tickers.is_empty() {
             state.is_running = false;
             state.sleepers.clear();
@@ -162,14 +158,14 @@ fn run() {
 }
 
 fn wait_for_next_round(earliest: Instant) {
-    let mut state = lock(&STATE);
+    let mut state = STATE.lock();
     loop {
         let left =
             state.next.map_or(IDLE, |next| next.max(earliest).saturating_duration_since(Instant::now()));
         if left.is_zero() {
             return;
         }
-        state = CHANGED.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+        state = CHANGED.wait_timeout(state, left).0;
     }
 }
 

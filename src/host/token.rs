@@ -14,9 +14,9 @@ use std::mem::ManuallyDrop;
 use std::pin::Pin;
 use std::ptr;
 use std::sync::atomic::{AtomicI64, AtomicPtr, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll};
 
+use super::mutex::Mutex;
 use super::request::Request;
 use crate::errno::Errno;
 
@@ -55,7 +55,7 @@ static STRAY: AtomicU64 = AtomicU64::new(0);
 impl Slot {
     /// Takes a free slot from the pool, which grows if it is empty.
     fn acquire() -> Result<&'static Self, Errno> {
-        let mut free = FREE.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut free = FREE.lock();
         if let Some(slot) = free.pop_front() {
             return Ok(slot);
         }
@@ -79,7 +79,7 @@ impl Slot {
         let next =
             (self.state.load(Ordering::Relaxed) & !(GENERATION.wrapping_sub(1))).wrapping_add(GENERATION);
         self.state.store(next, Ordering::Relaxed);
-        FREE.lock().unwrap_or_else(PoisonError::into_inner).push_back(self);
+        FREE.lock().push_back(self);
     }
 
     /// The part of the generation that fits in a pointer.
@@ -283,7 +283,7 @@ mod tests {
     fn pool_has_room_for_its_slots_and_little_more() {
         let slots: Vec<&'static Slot> = (0..40 * CHUNK).map(|_| Slot::acquire().unwrap()).collect();
 
-        let room = FREE.lock().unwrap().capacity();
+        let room = FREE.lock().capacity();
         slots.into_iter().for_each(Slot::release);
 
         // Other tests have slots, too.

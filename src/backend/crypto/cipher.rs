@@ -5,12 +5,12 @@
 
 use std::ffi::c_int;
 use std::ptr::{self, NonNull};
-use std::sync::{Mutex, PoisonError};
 
 use super::error::CryptoError;
 use super::library::crypto;
 use super::secret::Secret;
 use crate::errno::Errno;
+use crate::host::Mutex;
 use crate::sys::crypto::{Crypto, EVP_CIPHER_CTX};
 
 /// The tweak counts in units of this many bytes, whatever the size of the encrypted sectors.
@@ -92,12 +92,12 @@ struct Contexts {
 
 impl Contexts {
     fn take(&self) -> Result<Context, Errno> {
-        let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let idle = self.idle.lock().pop();
         idle.map_or_else(|| self.first.copy(), Ok)
     }
 
     fn put(&self, context: Context) {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(context);
+        self.idle.lock().push(context);
     }
 }
 

@@ -9,11 +9,10 @@
 //! So any change that was not synced may be gone after a failure. If the driver has acknowledged such a change, data is lost for good.
 //! If the change is still in flight, its request fails, and the caller can repeat it.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use once_cell::sync::OnceCell;
 
 use crate::errno::Errno;
+use crate::host::Mutex;
 
 /// A request in flight that changes the file: a write, a write of zeroes, a discard or a resize.
 #[derive(Debug)]
@@ -65,23 +64,19 @@ pub(super) struct Durability {
 }
 
 impl Durability {
-    fn lock(&self) -> MutexGuard<'_, Counts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Begins a change, before the client gets any part of it.
     pub(super) fn begin(&self) -> Change {
-        Change { failures: self.lock().failures }
+        Change { failures: self.counts.lock().failures }
     }
 
     /// Fails if the client may have dropped the change: there was a failure since the change began.
     pub(super) fn check(&self, change: &Change) -> Result<(), Errno> {
-        self.lock().check(change)
+        self.counts.lock().check(change)
     }
 
     /// Records that the client has completed a change which is acknowledged without an fsync. Fails as [`Durability::check`] does.
     pub(super) fn acknowledge(&self, change: &Change) -> Result<(), Errno> {
-        let mut counts = self.lock();
+        let mut counts = self.counts.lock();
         counts.check(change)?;
         counts.acknowledged = counts.complete();
         drop(counts);
@@ -90,41 +85,41 @@ impl Durability {
 
     /// Records that changes were acknowledged through another descriptor, and are not durable yet.
     pub(super) fn inherit(&self) {
-        let mut counts = self.lock();
+        let mut counts = self.counts.lock();
         counts.acknowledged = counts.complete();
     }
 
     /// Records that the client has completed a change which is acknowledged only after an fsync.
     pub(super) fn complete(&self) -> Sequence {
-        self.lock().complete()
+        self.counts.lock().complete()
     }
 
     /// The last change that an fsync covers if it begins now.
     pub(super) fn completed(&self) -> Sequence {
-        self.lock().completed
+        self.counts.lock().completed
     }
 
     /// Records that an fsync has succeeded which covers the changes up to `sequence`.
     pub(super) fn mark_synced(&self, sequence: Sequence) {
-        let mut counts = self.lock();
+        let mut counts = self.counts.lock();
         counts.synced = counts.synced.max(sequence);
     }
 
     /// Whether a successful fsync has covered the change `sequence`.
     pub(super) fn is_synced(&self, sequence: Sequence) -> bool {
-        self.lock().synced >= sequence
+        self.counts.lock().synced >= sequence
     }
 
     /// Whether an acknowledged change is not durable yet.
     pub(super) fn is_at_risk(&self) -> bool {
-        self.lock().is_at_risk()
+        self.counts.lock().is_at_risk()
     }
 
     /// Records that an fsync or a close of the same image has failed, or a call has found its connection lost, through whichever
     /// descriptor of the client.
     // DIVERGES: a failed fsync ends a node only if acknowledged changes were not durable yet. The C driver ends the node in any case.
     pub(super) fn fail(&self, errno: Errno) {
-        let mut counts = self.lock();
+        let mut counts = self.counts.lock();
         if counts.is_at_risk() {
             self.lose(errno);
         } else {

@@ -8,7 +8,7 @@
 //! image that is too short. `glfs_fini` waits for this work, but then takes another 5 to 10 seconds that an exiting process doesn't
 //! need.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use super::registry::{registry, CHANGED};
@@ -44,9 +44,7 @@ fn wait() {
     }
     // Also wait for the clients that a reaper has already taken out of the registry.
     let left = deadline.saturating_duration_since(Instant::now());
-    let (registry, _) = CHANGED
-        .wait_timeout_while(registry(), left, |registry| registry.settling > 0)
-        .unwrap_or_else(PoisonError::into_inner);
+    let (registry, _) = CHANGED.wait_timeout_while(registry(), left, |registry| registry.settling > 0);
     is_done &= registry.settling == 0;
     drop(registry);
     if !is_done {

@@ -10,7 +10,7 @@ use std::ffi::{c_int, c_void, CStr};
 use std::mem::MaybeUninit;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use libc::{off_t, ssize_t};
@@ -25,7 +25,7 @@ use super::state::{State, Unblock};
 use super::unflushed::Span;
 use super::watch::{begin_call, spawn_helper};
 use crate::errno::Errno;
-use crate::host::{block_on, Completion, Request, RwLock, Token};
+use crate::host::{block_on, Completion, Mutex, Request, RwLock, Token};
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::gfapi::{
@@ -218,7 +218,7 @@ impl File {
         let now = self.now();
         let unflushed = self.unflushed_by_all();
         let first = self.search(offset, Target::Data);
-        let last_hole = || self.last_hole.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_hole = || self.last_hole.lock();
         // A recently confirmed hole needs no second search: a rebalance doesn't turn a hole into data.
         if !is_hole(&first) || last_hole().is_some_and(|hole| hole.reaches(offset, now)) {
             return first;
@@ -256,7 +256,7 @@ impl File {
             Target::Hole => libc::SEEK_HOLE,
         };
         let seeker = self.seeker.as_ref().ok_or(Error { op: LSEEK, errno: Errno::ENOTSUP })?;
-        let fd = seeker.lock().unwrap_or_else(PoisonError::into_inner);
+        let fd = seeker.lock();
         // SAFETY: the descriptor is valid (type invariant). No other thread moves its position while the mutex is held.
         let ret = unsafe { glfs_lseek(fd.as_ptr(), offset, whence) };
         let result = self.check(LSEEK, ret);
@@ -273,7 +273,7 @@ impl File {
     /// value is old, a thread refreshes it for later calls.
     #[must_use]
     pub fn allocated(self: &Arc<Self>) -> i64 {
-        let last = *self.allocated.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = *self.allocated.lock();
         if !last.is_some_and(|(_, began)| began.is_recent(self.now())) {
             // After an error the old value stays, and the next call tries again.
             spawn_helper(
@@ -304,7 +304,7 @@ impl File {
         self.known_length.store(stat.st_size, Ordering::Relaxed);
         self.state.number.store(stat.st_ino, Ordering::Relaxed);
         let allocated = stat.st_blocks.saturating_mul(BLOCK);
-        *self.allocated.lock().unwrap_or_else(PoisonError::into_inner) = Some((allocated, began));
+        *self.allocated.lock() = Some((allocated, began));
         Ok(stat.st_size)
     }
 
@@ -387,8 +387,7 @@ impl File {
     /// # Safety
     /// The descriptors are not used again.
     unsafe fn close_descriptors(&self) -> Result<(), Error> {
-        let seeker =
-            self.seeker.as_ref().map(|seeker| *seeker.lock().unwrap_or_else(PoisonError::into_inner));
+        let seeker = self.seeker.as_ref().map(|seeker| *seeker.lock());
         // SAFETY: the caller's promise.
         let first = seeker.map_or(Ok(()), |seeker| unsafe { close(seeker) });
         // SAFETY: as above.

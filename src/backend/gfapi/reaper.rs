@@ -6,7 +6,7 @@
 //! `glfs_fini` always takes 5 to 10 seconds, so closing a node never calls it. A reaper thread ends a connection that stays idle. The
 //! process may exit while a reaper is in `glfs_fini`.
 
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 
 use once_cell::sync::OnceCell;
@@ -128,7 +128,7 @@ fn reap() {
             Err(Some(due)) if guard.idle_reapers == 0 => {
                 guard.idle_reapers = 1;
                 let timeout = due.saturating_duration_since(Instant::now());
-                let (next, _) = CHANGED.wait_timeout(guard, timeout).unwrap_or_else(PoisonError::into_inner);
+                let (next, _) = CHANGED.wait_timeout(guard, timeout);
                 guard = next;
                 guard.idle_reapers = 0;
             }

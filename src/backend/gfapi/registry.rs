@@ -3,7 +3,7 @@
 
 //! The registry of the process's connections: their user counts, and the clients that wait to be ended.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Instant;
 
 use once_cell::sync::OnceCell;
@@ -11,6 +11,7 @@ use once_cell::sync::OnceCell;
 use super::error::Error;
 use super::volume::{Volume, VolumeSpec};
 use crate::errno::Errno;
+use crate::host::{Condvar, Mutex};
 
 /// With this many clients waiting to be ended, a new connection is refused with `EAGAIN`: a program that fails to connect again and
 /// again must not pile up clients.
@@ -53,7 +54,7 @@ pub(super) static CHANGED: Condvar = Condvar::new();
 
 /// Locks the registry. Ignores poisoning of the mutex.
 pub(super) fn registry() -> MutexGuard<'static, Registry> {
-    REGISTRY.lock().unwrap_or_else(PoisonError::into_inner)
+    REGISTRY.lock()
 }
 
 impl Registry {

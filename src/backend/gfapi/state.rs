@@ -11,13 +11,13 @@ use std::ffi::{CStr, CString};
 use std::fmt::Debug;
 use std::iter;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{mpsc, Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{mpsc, Arc, MutexGuard, Weak};
 
 use super::calls::Calls;
 use super::durability::Durability;
 use super::unflushed::{Span, Unflushed};
 use crate::errno::{Errno, ToErrno};
-use crate::host::Signal;
+use crate::host::{Mutex, Signal};
 
 /// The errors of a call whose bricks are unreachable, or have reconnected without the file being open there again.
 const DISCONNECTED: [i32; 2] = [libc::ENOTCONN, libc::EBADFD];
@@ -102,7 +102,7 @@ static FILES: Mutex<Files> = Mutex::new(Files {
 });
 
 fn files() -> MutexGuard<'static, Files> {
-    FILES.lock().unwrap_or_else(PoisonError::into_inner)
+    FILES.lock()
 }
 
 /// A copy of the list of open files.

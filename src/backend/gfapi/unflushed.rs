@@ -3,8 +3,7 @@
 
 //! Tracks where the client may still hold back acknowledged writes. A search for data asks the bricks, and so misses these writes.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use crate::host::Mutex;
 use crate::range::ByteRange;
 
 /// The bytes from `start` up to `end`. Empty if `end <= start`.
@@ -73,13 +72,9 @@ impl Unflushed {
         Self(Mutex::new(Batches { open: Batch::EMPTY, closed: Batch::EMPTY, number: 0 }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Batches> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a write to `range`, which is not empty. The write counts as in flight until the guard is dropped.
     pub(super) fn write(&self, range: ByteRange) -> Writing<'_> {
-        let mut batches = self.lock();
+        let mut batches = self.0.lock();
         // INVARIANT: the span is not empty from here on.
         batches.open.span = batches.open.span.join(Span { start: range.offset(), end: range.end() });
         batches.open.in_flight = batches.open.in_flight.saturating_add(1);
@@ -88,7 +83,7 @@ impl Unflushed {
 
     /// Records that a flush begins.
     pub(super) fn begin_flush(&self) -> Flush {
-        let mut batches = self.lock();
+        let mut batches = self.0.lock();
         let Batches { open, closed, .. } = &*batches;
         let is_quiet = open.in_flight == 0 && closed.in_flight == 0;
         if !open.span.is_empty() && (closed.span.is_empty() || is_quiet) {
@@ -102,7 +97,7 @@ impl Unflushed {
 
     /// Records that a flush has succeeded.
     pub(super) fn end_flush(&self, flush: Flush) {
-        let mut batches = self.lock();
+        let mut batches = self.0.lock();
         // Meanwhile another flush may have closed a newer batch, which this flush does not cover.
         if flush.0 == Some(batches.number) {
             batches.closed = Batch::EMPTY;
@@ -111,7 +106,7 @@ impl Unflushed {
 
     /// A span that covers all writes which may not be on the bricks yet.
     pub(super) fn span(&self) -> Span {
-        let batches = self.lock();
+        let batches = self.0.lock();
         batches.open.span.join(batches.closed.span)
     }
 }
@@ -129,7 +124,7 @@ pub(super) struct Writing<'a> {
 
 impl Drop for Writing<'_> {
     fn drop(&mut self) {
-        let mut batches = self.unflushed.lock();
+        let mut batches = self.unflushed.0.lock();
         let is_open = self.number == batches.number;
         let batch = if is_open { &mut batches.open } else { &mut batches.closed };
         batch.in_flight = batch.in_flight.saturating_sub(1);

@@ -7,7 +7,6 @@
 
 use std::mem;
 use std::sync::mpsc::Sender;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::cluster::share::Connection;
@@ -15,6 +14,7 @@ use super::error::Error;
 use super::format::notify::{encode_response, RequestId};
 use crate::backend::rados::Ack;
 use crate::errno::Errno;
+use crate::host::{Condvar, Mutex};
 
 /// The pause before a job is repeated that has failed.
 pub(crate) const RETRY: Duration = Duration::from_secs(1);
@@ -158,13 +158,9 @@ impl State {
 }
 
 impl JobQueue {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Changes the state, and wakes the threads that wait for it.
     fn update(&self, change: impl FnOnce(&mut State)) {
-        change(&mut self.lock());
+        change(&mut self.state.lock());
         self.changed.notify_all();
     }
 
@@ -202,7 +198,7 @@ impl JobQueue {
 
     /// Adds [`Round::quiesce`], or refuses a request beyond [`MAX_QUIESCED`] with `EBUSY`. Any thread; does not block.
     pub(crate) fn quiesce(&self, request: RequestId, ack: Ack) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.quiesced.retain(|(_, since)| since.elapsed() < QUIESCE_REPEATED);
         if state.quiesced.len().max(state.next.quiesce.len()) >= MAX_QUIESCED {
             drop(state);
@@ -224,29 +220,27 @@ impl JobQueue {
     /// Blocks until all Quiesce requests have ended or timed out, or the node is closed or inactivated. Returns earlier, with their
     /// acknowledgements, if further requests come. Only for the worker.
     pub(crate) fn wait_for_unquiesce(&self) -> Vec<Ack> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         while !state.next.is_awaited() {
             let left =
                 state.quiesced.iter().filter_map(|(_, since)| QUIESCE_TIMEOUT.checked_sub(since.elapsed()));
             let Some(left) = left.max() else { break };
-            state = self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+            state = self.changed.wait_timeout(state, left).0;
         }
         mem::take(&mut state.next.quiesce)
     }
 
     /// Blocks until there is work, and takes it. Only for the worker, which has finished the round before.
     pub(crate) fn take(&self) -> Round {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         loop {
             let next_timer = state.run_timers();
             if state.next.jobs != 0 || state.next.is_awaited() {
                 break;
             }
             state = match next_timer {
-                None => self.changed.wait(state).unwrap_or_else(PoisonError::into_inner),
-                Some(left) => {
-                    self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0
-                }
+                None => self.changed.wait(state),
+                Some(left) => self.changed.wait_timeout(state, left).0,
             };
         }
         mem::take(&mut state.next)

@@ -3,14 +3,14 @@
 
 //! The state of an open replication node.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 
 use super::machine::Mode;
 use super::options::Options;
 use super::status::SharedStatus;
 use crate::host::graph::replication::{Blocker, Job, Registration};
 use crate::host::graph::Child;
-use crate::host::RwLock;
+use crate::host::{Mutex, RwLock};
 
 /// The resources of a started secondary. Only the main loop accesses them, with one exception: after a failed failover requests
 /// use `secondary`, which then stays attached until close.
@@ -66,5 +66,5 @@ impl Replication {
 
 /// Locks a mutex, and ignores poisoning. The guards only cover short updates, so a panic leaves no inconsistent state.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

@@ -7,10 +7,10 @@
 //! time, while other requests find the failed child working again.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use super::child::Child;
 use crate::errno::Errno;
+use crate::host::Mutex;
 use crate::range::ByteRange;
 
 /// The kind of an operation that has failed.
@@ -56,7 +56,7 @@ impl Failures {
     #[cold]
     pub fn push(&self, failure: Failure) {
         self.pending.fetch_add(1, Ordering::AcqRel);
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner).push(failure);
+        self.queue.lock().push(failure);
     }
 
     /// Whether a failure has not been handled. After a return of false, the caller sees all that the handlers have done.
@@ -68,7 +68,7 @@ impl Failures {
 
     /// Takes the queued failures, and has them handled.
     pub fn take(&self, handle: impl FnOnce(&[Failure])) {
-        let failures = std::mem::take(&mut *self.queue.lock().unwrap_or_else(PoisonError::into_inner));
+        let failures = std::mem::take(&mut *self.queue.lock());
         handle(&failures);
         self.pending.fetch_sub(failures.len(), Ordering::AcqRel);
     }

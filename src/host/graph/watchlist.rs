@@ -6,10 +6,11 @@
 //! A request neither reads a clock nor takes a lock for that: its latch joins the list once, and stays there while a pool reuses it.
 
 use std::sync::atomic::{AtomicBool, AtomicPtr, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use super::operation_count::OperationCount;
 use crate::host::request::Request;
+use crate::host::Mutex;
 
 /// What a request sleeps on while its children work.
 #[derive(Debug)]
@@ -40,7 +41,7 @@ impl Watchlist {
             return;
         }
         latch.is_listed.store(true, Ordering::Relaxed);
-        let mut latches = self.lock();
+        let mut latches = self.0.lock();
         if latches.len() == latches.capacity() {
             latches.retain(|latch| Arc::strong_count(latch) > 1);
         }
@@ -50,16 +51,12 @@ impl Watchlist {
     /// Wakes every request that sleeps on a listed latch. Returns whether there was one. Any thread, outside of coroutines.
     pub fn interrupt_all(&self) -> bool {
         let mut has_woken = false;
-        for latch in self.lock().iter().filter(|latch| latch.pending.interrupt()) {
+        for latch in self.0.lock().iter().filter(|latch| latch.pending.interrupt()) {
             let request = latch.request.load(Ordering::Relaxed);
             // SAFETY: the request counts the latch as an operation in flight, and does not go on before this call.
             unsafe { (*request).complete_operation() }
             has_woken = true;
         }
         has_woken
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Arc<Latch>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -13,7 +13,7 @@ mod class;
 mod state;
 
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use self::class::{capacity_of, class_of};
@@ -22,6 +22,7 @@ use self::state::{State, Waiter};
 use super::request::Request;
 use super::thread::spawn as spawn_thread;
 use crate::errno::Errno;
+use crate::host::{Condvar, Mutex};
 
 /// The pool's limit in bytes if each request takes one buffer. It allows 64 concurrent reads of 1 MiB.
 const LIMIT_PER_BUFFER: usize = 64 << 20;
@@ -106,7 +107,7 @@ impl<T: Pooled> Pool<T> {
     /// Waits until the limit allows `bytes` more bytes, and counts them as in use.
     async fn wait_for(&self, rq: &Request, bytes: usize) -> Result<(), Errno> {
         let admitted = rq.submit(|token| {
-            let mut state = self.0.lock();
+            let mut state = self.0.state.lock();
             let signal = token.signal();
             if state.admit(bytes) {
                 drop(state);
@@ -122,20 +123,16 @@ impl<T: Pooled> Pool<T> {
 
 impl<T: Pooled> Drop for Pool<T> {
     fn drop(&mut self) {
-        self.0.lock().closed = true;
+        self.0.state.lock().closed = true;
         self.0.closing.notify_all();
     }
 }
 
 impl<T: Pooled> Shared<T> {
-    fn lock(&self) -> MutexGuard<'_, State<T>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sets the pool's limit, and admits a request for `need` bytes. Returns `None` if the request has to wait, and `Some(None)`
     /// if it is admitted but the class has no free buffers.
     fn try_admit(&self, class: usize, count: usize, need: usize, limit: usize) -> Option<Option<T>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.limit = limit;
         if !state.admit(need) {
             return None;
@@ -145,7 +142,7 @@ impl<T: Pooled> Shared<T> {
 
     /// Pops free buffers of a class. If there are none, evicts other free buffers to make room for new ones.
     fn pop(&self, class: usize, count: usize) -> Option<T> {
-        Self::pop_from(self.lock(), class, count)
+        Self::pop_from(self.state.lock(), class, count)
     }
 
     /// Like [`Shared::pop`], for a caller that holds the mutex.
@@ -160,7 +157,7 @@ impl<T: Pooled> Shared<T> {
 
     /// Returns a request's buffers to the pool, and wakes the waiting requests that fit now.
     fn release(self: &Arc<Self>, class: usize, need: usize, buffers: T) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.in_use = state.in_use.saturating_sub(need);
         state.push(class, buffers);
         let needs_thread = !state.has_reclaim_thread && state.free_bytes > 0;
@@ -172,24 +169,23 @@ impl<T: Pooled> Shared<T> {
             let shared = Arc::clone(self);
             // Without the thread the memory stays allocated until the pool is dropped, or a later release starts the thread.
             if spawn_thread("qbr-pool", move || shared.reclaim()).is_err() {
-                self.lock().has_reclaim_thread = false;
+                self.state.lock().has_reclaim_thread = false;
             }
         }
     }
 
     /// The main loop of the reclaim thread. Ends when the pool has no memory left, or is dropped.
     fn reclaim(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         while !state.closed && (state.free_bytes > 0 || state.in_use > 0) {
-            let (guard, timeout) =
-                self.closing.wait_timeout(state, RECLAIM_INTERVAL).unwrap_or_else(PoisonError::into_inner);
+            let (guard, timeout) = self.closing.wait_timeout(state, RECLAIM_INTERVAL);
             state = guard;
             if timeout.timed_out() {
                 let idle = state.take_idle();
                 // Unmapping is slow, so release the mutex first.
                 drop(state);
                 drop(idle);
-                state = self.lock();
+                state = self.state.lock();
             }
         }
         state.has_reclaim_thread = false;
@@ -248,7 +244,7 @@ mod tests {
     }
 
     fn free_bytes(pool: &Pool<ChildOperations>) -> usize {
-        pool.0.lock().free_bytes
+        pool.0.state.lock().free_bytes
     }
 
     #[test]
@@ -281,7 +277,7 @@ mod tests {
                         send.send(()).unwrap();
                     })
                 });
-                while pool.0.lock().waiting.is_empty() {
+                while pool.0.state.lock().waiting.is_empty() {
                     thread::yield_now();
                 }
                 assert!(receive.try_recv().is_err());
@@ -291,7 +287,7 @@ mod tests {
             .unwrap();
         });
         assert_eq!(receive.try_recv(), Ok(()));
-        assert_eq!(pool.0.lock().in_use, 0);
+        assert_eq!(pool.0.state.lock().in_use, 0);
     }
 
     #[test]
@@ -330,12 +326,12 @@ mod tests {
         block_on(async |rq| {
             let both = (acquire(&pool, rq, 1, MIB).await, acquire(&pool, rq, 1, MIB).await);
             drop(both);
-            assert_eq!(pool.0.lock().take_idle().len(), 0);
+            assert_eq!(pool.0.state.lock().take_idle().len(), 0);
             drop(acquire(&pool, rq, 1, MIB).await);
             // One of the two was used; the other one was not.
-            assert_eq!(pool.0.lock().take_idle().len(), 1);
+            assert_eq!(pool.0.state.lock().take_idle().len(), 1);
             assert_eq!(free_bytes(&pool), MIB);
-            assert_eq!(pool.0.lock().take_idle().len(), 1);
+            assert_eq!(pool.0.state.lock().take_idle().len(), 1);
             assert_eq!(free_bytes(&pool), 0);
         })
         .unwrap();

@@ -9,7 +9,7 @@
 
 use std::env;
 use std::ffi::CString;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use super::connect::{connect, Key};
 use super::header::Header;
@@ -17,6 +17,7 @@ use crate::backend::rados::Cluster;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::options::Options;
 use crate::errno::Errno;
+use crate::host::Mutex;
 
 /// The environment variable that enables sharing, if it is "1".
 const VARIABLE: &str = "QBR_RBD_SHARE_CONNECTIONS";
@@ -83,7 +84,7 @@ impl Connection {
             key: key.cloned(),
         };
         // Nodes are opened one after the other, in the main loop, so this mutex is not contended.
-        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shared = SHARED.lock();
         shared.retain(|entry| entry.cluster.strong_count() > 0);
         for entry in shared.iter_mut().filter(|entry| entry.params == params) {
             let Some(cluster) = entry.cluster.upgrade().filter(|cluster| !cluster.is_blocklisted()) else {
@@ -118,7 +119,7 @@ impl Connection {
     /// Records that an image is open on the connection, until `self` is dropped. False if the image is open on the connection already.
     pub(crate) fn claim(&self, header: &Header) -> bool {
         let header = (header.pool.id(), header.pool.namespace().to_owned(), header.object.clone());
-        let mut claims = CLAIMS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut claims = CLAIMS.lock();
         claims.retain(|claim| claim.image.strong_count() > 0);
         let is_free = !claims.iter().any(|claim| self.is_beside(claim) && claim.header == header);
         if is_free {
@@ -133,7 +134,7 @@ impl Connection {
 
     /// Whether other images are open on the connection.
     pub(crate) fn is_shared(&self) -> bool {
-        CLAIMS.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|claim| self.is_beside(claim))
+        CLAIMS.lock().iter().any(|claim| self.is_beside(claim))
     }
 
     /// Whether a claim is that of another open image on the connection.

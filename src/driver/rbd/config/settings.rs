@@ -7,7 +7,7 @@
 //! of a pool's overrides shows there as a new timestamp.
 
 use std::ffi::{CStr, CString};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use super::resolver::{ClientValues, Resolver};
@@ -19,7 +19,7 @@ use crate::driver::rbd::cluster::lookup::Lookup;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::replies::Pairs;
 use crate::errno::ToErrno;
-use crate::host::{qemu, Request};
+use crate::host::{qemu, Mutex, Request};
 
 /// The setting at the monitors in which `rbd config pool set` stores the time, in seconds since 1970.
 const POOL_TIMESTAMP: &CStr = c"rbd_config_pool_override_update_timestamp";
@@ -79,12 +79,12 @@ impl Settings {
 
     /// The settings as they are now. Any thread; does not allocate.
     pub(crate) fn config(&self) -> Arc<Config> {
-        Arc::clone(&self.config.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.config.lock())
     }
 
     /// Replaces the image's overrides.
     pub(crate) fn set_image_overrides(&self, image: Pairs) {
-        let mut sources = self.sources();
+        let mut sources = self.sources.lock();
         if sources.image != image {
             sources.image = image;
             self.update(&mut sources);
@@ -93,14 +93,14 @@ impl Settings {
 
     /// Records whether the node has `cache.direct=off`; `None` if it only reads.
     pub(crate) fn set_cached(&self, is_cached: Option<bool>) {
-        let mut sources = self.sources();
+        let mut sources = self.sources.lock();
         sources.circumstances.is_cached = is_cached;
         self.update(&mut sources);
     }
 
     /// Follows changes of the client's settings. True if [`Settings::read_pool`] is due. No I/O, and without a change no allocation.
     pub(crate) fn poll(&self) -> bool {
-        let (cluster, mut sources, now) = (self.pool.cluster(), self.sources(), Instant::now());
+        let (cluster, mut sources, now) = (self.pool.cluster(), self.sources.lock(), Instant::now());
         if !sources.client.iter().all(|(key, value)| cluster.has_value(key, value.as_deref())) {
             self.update(&mut sources);
         }
@@ -119,20 +119,16 @@ impl Settings {
     pub(crate) async fn read_pool(&self, rq: &Request) -> Result<(), Error> {
         let begun = Instant::now();
         let read = Lookup { rq, pool: &self.pool }.pool_overrides().await;
-        let mut sources = self.sources();
+        let mut sources = self.sources.lock();
         sources.set_pool(read)?;
         sources.pool_due.take_if(|due| *due <= begun);
         self.update(&mut sources);
         Ok(())
     }
 
-    fn sources(&self) -> MutexGuard<'_, Sources> {
-        self.sources.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn update(&self, sources: &mut Sources) {
         let (config, warnings) = sources.resolve(&self.pool, Some(&self.config()));
-        *self.config.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
+        *self.config.lock() = Arc::new(config);
         self.warn(&warnings);
     }
 

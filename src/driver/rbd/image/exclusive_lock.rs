@@ -9,7 +9,7 @@
 //! The lock order is: the write context, then the cookie of the exclusive lock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::cache::Cache;
@@ -28,7 +28,7 @@ use crate::driver::rbd::owner::object_map::LockedMap;
 use crate::driver::rbd::owner::Owner;
 use crate::driver::rbd::refusal::{self, Access};
 use crate::errno::Errno;
-use crate::host::{qemu, Request};
+use crate::host::{qemu, Mutex, Request};
 
 /// How long the main loop waits for another client to release the lock. The time that the cluster takes to answer does not count. A request in
 /// a coroutine waits as long as the owner lives.
@@ -208,7 +208,7 @@ impl ExclusiveLock {
             return Err(error);
         }
         self.owner().lock.set_wanted(true);
-        *self.reported.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.reported.lock() = None;
         check_replayed()
     }
 
@@ -228,7 +228,7 @@ impl ExclusiveLock {
             return;
         }
         let text = error.to_string();
-        let mut last = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.reported.lock();
         if last.as_ref() != Some(&text) {
             qemu::report_error(&text);
             *last = Some(text);

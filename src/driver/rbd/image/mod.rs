@@ -33,13 +33,14 @@ pub(crate) use state::{ImageState, WriteContext};
 
 use std::mem;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use super::data::ChainCrypto;
 use super::format::records::ParentSpec;
 use super::jobs::Job;
 use super::refusal::Access;
 use crate::backend::rados::Cluster;
+use crate::host::Mutex;
 use cache::Cache;
 use chain::Chain;
 use exclusive_lock::ExclusiveLock;
@@ -155,13 +156,13 @@ impl Image {
     /// Has a background job remove an orphan. The main loop must not wait for the parent's lock: its owner may be another node of this
     /// process, whose writes need the main loop.
     pub(crate) fn remove_orphan_later(&self, orphan: ParentSpec) {
-        self.node.orphans.lock().unwrap_or_else(PoisonError::into_inner).push(orphan);
+        self.node.orphans.lock().push(orphan);
         self.state.owner().jobs.add(Job::RemoveOrphans);
     }
 
     /// Removes the orphans of [`Image::remove_orphan_later`]. Blocks.
     fn remove_queued_orphans(&self) {
-        let orphans = mem::take(&mut *self.node.orphans.lock().unwrap_or_else(PoisonError::into_inner));
+        let orphans = mem::take(&mut *self.node.orphans.lock());
         orphans.into_iter().for_each(|orphan| self.remove_orphan(orphan));
     }
 

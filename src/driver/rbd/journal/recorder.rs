@@ -7,7 +7,7 @@
 
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use super::metadata::{JournalHeader, Metadata};
@@ -23,7 +23,7 @@ use crate::driver::rbd::format::journal::header::{self, Layout, Position};
 use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::owner::Owner;
 use crate::errno::{Errno, ToErrno};
-use crate::host::{Completion, RangeLock, Request, Signal};
+use crate::host::{Completion, Mutex, RangeLock, Request, Signal};
 use crate::range::{as_u64, ByteRange};
 
 /// The sizes of a guest's sectors in bytes. An entry may have the smaller one, whatever `rbd_journal_max_payload_bytes` says.
@@ -82,10 +82,6 @@ impl State {
         self.waiting = waiting;
         woken.into_iter().map(|(_, signal)| signal).collect()
     }
-}
-
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Journal {
@@ -159,7 +155,7 @@ impl Journal {
                 Err(Error::Again) => apply().await,
                 result => result,
             }
-            .map(|()| lock(&self.state).queue.set_applied(first))
+            .map(|()| self.state.lock().queue.set_applied(first))
         };
         applied.await.inspect_err(|_| self.abandon())
     }
@@ -177,7 +173,7 @@ impl Journal {
             nanoseconds: now.subsec_nanos(),
         };
         let (first, end) = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             if state.abandoned.is_some() {
                 return Err(Error::ReplayDue);
             }
@@ -203,16 +199,16 @@ impl Journal {
     /// Submits the appends that may go out.
     fn send(&self) {
         let take = || {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             let append = state.abandoned.is_none().then(|| state.queue.take()).flatten()?;
             state.in_flight = state.in_flight.saturating_add(1);
             Some(append)
         };
-        let _sending = self.sending.lock().unwrap_or_else(PoisonError::into_inner);
+        let _sending = self.sending.lock();
         while let Some(append) = take() {
             let (state, start) = (Arc::clone(&self.state), append.start);
             let ended = move |result: Result<(), Errno>| {
-                let mut state = lock(&state);
+                let mut state = state.lock();
                 if result.is_ok() {
                     state.queue.set_durable(start);
                 }
@@ -230,13 +226,13 @@ impl Journal {
             if let Err(errno) = WriteOp::new().and_then(submit) {
                 ended(Err(errno));
             }
-            lock(&self.state).queue.keep_buffer(append);
+            self.state.lock().queue.keep_buffer(append);
         }
     }
 
     /// Decides what a request does next whose entries end before the number `end`.
     fn step(&self, rq: &Request, end: u64) -> Step {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         match state.abandoned {
             _ if state.queue.safe() >= end => return Step::Done(Ok(())),
             // No operation outlives the requests that it was sent for.
@@ -267,7 +263,7 @@ impl Journal {
         if result.is_ok() {
             self.header.notify(rq).await;
         }
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if result.is_ok() {
             state.queue.set_active_set(set);
         }
@@ -278,7 +274,7 @@ impl Journal {
 
     /// Stops appending, and has the journal replayed before the next request. Any thread; does not block.
     pub(crate) fn abandon(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.abandoned.get_or_insert(None).is_some() {
             self.is_unsettled.store(true, Ordering::Release);
         }
@@ -294,7 +290,7 @@ impl Journal {
     /// The cluster's.
     pub(crate) async fn settle(&self, rq: &Request) -> Result<(), Errno> {
         let (set, is_sending) = {
-            let state = lock(&self.state);
+            let state = self.state.lock();
             (state.queue.active_set(), state.in_flight > 0)
         };
         if !is_sending && !self.is_unsettled.load(Ordering::Acquire) {
@@ -312,9 +308,9 @@ impl Journal {
     /// # Errors
     /// The cluster's.
     pub(crate) async fn commit(&self, rq: &Request) -> Result<bool, Errno> {
-        lock(&self.state).queue.free_buffers();
-        let position = lock(&self.state).queue.position();
-        let committed = || self.committed.lock().unwrap_or_else(PoisonError::into_inner);
+        self.state.lock().queue.free_buffers();
+        let position = self.state.lock().queue.position();
+        let committed = || self.committed.lock();
         if position == committed().0 {
             return Ok(false);
         }
@@ -340,8 +336,8 @@ impl Journal {
 
     /// Whether the position has moved, and the last commit is older than `rbd_journal_commit_age`.
     pub(crate) fn is_commit_due(&self) -> bool {
-        let position = lock(&self.state).queue.position();
-        let (committed, at) = &*self.committed.lock().unwrap_or_else(PoisonError::into_inner);
+        let position = self.state.lock().queue.position();
+        let (committed, at) = &*self.committed.lock();
         position != *committed && at.elapsed() >= self.owner.settings.config().journal.commit_age
     }
 
@@ -398,7 +394,7 @@ impl OpRecord {
         let Some((journal, start)) = self.0.clone().filter(|_| is_certain) else { return result };
         let event = Event::OpFinish(start.saturating_add(1), errno.map_or(0, Errno::to_ret));
         if let Ok(Some(finish)) = journal.append(rq, |_| [event].into_iter()).await {
-            [start, finish].into_iter().for_each(|first| lock(&journal.state).queue.set_applied(first));
+            [start, finish].into_iter().for_each(|first| journal.state.lock().queue.set_applied(first));
             self.0 = None;
             // After an error the next commit catches up.
             ignore(journal.commit(rq).await.map(drop));

@@ -7,7 +7,7 @@
 //! released it, or its owner is provably dead and was blocklisted before the lock was broken. A lock that a user has set is never touched.
 
 use std::ffi::CString;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::lock::{Cookie, Event, State};
@@ -81,7 +81,7 @@ impl Owner {
         refused_since: &mut Option<Instant>,
     ) -> Result<Next, Error> {
         let info = self.header.lock_info(rq).await?;
-        *self.other_owner.lock().unwrap_or_else(PoisonError::into_inner) = info.lockers.first().map(describe);
+        *self.other_owner.lock() = info.lockers.first().map(describe);
         if info.lockers.is_empty() {
             *cookie = None;
             return self.acquire_if_free(rq, watch, cookie).await;
@@ -140,7 +140,7 @@ impl Owner {
 
     /// The client that owned the lock at the last [`Owner::try_acquire`].
     pub(crate) fn other_owner(&self) -> Option<String> {
-        self.other_owner.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.other_owner.lock().clone()
     }
 
     /// Acquires the lock if it is free.

@@ -18,9 +18,8 @@
 //! | any but `Disabled`, `Unlocked` | it is unknown whether the cluster lists this client as the owner | `Unknown` |
 //! | `Locked` | another client says that it has the lock | `Claimed` |
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use crate::driver::rbd::cluster::readiness::{Readiness, Reason};
+use crate::host::Mutex;
 
 /// The watch handle in the cookie under which this client may hold the lock. `None` if this client certainly does not hold it.
 pub(crate) type Cookie = Option<u64>;
@@ -121,18 +120,14 @@ struct Inner {
 }
 
 impl ManagedLock {
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The current state.
     pub(crate) fn state(&self) -> State {
-        self.inner().state
+        self.0.lock().state
     }
 
     /// Applies an event to the state, and updates `readiness` to match. Returns the states before and after.
     pub(crate) fn transition(&self, event: Event, readiness: &Readiness) -> (State, State) {
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         let before = inner.state;
         inner.state = before.after(event);
         // Under the mutex, so that `readiness` matches the latest state.
@@ -142,18 +137,18 @@ impl ManagedLock {
 
     /// Sets whether this client reacquires the lock after releasing it to another client.
     pub(crate) fn set_wanted(&self, is_wanted: bool) {
-        self.inner().is_wanted = is_wanted;
+        self.0.lock().is_wanted = is_wanted;
     }
 
     /// Whether this client wants the lock, and does not have it.
     pub(crate) fn should_reacquire(&self) -> bool {
-        let inner = self.inner();
+        let inner = self.0.lock();
         inner.is_wanted && inner.state == State::Unlocked
     }
 
     /// Whether this client owns the lock and means to keep it, so that it runs operations for other clients.
     pub(crate) fn is_serving(&self) -> bool {
-        let inner = self.inner();
+        let inner = self.0.lock();
         inner.is_wanted && inner.state == State::Locked
     }
 }

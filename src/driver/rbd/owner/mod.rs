@@ -12,7 +12,7 @@ pub(super) mod requests;
 pub(super) mod snapshot_maps;
 pub(super) mod watch;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use lock::{Cookie, ManagedLock};
 use requests::Requests;
@@ -21,7 +21,7 @@ use watch::ImageWatcher;
 use super::cluster::header::Header;
 use super::config::Settings;
 use super::jobs::JobQueue;
-use crate::host::RwLock;
+use crate::host::{Mutex, RwLock};
 
 /// An open image as its other clients see it.
 #[derive(Debug)]

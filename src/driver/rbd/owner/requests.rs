@@ -9,11 +9,12 @@
 //! image's key always gets a final result, before the lock is released.
 
 use std::collections::{HashSet, VecDeque};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::driver::rbd::format::notify::RequestId;
 use crate::errno::Errno;
+use crate::host::{Condvar, Mutex};
 
 /// How long a result is kept; as in librbd.
 const KEEP: Duration = Duration::from_secs(600);
@@ -69,13 +70,9 @@ pub(crate) struct Ticket {
 }
 
 impl Requests {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Decides on a request that has arrived. Any thread; does not block.
     pub(crate) fn admit(self: &Arc<Self>, id: RequestId, needs_key: bool) -> Admission {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.results.retain(|(_, ended, _)| ended.elapsed() < KEEP);
         let result = state.result(id);
         match result {
@@ -95,7 +92,7 @@ impl Requests {
     /// The results that have to be notified before the lock is released: those of the requests that need the image's key, and whose requesters
     /// may still wait. An operation that has not ended has `ECANCELED`, and is canceled.
     pub(crate) fn results_before_release(&self) -> Vec<(RequestId, Result<(), Errno>)> {
-        let state = &mut *self.lock();
+        let state = &mut *self.state.lock();
         let with_key = || state.tickets.iter().filter(|(_, needs_key)| *needs_key).map(|(id, _)| *id);
         let results = with_key().map(|id| (id, state.result(id).unwrap_or(Err(CANCELED)))).collect();
         state.canceled.extend(with_key().filter(|id| state.running.contains(id)));
@@ -104,17 +101,17 @@ impl Requests {
 
     /// Whether an operation has to end, even if this client has acquired the lock again.
     pub(crate) fn is_canceled(&self, id: RequestId) -> bool {
-        self.lock().canceled.contains(&id)
+        self.state.lock().canceled.contains(&id)
     }
 
     /// Blocks until no operation runs.
     pub(crate) fn wait_for_operations(&self) {
-        drop(self.changed.wait_while(self.lock(), |state| !state.running.is_empty()));
+        drop(self.changed.wait_while(self.state.lock(), |state| !state.running.is_empty()));
     }
 
     /// Blocks until all tickets are dropped.
     pub(crate) fn wait_for_threads(&self) {
-        drop(self.changed.wait_while(self.lock(), |state| !state.tickets.is_empty()));
+        drop(self.changed.wait_while(self.state.lock(), |state| !state.tickets.is_empty()));
     }
 }
 
@@ -134,7 +131,7 @@ impl Ticket {
             result.map_err(
                 |errno| if self.needs_key && errno.code() == libc::ERESTART { CANCELED } else { errno },
             );
-        let mut state = self.requests.lock();
+        let mut state = self.requests.state.lock();
         state.running.remove(&self.id);
         state.canceled.remove(&self.id);
         self.is_running = false;
@@ -152,7 +149,7 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        let mut state = self.requests.lock();
+        let mut state = self.requests.state.lock();
         if self.is_running {
             state.running.remove(&self.id);
             state.canceled.remove(&self.id);

@@ -6,14 +6,14 @@
 //!
 //! Each image has a thread that registers a lost watch again. This file does not interpret notifications.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::backend::rados::{Watch, Watcher};
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::errno::Errno;
-use crate::host::{Alarm, Request};
+use crate::host::{Alarm, Condvar, Mutex, Request};
 
 /// The pause after a failed attempt to register the watch.
 const RETRY: Duration = Duration::from_secs(1);
@@ -52,10 +52,6 @@ impl State {
 }
 
 impl ImageWatcher {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Wakes the watch thread and the waiting requests after a change of the state.
     fn wake(&self, state: &mut State) {
         state.waiting.clear();
@@ -67,11 +63,11 @@ impl ImageWatcher {
     /// # Errors
     /// The cluster's.
     pub(crate) fn register(&self, header: &Header, events: &Arc<dyn Watcher>) -> Result<(), Errno> {
-        if self.lock().has_first {
+        if self.state.lock().has_first {
             return Ok(());
         }
         let watch = Watch::new(&header.pool, &header.object, Arc::clone(events))?;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.watch = Some(watch);
         state.has_first = true;
         // The watch may be lost already, so wake the watch thread.
@@ -81,7 +77,7 @@ impl ImageWatcher {
 
     /// Marks the watch as lost, which holds writes back. Any thread; does not block.
     pub(crate) fn lose(&self, header: &Header) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         // Both under the mutex: the watch thread assumes that a watch that is not marked as lost receives notifications.
         state.is_lost = true;
         header.readiness.set(Reason::WatchLost, true);
@@ -91,7 +87,7 @@ impl ImageWatcher {
     /// Clears [`Reason::WatchLost`] after a re-registration, unless the new watch is lost, too. The caller must have requested a refresh
     /// before: the header may have changed while there was no watch. Does not block.
     pub(crate) fn mark_restored(&self, header: &Header) {
-        let state = self.lock();
+        let state = self.state.lock();
         if !state.is_lost {
             header.readiness.set(Reason::WatchLost, false);
         }
@@ -113,7 +109,7 @@ impl ImageWatcher {
                 Err(errno) => failed(errno),
             }
         }
-        let watch = self.lock().watch.take();
+        let watch = self.state.lock().watch.take();
         drop(watch);
     }
 
@@ -121,23 +117,23 @@ impl ImageWatcher {
     fn wait_until_lost(&self) -> bool {
         // `watch` is `None` during the first registration; `register` wakes this thread when it has stored the watch.
         let works = |state: &mut State| !state.is_closed && (!state.is_lost || state.watch.is_none());
-        let state = self.changed.wait_while(self.lock(), works);
-        !state.unwrap_or_else(PoisonError::into_inner).is_closed
+        let state = self.changed.wait_while(self.state.lock(), works);
+        !state.is_closed
     }
 
     /// Replaces the lost watch, and retries until that succeeds. Returns the new handle, even if the new watch is already lost.
     fn register_again(&self, header: &Header, events: &Arc<dyn Watcher>) -> Result<u64, Errno> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let old = state.watch.take();
         drop(state);
         drop(old);
         loop {
             // From here on `is_lost` refers to the new watch.
-            state = self.lock();
+            state = self.state.lock();
             (state.is_lost, state.refusal) = (false, None);
             drop(state);
             let watch = Watch::new(&header.pool, &header.object, Arc::clone(events));
-            state = self.lock();
+            state = self.state.lock();
             match watch {
                 Ok(watch) => {
                     let handle = watch.handle();
@@ -155,7 +151,7 @@ impl ImageWatcher {
                     state.refusal = Some(errno).filter(|errno| errno.is_denied());
                     self.wake(&mut state);
                     let retry = self.changed.wait_timeout_while(state, RETRY, |state| !state.is_closed);
-                    if retry.unwrap_or_else(PoisonError::into_inner).0.is_closed {
+                    if retry.0.is_closed {
                         return Err(errno);
                     }
                 }
@@ -165,12 +161,12 @@ impl ImageWatcher {
 
     /// The handle of the watch, even if the watch is lost.
     pub(crate) fn handle(&self) -> Option<u64> {
-        self.lock().watch.as_ref().map(Watch::handle)
+        self.state.lock().watch.as_ref().map(Watch::handle)
     }
 
     /// The handle of the watch, unless the watch is lost.
     pub(crate) fn working_handle(&self) -> Option<u64> {
-        self.lock().working_handle()
+        self.state.lock().working_handle()
     }
 
     /// Waits for a working watch and returns its handle, though the watch may be lost again by then. `None` after `timeout`.
@@ -187,12 +183,12 @@ impl ImageWatcher {
 
     /// How many notifications there were that may be about the lock.
     pub(crate) fn lock_notifications(&self) -> u64 {
-        self.lock().lock_notifications
+        self.state.lock().lock_notifications
     }
 
     /// Counts a notification that may be about the lock, and wakes the waiters.
     pub(crate) fn count_lock_notification(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.lock_notifications = state.lock_notifications.wrapping_add(1);
         self.wake(&mut state);
     }
@@ -220,7 +216,7 @@ impl ImageWatcher {
         let begun = Instant::now();
         loop {
             let woken = {
-                let (mut state, left) = (self.lock(), timeout.saturating_sub(begun.elapsed()));
+                let (mut state, left) = (self.state.lock(), timeout.saturating_sub(begun.elapsed()));
                 let value = until(&state);
                 if value.is_some() || left.is_zero() || state.is_closed || state.is_unrecoverable {
                     return Ok(value);
@@ -236,7 +232,7 @@ impl ImageWatcher {
 
     /// Wakes all waiters, and tells the watch thread to unregister the watch and exit. Does not block.
     pub(crate) fn close(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.is_closed = true;
         self.wake(&mut state);
     }

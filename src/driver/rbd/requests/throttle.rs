@@ -6,14 +6,13 @@
 //! A request waits only for time, holds no guard meanwhile, and gives nothing back when it ends. So no request that waits in the cluster, as a
 //! write to a full pool does, delays another one here.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::bucket::{Bucket, Ticket};
 use super::io::{Io, Kind};
 use crate::driver::rbd::config::{Direction, Limit, Qos, Unit, LIMITS};
 use crate::errno::Errno;
-use crate::host::Request;
+use crate::host::{Mutex, Request};
 
 /// How often a waiting request looks for a drain and for new limits. QEMU tells a node of no drain that begins above it.
 const CHECK: Duration = Duration::from_millis(50);
@@ -41,7 +40,7 @@ impl Throttle {
         loop {
             let Some((deadline, limit)) = self.check(&qos(), io, &mut tickets) else { return Ok(()) };
             if is_draining() {
-                let mut buckets = self.lock();
+                let mut buckets = self.0.lock();
                 buckets
                     .iter_mut()
                     .zip(tickets.into_iter().flatten())
@@ -55,7 +54,7 @@ impl Throttle {
 
     /// When a request has to check again, and the limit that delays it most; `None` if it may go on. The first call takes the tickets.
     fn check(&self, qos: &Qos, io: Io, tickets: &mut Option<[Ticket; LIMITS]>) -> Option<(Instant, Limit)> {
-        let (mut buckets, now) = (self.lock(), Instant::now());
+        let (mut buckets, now) = (self.0.lock(), Instant::now());
         buckets.iter_mut().zip(qos.limits).for_each(|(bucket, limit)| bucket.advance(limit, now));
         let tickets = tickets.get_or_insert_with(|| {
             let mut limits = qos.limits.iter();
@@ -69,10 +68,6 @@ impl Throttle {
         let waits = buckets.iter().zip(tickets).filter_map(|(bucket, ticket)| bucket.wait(*ticket));
         let (time, limit) = waits.max_by_key(|(time, _)| *time)?;
         Some((now.checked_add(time.min(CHECK))?, limit))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, [Bucket; LIMITS]> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

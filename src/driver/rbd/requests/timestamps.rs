@@ -7,7 +7,6 @@
 //! be allowed only to read.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use super::io::Kind;
@@ -17,7 +16,7 @@ use crate::driver::rbd::config::Config;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::calls::{self, Timestamp};
 use crate::driver::rbd::format::replies;
-use crate::host::Request;
+use crate::host::{Mutex, Request};
 
 /// Both times of an image.
 #[derive(Debug, Default)]
@@ -58,7 +57,7 @@ impl Timestamps {
             let is_over = |(at, age): &mut (Instant, Duration)| {
                 now.saturating_duration_since(*at).saturating_add(*age) >= interval
             };
-            if stamp.checked().take_if(is_over).is_some() {
+            if stamp.checked.lock().take_if(is_over).is_some() {
                 stamp.is_used.store(false, Ordering::Relaxed);
             }
         }
@@ -72,7 +71,7 @@ impl Timestamps {
             if stamp.is_due() {
                 let begun = Instant::now();
                 let age = store_if_older(rq, header, which, interval).await.unwrap_or_default();
-                *stamp.checked() = Some((begun, age));
+                *stamp.checked.lock() = Some((begun, age));
             }
         }
     }
@@ -80,11 +79,7 @@ impl Timestamps {
 
 impl Stamp {
     fn is_due(&self) -> bool {
-        self.checked().is_none() && self.is_used.load(Ordering::Relaxed)
-    }
-
-    fn checked(&self) -> MutexGuard<'_, Option<(Instant, Duration)>> {
-        self.checked.lock().unwrap_or_else(PoisonError::into_inner)
+        self.checked.lock().is_none() && self.is_used.load(Ordering::Relaxed)
     }
 }
 

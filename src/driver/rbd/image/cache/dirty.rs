@@ -16,12 +16,12 @@ use std::cell::Cell;
 use std::collections::HashMap;
 use std::mem;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::driver::rbd::image::objects::{BufferPool, Extents};
 use crate::errno::Errno;
-use crate::host::{trim_heap, Completion, Promise, ReadShare, Request, Signal};
+use crate::host::{trim_heap, Completion, Mutex, Promise, ReadShare, Request, Signal};
 use crate::range::as_len;
 
 /// An object with this many waiting bytes is written back without a flush.
@@ -236,10 +236,6 @@ impl Object {
 }
 
 impl DirtyObjects {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// How many bytes are dirty.
     pub(super) fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Acquire)
@@ -247,7 +243,7 @@ impl DirtyObjects {
 
     /// Whether an object is dirty.
     pub(super) fn has(&self, object: u64) -> bool {
-        self.bytes() > 0 && self.lock().objects.contains_key(&object)
+        self.bytes() > 0 && self.state.lock().objects.contains_key(&object)
     }
 
     /// Copies a write, unless more than `limit` bytes would be dirty then. An empty cache takes any write. `copy(from, to)` fills `to` with
@@ -261,7 +257,7 @@ impl DirtyObjects {
         pieces: impl Iterator<Item = Piece> + Clone,
         copy: impl Fn(usize, &mut [u8]),
     ) -> Result<Taken, Errno> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let before = self.bytes();
         let length = pieces.clone().map(|piece| as_len(piece.length)).fold(0, usize::saturating_add);
         if before > 0 && before.saturating_add(length) > limit {
@@ -305,24 +301,24 @@ impl DirtyObjects {
 
     /// Whether the last operation of any object has failed.
     pub(super) fn has_failed(&self) -> bool {
-        self.lock().has_failed()
+        self.state.lock().has_failed()
     }
 
     /// Whether the worker is known to make no room; see [`DirtyObjects::tick`].
     pub(super) fn is_stalled(&self) -> bool {
-        self.lock().is_stalled
+        self.state.lock().is_stalled
     }
 
     /// The worker begins to make room, which ends a stall.
     pub(super) fn begin_making_room(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         (state.making_room_since, state.is_stalled) = (Some(Instant::now()), false);
     }
 
     /// Begins a stall and wakes the requests that wait for room, if the worker last began to make room [`STALL`] or more before `now`. The
     /// worker may be waiting for a pool or an OSD that these requests don't need.
     pub(super) fn tick(&self, now: Instant) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let is_late =
             state.making_room_since.is_some_and(|since| now.saturating_duration_since(since) >= STALL);
         if !is_late || state.waiting.is_empty() {
@@ -337,7 +333,7 @@ impl DirtyObjects {
     /// Completes with 0 when there may be more room, an object has failed or a stall begins, and with `-errno` if nothing can be written.
     pub(super) fn wait_for_room(&self, rq: &Request) -> Completion {
         rq.submit(|token| {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             if self.bytes() > 0 && !state.has_failed() {
                 let rounds = state.rounds;
                 state.waiting.push((rounds, token.promise()));
@@ -351,13 +347,13 @@ impl DirtyObjects {
 
     /// The worker begins to write everything back.
     pub(super) fn begin_round(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.rounds = state.rounds.saturating_add(1);
     }
 
     /// Fails the requests that have waited for room since before the last round. Later ones have requested another round.
     pub(super) fn refuse_waiting(&self, errno: Errno) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let rounds = state.rounds;
         let all = mem::take(&mut state.waiting).into_iter();
         let (refused, others): (Vec<_>, Vec<_>) = all.partition(|(before, _)| *before < rounds);
@@ -368,12 +364,12 @@ impl DirtyObjects {
 
     /// The number of the last write so far.
     pub(super) fn last(&self) -> u64 {
-        self.lock().last
+        self.state.lock().last
     }
 
     /// The objects that are dirty now, in ascending order; behind them those whose last operation has failed, in the same order.
     pub(super) fn objects(&self) -> Vec<u64> {
-        let state = self.lock();
+        let state = self.state.lock();
         let (mut objects, mut failed) = (Vec::with_capacity(state.objects.len()), Vec::new());
         for (number, object) in &state.objects {
             if object.has_failed { &mut failed } else { &mut objects }.push(*number);
@@ -388,7 +384,7 @@ impl DirtyObjects {
     /// What to do until the writes of `objects` up to number `last` are durable. The objects to write are in ascending order, and have either all
     /// failed before, or none. A request is only told to wait when it has nothing to write, or two requests could wait for each other.
     pub(super) fn next(self: &Arc<Self>, rq: &Request, objects: &[u64], last: u64) -> Next {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         // An object may have failed since the caller has put them in order.
         for has_failed in [false, true] {
             let mut sending = Vec::new();
@@ -424,12 +420,18 @@ impl DirtyObjects {
     pub(super) fn due(&self) -> Vec<u64> {
         let is_enough = self.bytes() >= enough_of(self.limit.load(Ordering::Relaxed));
         let is_due = |object: &Object| object.has_many() || is_enough && object.is_ready();
-        self.lock().objects.iter().filter(|(_, object)| is_due(object)).map(|(number, _)| *number).collect()
+        self.state
+            .lock()
+            .objects
+            .iter()
+            .filter(|(_, object)| is_due(object))
+            .map(|(number, _)| *number)
+            .collect()
     }
 
     /// Those of `objects` that may be written now, up to [`MAX_DETACHED_BYTES`]. Leaves out an object that is in flight or has failed.
     pub(super) fn ready(&self, objects: &[u64]) -> Vec<u64> {
-        let (state, mut ready, mut bytes) = (self.lock(), Vec::new(), 0_usize);
+        let (state, mut ready, mut bytes) = (self.state.lock(), Vec::new(), 0_usize);
         for number in objects {
             let Some(object) = state.objects.get(number).filter(|object| object.is_ready()) else { continue };
             bytes = bytes.saturating_add(bytes_of(&object.generations));
@@ -450,7 +452,7 @@ impl DirtyObjects {
         last: u64,
         share: impl Fn() -> ReadShare,
     ) -> Vec<Sending> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let detached = state.objects.values().filter_map(|object| object.sent.as_ref());
         let detached = detached.filter(|sent| sent.share.is_some()).map(|sent| bytes_of(&sent.generations));
         let (mut count, mut bytes) = detached.fold((0_usize, 0_usize), |(count, bytes), more| {
@@ -476,7 +478,7 @@ impl DirtyObjects {
 
     /// Whether a detached operation is in flight.
     pub(super) fn has_detached(&self) -> bool {
-        self.lock().detached().is_some()
+        self.state.lock().detached().is_some()
     }
 
     /// Waits until no detached operation is in flight. No new one may begin meanwhile.
@@ -485,7 +487,7 @@ impl DirtyObjects {
     /// `ENOMEM`.
     pub(super) async fn wait_for_detached(&self, rq: &Request) -> Result<(), Errno> {
         let next_end = || {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             let sent = state.detached()?;
             Some(rq.submit(|token| {
                 sent.waiting.push(token.signal());
@@ -500,7 +502,7 @@ impl DirtyObjects {
 
     /// Ends the operation on an object. `is_durable` is `None` if the operation was not tried.
     fn end(&self, number: u64, is_durable: Option<bool>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some(object) = state.objects.get_mut(&number) else { return };
         let Some(Sent { mut generations, oldest, share, waiting }) = object.sent.take() else { return };
         object.has_failed = is_durable.map_or(object.has_failed, |is_durable| !is_durable);
@@ -536,7 +538,7 @@ impl DirtyObjects {
     /// Drops what lies behind the end of an image that has shrunk. `length` gives the new maximum length of an object, and `sector` is the size
     /// of an encrypted sector. No operation is in flight.
     pub(super) fn cut(&self, sector: usize, length: impl Fn(u64) -> u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.objects.retain(|number, object| {
             let before = bytes_of(&object.generations);
             for extents in object.generations.iter_mut().filter_map(Arc::get_mut) {
@@ -553,7 +555,7 @@ impl DirtyObjects {
 
     /// Frees memory if there was no write since a call [`IDLE`] or more before `now`; else false. Nothing is dirty.
     pub(super) fn release_if_idle(&self, now: Instant) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if now.saturating_duration_since(*state.clean_since.get_or_insert(now)) < IDLE {
             return false;
         }
@@ -569,7 +571,7 @@ impl DirtyObjects {
     /// Drops all dirty bytes.
     pub(super) fn forget(&self) {
         let objects = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             self.bytes.store(0, Ordering::Release);
             state.sent = 0;
             mem::take(&mut state.objects)
@@ -586,7 +588,7 @@ impl DirtyObjects {
         piece: Piece,
         mut found: impl FnMut(usize, &[u8]) -> Result<(), Errno>,
     ) -> Result<(), Errno> {
-        let state = self.lock();
+        let state = self.state.lock();
         let Some(object) = state.objects.get(&piece.object) else { return Ok(()) };
         let generations = object.sent.iter().flat_map(|sent| &sent.generations).chain(&object.generations);
         for (start, bytes) in generations.flat_map(|extents| extents.read(piece.offset, piece.length)) {

@@ -4,7 +4,7 @@
 //! What the cache holds, and which writes it admits.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use super::dirty::{DirtyObjects, Piece, Taken, IDLE};
@@ -17,7 +17,7 @@ use crate::driver::rbd::image::objects::{Change, Objects};
 use crate::driver::rbd::image::state::{ImageState, SharedGuard};
 use crate::driver::rbd::jobs::Job;
 use crate::errno::Errno;
-use crate::host::{qemu, Request};
+use crate::host::{qemu, Mutex, Request};
 use crate::iov::{GuestIov, Span};
 use crate::range::{as_len, ByteRange};
 
@@ -137,7 +137,7 @@ impl Cache {
             return None;
         }
         let write = {
-            let _room = self.lock_room();
+            let _room = self.room.lock();
             // There stays room for any write that is not large.
             let limit = self.settings.max_dirty.saturating_sub(self.dirty.bytes().max(LARGE));
             let write = self.arounds.begin(limit, &target)?;
@@ -175,7 +175,7 @@ impl Cache {
     fn copy(&self, guard: &SharedGuard<'_>, iov: &GuestIov<'_>, range: ByteRange) -> Admission {
         // A quarter of the cache, in whole MiB, is reserved for write-arounds.
         let reserved = (self.settings.max_dirty / 4) >> 20 << 20;
-        let room = self.lock_room();
+        let room = self.room.lock();
         let around = self.arounds.bytes();
         let limit = self.settings.max_dirty.saturating_sub(around.max(reserved));
         let taken =
@@ -205,10 +205,6 @@ impl Cache {
             }
             Taken::No => Admission::NoRoom,
         }
-    }
-
-    fn lock_room(&self) -> MutexGuard<'_, ()> {
-        self.room.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until there may be room. The caller has no guard.

@@ -11,12 +11,12 @@
 
 use std::mem;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use super::dirty::{MAX_DETACHED_BYTES, MAX_DETACHED_OPS};
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::errno::Errno;
-use crate::host::{Completion, Request, Signal};
+use crate::host::{Completion, Mutex, Request, Signal};
 use crate::range::as_len;
 
 /// The write-arounds of an image.
@@ -82,7 +82,7 @@ pub(super) struct WriteAround {
 impl WriteAround {
     /// Records that the bytes are lost.
     pub(super) fn lose(&self, errno: Errno) {
-        let mut state = self.writes.lock();
+        let mut state = self.writes.state.lock();
         let loss = state.loss.get_or_insert(Loss { bytes: 0, errno, is_new: true });
         loss.bytes = loss.bytes.saturating_add(self.length);
         state.lost.push(self.write);
@@ -92,7 +92,7 @@ impl WriteAround {
 
 impl Drop for WriteAround {
     fn drop(&mut self) {
-        let mut state = self.writes.lock();
+        let mut state = self.writes.state.lock();
         state.in_flight.retain(|write| write.number != self.write.number);
         self.writes.bytes.fetch_sub(self.length, Ordering::AcqRel);
         let waiting = mem::take(&mut state.waiting);
@@ -102,10 +102,6 @@ impl Drop for WriteAround {
 }
 
 impl WriteArounds {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// How many bytes are in flight.
     pub(super) fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Acquire)
@@ -113,14 +109,14 @@ impl WriteArounds {
 
     /// Whether writes are in flight, or bytes are lost.
     pub(super) fn is_unsettled(&self) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         !state.in_flight.is_empty() || state.loss.is_some()
     }
 
     /// Begins a write, unless more than `limit` bytes would be in flight, a write in flight overlaps it, or bytes are lost. The limits of
     /// detached operations apply, too.
     pub(super) fn begin(self: &Arc<Self>, limit: usize, range: &ObjectRange) -> Option<WriteAround> {
-        let (mut state, length) = (self.lock(), as_len(range.length));
+        let (mut state, length) = (self.state.lock(), as_len(range.length));
         let write = Write::new(state.last.saturating_add(1), range);
         let is_refused = state.loss.is_some()
             || self.bytes().saturating_add(length) > limit.min(MAX_DETACHED_BYTES)
@@ -142,7 +138,7 @@ impl WriteArounds {
         if self.bytes() == 0 {
             return false;
         }
-        let state = self.lock();
+        let state = self.state.lock();
         let is_found = ranges.any(|range| {
             let range = Write::new(0, &range);
             state.in_flight.iter().any(|write| write.overlaps(&range))
@@ -162,7 +158,7 @@ impl WriteArounds {
         if !self.has_loss.load(Ordering::Acquire) {
             return Ok(());
         }
-        let state = self.lock();
+        let state = self.state.lock();
         let is_lost = ranges().any(|range| {
             let range = Write::new(0, &range);
             state.lost.iter().any(|write| write.overlaps(&range))
@@ -180,7 +176,7 @@ impl WriteArounds {
         if self.bytes() == 0 {
             return Ok(());
         }
-        let last = self.lock().last;
+        let last = self.state.lock().last;
         let is_awaited = |write: &Write| write.number <= last && objects(write.object);
         while let Some(ended) = self.next_end(rq, is_awaited) {
             ended.await?;
@@ -190,7 +186,7 @@ impl WriteArounds {
 
     /// Completes at the end of the next write; `None` if no awaited write is in flight.
     fn next_end(&self, rq: &Request, is_awaited: impl Fn(&Write) -> bool) -> Option<Completion> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.in_flight.iter().any(is_awaited).then(|| {
             rq.submit(|token| {
                 state.waiting.push(token.signal());
@@ -201,7 +197,7 @@ impl WriteArounds {
 
     /// What is lost.
     pub(super) fn loss(&self) -> Option<Loss> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let loss = state.loss;
         if let Some(loss) = &mut state.loss {
             loss.is_new = false;
@@ -211,7 +207,7 @@ impl WriteArounds {
 
     /// Forgets what is lost, as the image is being closed.
     pub(super) fn forget_loss(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.loss = None;
         state.lost.clear();
         self.has_loss.store(false, Ordering::Release);

@@ -24,7 +24,7 @@ pub(crate) use walk::{Ancestry, Walk};
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use super::state::{ImageState, WriteContext};
 use crate::driver::rbd::cluster::run;
@@ -34,7 +34,7 @@ use crate::driver::rbd::data::ChainCrypto;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::object_map::ObjectMap;
 use crate::driver::rbd::format::striping::ObjectRange;
-use crate::host::{spawn_blocking, Buffer, Pool, Request};
+use crate::host::{spawn_blocking, Buffer, Mutex, Pool, Request};
 use crate::iov::{ReadMemory, Span};
 use crate::range::ByteRange;
 use existence::ExistenceCache;
@@ -109,17 +109,13 @@ impl Chain {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Arc<Parents>>> {
-        self.parents.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn crypto(&self) -> &Arc<ChainCrypto> {
         &self.crypto
     }
 
     /// The parents and the overlap as they are now.
     pub(super) fn ancestry(&self) -> Ancestry {
-        let parents = self.lock();
+        let parents = self.parents.lock();
         Ancestry { overlap: self.overlap.load(Ordering::Acquire), parents: parents.clone() }
     }
 
@@ -128,7 +124,7 @@ impl Chain {
         if !ancestry.is_same(&self.ancestry()) {
             self.unlocked_map.clear();
         }
-        let mut parents = self.lock();
+        let mut parents = self.parents.lock();
         self.overlap.store(ancestry.overlap, Ordering::Release);
         self.has_parents.store(ancestry.parents.is_some(), Ordering::Release);
         *parents = ancestry.parents;

@@ -4,12 +4,11 @@
 //! The deadline until which headers count as unchanged. Nobody notifies a client of changes to a header that it does not watch, and a
 //! notification can get lost. So reads that depend on such a header read it again after the deadline.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::driver::rbd::error::Error;
 use crate::errno::{Errno, ToErrno};
-use crate::host::{RangeLock, Request};
+use crate::host::{Mutex, RangeLock, Request};
 
 /// The shortest validity. In this time no client can flatten a parent, remove the grandparent's snapshot, and write to the grandparent: the
 /// monitors alone collect changes for 50 ms (`paxos_min_wait`).
@@ -53,7 +52,7 @@ impl Revalidation {
         let answer = check().await;
         let deadline = if answer.is_ok() { deadline(begun, Instant::now()) } else { begun };
         let result = answer.as_ref().map(drop).map_err(ToErrno::errno);
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Check { begun, deadline, result };
+        *self.last.lock() = Check { begun, deadline, result };
         answer
     }
 
@@ -89,7 +88,7 @@ impl Revalidation {
     }
 
     fn last(&self) -> Check {
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.last.lock()
     }
 }
 

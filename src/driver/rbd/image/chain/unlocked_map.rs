@@ -8,7 +8,7 @@
 //! together with the parents of its time, which have the data of the added objects. So a map is dropped before the image gets other parents,
 //! and whenever another client notifies a change.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::driver::rbd::cluster::lookup::Kind;
@@ -21,7 +21,7 @@ use crate::driver::rbd::format::{lock, replies};
 use crate::driver::rbd::image::state::ImageState;
 use crate::driver::rbd::owner::object_map::load_unlocked;
 use crate::errno::Errno;
-use crate::host::Request;
+use crate::host::{Mutex, Request};
 
 /// How long a check of the header's version is valid. In this time no client can acquire the lock, update the map and write an object: these
 /// are three changes in a row, and each reaches all replicas before the next one begins.
@@ -48,19 +48,15 @@ struct Loaded {
 }
 
 impl UnlockedMap {
-    fn lock(&self) -> MutexGuard<'_, Slot> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Drops the map, and any map that is being loaded.
     pub(super) fn clear(&self) {
-        let mut slot = self.lock();
+        let mut slot = self.0.lock();
         *slot = Slot { loaded: None, generation: slot.generation.wrapping_add(1) };
     }
 
     /// Whether the loaded map of a snapshot lacks an object.
     pub(super) fn snapshot_lacks(&self, object: u64) -> bool {
-        self.lock().loaded.as_ref().is_some_and(|loaded| loaded.map.state(object) == Some(State::Absent))
+        self.0.lock().loaded.as_ref().is_some_and(|loaded| loaded.map.state(object) == Some(State::Absent))
     }
 
     /// A map that is current; `None` if there is no valid map, or if another client owns the lock of an image that is no snapshot.
@@ -70,7 +66,7 @@ impl UnlockedMap {
         state: &ImageState,
     ) -> Result<Option<Arc<ObjectMap>>, Error> {
         let (header, snapshot) = (state.header(), state.data().snapshot);
-        let Slot { loaded: last, generation } = self.lock().clone();
+        let Slot { loaded: last, generation } = self.0.lock().clone();
         let Kind::Format2(id) = &header.kind else { return Ok(None) };
         if let Some(last) = last.as_ref().filter(|_| snapshot.is_some()) {
             return Ok(Some(Arc::clone(&last.map)));
@@ -99,7 +95,7 @@ impl UnlockedMap {
     /// Returns a map if it has an entry for each object, and stores it unless the slot was cleared since `generation`.
     fn keep(&self, state: &ImageState, generation: u64, loaded: Loaded) -> Option<Arc<ObjectMap>> {
         let map = Some(Arc::clone(&loaded.map)).filter(|map| map.len() >= state.object_count())?;
-        let mut slot = self.lock();
+        let mut slot = self.0.lock();
         if slot.generation == generation {
             slot.loaded = Some(loaded);
         }

@@ -6,9 +6,9 @@
 //! The system has to find and to clear each page of new memory. For large writes that takes longer than copying their bytes.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::errno::Errno;
+use crate::host::Mutex;
 
 /// Smaller buffers are not worth keeping.
 const MIN_KEPT: usize = 32 << 10;
@@ -22,10 +22,6 @@ pub(crate) struct BufferPool {
 }
 
 impl BufferPool {
-    fn lock(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
-        self.buffers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// A buffer of `length` bytes, with arbitrary content, and a capacity of at least `room` bytes.
     ///
     /// # Errors
@@ -37,7 +33,7 @@ impl BufferPool {
         let found = if room < MIN_KEPT {
             None
         } else {
-            let mut buffers = self.lock();
+            let mut buffers = self.buffers.lock();
             let index = buffers.iter().rposition(fits);
             index.map(|index| buffers.swap_remove(index)).inspect(|found| self.subtract(found))
         };
@@ -53,7 +49,7 @@ impl BufferPool {
 
     /// Keeps buffers, but not more than `limit` bytes.
     pub(crate) fn keep(&self, new: impl Iterator<Item = Vec<u8>>, limit: usize) {
-        let mut buffers = self.lock();
+        let mut buffers = self.buffers.lock();
         for buffer in new.filter(|buffer| buffer.capacity() >= MIN_KEPT) {
             if buffers.try_reserve(1).is_ok() {
                 self.bytes.fetch_add(buffer.capacity(), Ordering::Relaxed);
@@ -70,7 +66,7 @@ impl BufferPool {
             return;
         }
         let mut surplus = Vec::new();
-        let mut buffers = self.lock();
+        let mut buffers = self.buffers.lock();
         while self.bytes.load(Ordering::Relaxed) > limit {
             let Some(buffer) = buffers.pop() else { break };
             self.subtract(&buffer);
@@ -105,13 +101,13 @@ mod tests {
         let pool = BufferPool::default();
         let buffers = || (0..3).map(|_| vec![0; MIN_KEPT]);
         pool.keep(buffers(), 2 * MIN_KEPT);
-        assert_eq!(pool.lock().len(), 2);
+        assert_eq!(pool.buffers.lock().len(), 2);
         drop(pool.take(MIN_KEPT, 0).unwrap());
         pool.keep(buffers(), 3 * MIN_KEPT);
-        assert_eq!(pool.lock().len(), 3);
+        assert_eq!(pool.buffers.lock().len(), 3);
         pool.trim(MIN_KEPT);
-        assert_eq!(pool.lock().len(), 1);
+        assert_eq!(pool.buffers.lock().len(), 1);
         pool.trim(0);
-        assert!(pool.lock().is_empty());
+        assert!(pool.buffers.lock().is_empty());
     }
 }

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::iter;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use super::copyup::Miss;
 use super::discard::Discard;
@@ -18,7 +18,7 @@ use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::state::{Purpose, WhenFull};
 use crate::driver::rbd::jobs::{Job, RETRY};
 use crate::driver::rbd::refusal::Access;
-use crate::host::Request;
+use crate::host::{Mutex, Request};
 use crate::range::ByteRange;
 
 /// How many objects wait at most. A later read brings the others back.
@@ -47,10 +47,6 @@ impl CopyOnRead {
         Self { objects, queue: Mutex::default() }
     }
 
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn is_enabled(&self) -> bool {
         let state = self.objects.state();
         state.config().copy_on_read && state.access() == Access::Write
@@ -61,7 +57,7 @@ impl CopyOnRead {
         if !self.is_enabled() {
             return;
         }
-        let (state, mut queue) = (self.objects.state(), self.queue());
+        let (state, mut queue) = (self.objects.state(), self.queue.lock());
         let before = queue.waiting.len();
         if queue.known.len() >= MAX_KNOWN {
             queue.known.clear();
@@ -83,12 +79,12 @@ impl CopyOnRead {
     pub(crate) async fn run(&self, rq: &Request) {
         let jobs = &self.objects.state().owner().jobs;
         if !self.is_enabled() {
-            *self.queue() = Queue::default();
+            *self.queue.lock() = Queue::default();
             return;
         }
         let Some(batch) = self.next_batch() else { return jobs.add_after(Job::CopyOnRead, RETRY) };
         rq.join_all(batch.into_iter(), async |rq, object| drop(self.copy(rq, object).await)).await;
-        if !self.queue().waiting.is_empty() {
+        if !self.queue.lock().waiting.is_empty() {
             jobs.add(Job::CopyOnRead);
         }
     }
@@ -96,7 +92,7 @@ impl CopyOnRead {
     /// Takes objects from the queue that may be missing. `None` if nothing can be written now.
     fn next_batch(&self) -> Option<Vec<u64>> {
         let (guard, _) = &self.objects.state().try_shared_in_background()?;
-        let next = iter::from_fn(|| self.queue().waiting.pop_front());
+        let next = iter::from_fn(|| self.queue.lock().waiting.pop_front());
         // A deep copy waits for space. `rbd migration execute` copies the objects in any case.
         let missing =
             next.filter(|object| !guard.is_migrating && self.objects.may_need_copyup(guard, *object));
@@ -110,7 +106,7 @@ impl CopyOnRead {
         let guards = objects.state().try_shared_in_background();
         let Some((context, _)) = guards.as_ref().filter(|_| ancestry.is_same(&objects.chain().ancestry()))
         else {
-            self.queue().waiting.push_front(object);
+            self.queue.lock().waiting.push_front(object);
             return Ok(());
         };
         if !objects.may_need_copyup(context, object) {

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 use std::ffi::CStr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use super::change::{Change, Condition, Mutation};
 use super::hints::Hints;
@@ -19,7 +19,7 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::image::state::{ImageState, WhenFull, WriteContext};
 use crate::errno::Errno;
-use crate::host::Request;
+use crate::host::{Mutex, Request};
 
 /// How many objects with a timeout are remembered. With more the lock is never released: the next owner has to blocklist this client.
 const MAX_TIMED_OUT: usize = 65_536;
@@ -156,17 +156,17 @@ impl Sender {
 
     /// Whether an OSD may still execute an operation that has timed out.
     pub(crate) fn has_timed_out(&self) -> bool {
-        !self.timed_out.objects().is_empty()
+        !self.timed_out.0.lock().is_empty()
     }
 
     /// Whether an OSD may still execute an operation on this object that has timed out.
     pub(super) fn has_timed_out_on(&self, object: u64) -> bool {
-        self.has_lost_track() || self.timed_out.objects().contains(&object)
+        self.has_lost_track() || self.timed_out.0.lock().contains(&object)
     }
 
     /// Whether too many operations have timed out to remember them. This is final.
     pub(crate) fn has_lost_track(&self) -> bool {
-        self.timed_out.objects().len() >= MAX_TIMED_OUT
+        self.timed_out.0.lock().len() >= MAX_TIMED_OUT
     }
 
     /// Waits until no operation that has timed out is on its way. The caller has the exclusive guard.
@@ -177,13 +177,13 @@ impl Sender {
         if self.has_lost_track() {
             return Err(Errno::from_code(libc::ETIMEDOUT));
         }
-        let (data, objects) = (self.state.data(), self.timed_out.objects().clone());
+        let (data, objects) = (self.state.data(), self.timed_out.0.lock().clone());
         let start =
             |object: &u64| data.pool.exists_in_order(rq, data.identity.names.name(*object).as_c_str());
         let completed = |object: &u64, ret| match Errno::check(ret) {
             Err(errno) if errno != Errno::ENOENT => Err(self.state.header().check(errno)),
             _ => {
-                self.timed_out.objects().remove(object);
+                self.timed_out.0.lock().remove(object);
                 Ok(())
             }
         };
@@ -196,14 +196,10 @@ impl Sender {
 struct TimedOut(Mutex<BTreeSet<u64>>);
 
 impl TimedOut {
-    fn objects(&self) -> MutexGuard<'_, BTreeSet<u64>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Remembers the object if `result` is a timeout, and returns `result`.
     fn record(&self, object: u64, result: Result<(), Errno>) -> Result<(), Errno> {
         if result.is_err_and(|errno| errno.code() == libc::ETIMEDOUT) {
-            let mut objects = self.objects();
+            let mut objects = self.0.lock();
             if objects.len() < MAX_TIMED_OUT {
                 objects.insert(object);
             }
@@ -220,10 +216,10 @@ mod tests {
     fn only_timeouts_are_remembered_and_only_up_to_the_limit() {
         let (timed_out, timeout) = (TimedOut::default(), Err(Errno::from_code(libc::ETIMEDOUT)));
         assert_eq!(timed_out.record(0, Err(Errno::EIO)), Err(Errno::EIO));
-        assert!(timed_out.objects().is_empty());
+        assert!(timed_out.0.lock().is_empty());
         for object in 0..=u64::try_from(MAX_TIMED_OUT).unwrap() {
             assert_eq!(timed_out.record(object, timeout), timeout);
         }
-        assert_eq!(timed_out.objects().len(), MAX_TIMED_OUT);
+        assert_eq!(timed_out.0.lock().len(), MAX_TIMED_OUT);
     }
 }

@@ -3,7 +3,7 @@
 
 //! How much space the image takes in its pool, by its object map.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::driver::rbd::error::Error;
@@ -11,7 +11,7 @@ use crate::driver::rbd::format::object_map::ObjectMap;
 use crate::driver::rbd::image::chain::Chain;
 use crate::driver::rbd::image::state::ImageState;
 use crate::driver::rbd::jobs::Job;
-use crate::host::Request;
+use crate::host::{Mutex, Request};
 
 /// A query has the worker measure again if the last request for that is older than this.
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -37,16 +37,12 @@ impl DiskUsage {
         Self { state, chain, last: Mutex::new(Measurement { bytes: None, requested: Instant::now() }) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Measurement> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The bytes of all objects, each counted whole; `None` if that is not known. Does not wait: unless this client owns the lock, the result is
     /// the last measurement, and the worker makes the next one.
     // DIVERGES: the size on disk is told; the C driver knows none.
     pub(crate) fn get(&self) -> Option<i64> {
         let own = self.chain.with_own_map(|context| context.valid_map().map(|map| self.count(&map.states())));
-        let mut last = self.lock();
+        let mut last = self.last.lock();
         if let Some(bytes) = own.flatten() {
             last.bytes = Some(bytes);
         } else if last.requested.elapsed() >= MAX_AGE {
@@ -62,7 +58,7 @@ impl DiskUsage {
     /// The cluster's; then the last measurement stays.
     pub(crate) async fn measure(&self, rq: &Request) -> Result<(), Error> {
         let bytes = self.chain.sample_map(rq).await?.map(|map| self.count(&map));
-        self.lock().bytes = bytes;
+        self.last.lock().bytes = bytes;
         Ok(())
     }
 

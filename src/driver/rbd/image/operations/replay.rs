@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::mem;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::task::{Progress, Task};
@@ -31,7 +31,7 @@ use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::journal::{self, Journal, JournalHeader, Player};
 use crate::driver::rbd::refusal::Access;
 use crate::errno::{Errno, ToErrno};
-use crate::host::{qemu, spawn_blocking, RangeLock, Request};
+use crate::host::{qemu, spawn_blocking, Mutex, RangeLock, Request};
 use crate::range::{as_len, ByteRange};
 
 /// The most bytes of writes that are collected, and then applied together.
@@ -77,10 +77,6 @@ impl Replay {
         Self { state, chain, objects, cache, refresh, lock, running, last, count, is_waived, is_inactive }
     }
 
-    fn last(&self) -> MutexGuard<'_, Option<(Instant, Result<(), Errno>)>> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether a read has to call [`Replay::run_for_read`] first. Otherwise a later replay could change what the guest has read.
     pub(crate) fn is_due_for_read(&self) -> bool {
         self.state.needs_replay()
@@ -112,7 +108,7 @@ impl Replay {
     /// Whether a release of the lock should wait. Two clients would interrupt each other's replays for ever.
     pub(crate) fn needs_lock(&self) -> bool {
         self.running.try_lock(0..1).is_none()
-            || self.last().is_some_and(|(ended, result)| result.is_ok() && ended.elapsed() < GRACE)
+            || self.last.lock().is_some_and(|(ended, result)| result.is_ok() && ended.elapsed() < GRACE)
     }
 
     /// As [`Replay::run`]. An image that can't be written is read as it is.
@@ -140,10 +136,10 @@ impl Replay {
         if !self.state.needs_replay() {
             return Ok(());
         }
-        self.last().filter(|(ended, _)| ended.elapsed() < RETRY).map_or(Ok(()), |(_, result)| result)?;
+        self.last.lock().filter(|(ended, _)| ended.elapsed() < RETRY).map_or(Ok(()), |(_, result)| result)?;
         match self.attempt(rq, is_needed).await {
             Ok(()) => {
-                *self.last() = Some((Instant::now(), Ok(())));
+                *self.last.lock() = Some((Instant::now(), Ok(())));
                 self.set_waived(false);
                 Ok(())
             }
@@ -151,7 +147,7 @@ impl Replay {
             Err(error) if error.is_restart() || error.errno().code() == libc::ERESTART => Ok(()),
             Err(error @ (Error::Journal { .. } | Error::Feature(_))) => {
                 self.lock.report(&error);
-                *self.last() = Some((Instant::now(), Err(error.errno())));
+                *self.last.lock() = Some((Instant::now(), Err(error.errno())));
                 self.set_waived(true);
                 // The client that mends the journal, or follows the new primary, needs the lock.
                 self.state.owner().lock.set_wanted(false);

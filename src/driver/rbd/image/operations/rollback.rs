@@ -3,7 +3,7 @@
 
 //! Rolling the image back to a snapshot. Runs outside of coroutines, and blocks. Source: RBD format document, section 18.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use super::task::Task;
 use super::{resize, snapshot};
@@ -18,7 +18,7 @@ use crate::driver::rbd::image::state::{WhenFull, WriteContext};
 use crate::driver::rbd::owner::snapshot_maps;
 use crate::driver::rbd::refusal::FeatureError;
 use crate::errno::Errno;
-use crate::host::run_parallel;
+use crate::host::{run_parallel, Mutex};
 
 /// Gives the image the size and the objects of the snapshot with that name.
 // DIVERGES: the target of a migration is not rolled back before the migration is executed.
@@ -130,7 +130,7 @@ fn roll_objects_back(task: Task<'_>, context: &WriteContext, snapshot: u64) -> R
     let (sender, pool) = (task.objects.sender(), context.pool(WhenFull::Wait));
     let objects = || (0..task.state.object_count()).filter(|object| !context.is_absent(*object));
     let progress = Mutex::new((objects(), Ok(())));
-    let progress = || progress.lock().unwrap_or_else(PoisonError::into_inner);
+    let progress = || progress.lock();
     let next = || {
         let (objects, result) = &mut *progress();
         result.is_ok().then(|| objects.next()).flatten()

@@ -8,7 +8,7 @@ mod context;
 pub(crate) use context::{ContextLock, ExclusiveGuard, Purpose, SharedGuard, WhenFull, WriteContext};
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::readiness::Reason;
@@ -21,7 +21,7 @@ use crate::driver::rbd::owner::Owner;
 use crate::driver::rbd::refusal::Access;
 use crate::driver::rbd::requests::Requests;
 use crate::errno::Errno;
-use crate::host::{qemu, ReadGuard, Request, RwLock, WriteGuard};
+use crate::host::{qemu, Mutex, ReadGuard, Request, RwLock, WriteGuard};
 
 /// The handles of an open image, and its header as it was last read; librbd's `ImageCtx`.
 #[derive(Debug)]
@@ -150,7 +150,7 @@ impl ImageState {
 
     /// All snapshots of all kinds, the oldest first. They are constant while the caller has a guard.
     pub(crate) fn snapshots(&self) -> Arc<Vec<Snapshot>> {
-        Arc::clone(&self.snapshots.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.snapshots.lock())
     }
 
     /// Whether the image is mirrored by snapshots. Constant while the caller has a guard.
@@ -160,7 +160,7 @@ impl ImageState {
 
     /// Replaces the snapshots. The caller has the exclusive guard.
     pub(crate) fn set_snapshots(&self, snapshots: Vec<Snapshot>) {
-        *self.snapshots.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(snapshots);
+        *self.snapshots.lock() = Arc::new(snapshots);
     }
 
     pub(crate) fn requests(&self) -> &Requests {
@@ -190,19 +190,19 @@ impl ImageState {
 
     /// Has the header read again before the next write.
     pub(crate) fn require_refresh(&self) {
-        let mut count = self.refreshes_required.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut count = self.refreshes_required.lock();
         *count = count.wrapping_add(1);
         self.header().readiness.set(Reason::NeedsRefresh, true);
     }
 
     /// How often [`ImageState::require_refresh`] was called.
     pub(crate) fn refreshes_required(&self) -> u64 {
-        *self.refreshes_required.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.refreshes_required.lock()
     }
 
     /// Allows writes again, unless a refresh was required since [`ImageState::refreshes_required`] was `seen`.
     pub(crate) fn waive_refresh(&self, seen: u64) {
-        let count = self.refreshes_required.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = self.refreshes_required.lock();
         if *count == seen {
             self.header().readiness.set(Reason::NeedsRefresh, false);
         }

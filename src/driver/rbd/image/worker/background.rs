@@ -6,12 +6,12 @@
 
 use std::collections::HashMap;
 use std::mem;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::{Job, RETRY};
-use crate::host::{block_on, spawn_thread, Request};
+use crate::host::{block_on, spawn_thread, Condvar, Mutex, Request};
 
 /// The threads of an image's background jobs.
 #[derive(Default)]
@@ -22,10 +22,6 @@ pub(super) struct Background {
 }
 
 impl Background {
-    fn running(&self) -> MutexGuard<'_, HashMap<Job, bool>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts a thread for a job; a job that has one runs again. Without a thread the worker runs the job, unless the job can wait.
     pub(super) async fn start(self: &Arc<Self>, rq: &Request, image: &Arc<Image>, job: Job) {
         if self.try_start(image, job) {
@@ -40,7 +36,7 @@ impl Background {
     }
 
     fn try_start(self: &Arc<Self>, image: &Arc<Image>, job: Job) -> bool {
-        let mut running = self.running();
+        let mut running = self.running.lock();
         if let Some(again) = running.get_mut(&job) {
             *again = true;
             return true;
@@ -55,7 +51,7 @@ impl Background {
         let mut running = loop {
             // A panic has been printed. After an error the job is due again at a later poll.
             drop(block_on(async |rq| run(rq, &image, job).await));
-            let mut running = self.running();
+            let mut running = self.running.lock();
             if !running.get_mut(&job).is_some_and(mem::take) {
                 break running;
             }
@@ -68,7 +64,7 @@ impl Background {
 
     /// Blocks until no job runs.
     pub(super) fn wait(&self) {
-        drop(self.ended.wait_while(self.running(), |running| !running.is_empty()));
+        drop(self.ended.wait_while(self.running.lock(), |running| !running.is_empty()));
     }
 }
 

@@ -8,10 +8,9 @@
 
 use std::mem;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::host::{at_exit, qemu, ExitHandler, Registration};
+use crate::host::{at_exit, qemu, ExitHandler, Mutex, Registration};
 
 /// How long the exit waits for all images.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -21,7 +20,7 @@ static CLOSING: Mutex<Vec<(String, Receiver<()>)>> = Mutex::new(Vec::new());
 
 /// Has the exit of the process wait until `closed` disconnects.
 pub(super) fn wait_at_exit(image: String, closed: Receiver<()>) {
-    let mut closing = CLOSING.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut closing = CLOSING.lock();
     closing.retain(|(_, closed)| closed.try_recv() == Err(TryRecvError::Empty));
     closing.push((image, closed));
     at_exit::<Closes>();
@@ -37,8 +36,7 @@ impl ExitHandler for Closes {
 
     // DIVERGES: the exit waits a minute at most for a cluster that does not answer.
     fn run() {
-        let (begun, closing) =
-            (Instant::now(), mem::take(&mut *CLOSING.lock().unwrap_or_else(PoisonError::into_inner)));
+        let (begun, closing) = (Instant::now(), mem::take(&mut *CLOSING.lock()));
         for (image, closed) in closing {
             if closed.recv_timeout(TIMEOUT.saturating_sub(begun.elapsed())) == Err(RecvTimeoutError::Timeout)
             {

@@ -7,7 +7,7 @@
 //! at its next step when the lock goes, the node closes or the machine migrates. The requester then finds the new owner, or does the work itself.
 //! A flatten or a resize of an encrypted image ends with `ECANCELED` instead, as the requester may have no key.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::driver::rbd::cluster::run;
@@ -16,7 +16,7 @@ use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::owner::requests::{Admission, Ticket};
 use crate::errno::{Errno, ToErrno};
-use crate::host::{qemu, spawn_thread};
+use crate::host::{qemu, spawn_thread, Mutex};
 
 /// How long the other clients have to acknowledge `AsyncComplete`, in milliseconds.
 const COMPLETE_TIMEOUT: u64 = 5000;
@@ -102,7 +102,7 @@ fn describe(image: &Image, request: RequestId, operation: &Operation) -> String 
 fn log(line: &str) {
     /// When the current period began, and how many lines it has had.
     static PERIOD: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
-    let mut period = PERIOD.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut period = PERIOD.lock();
     period.take_if(|(begun, _)| begun.elapsed() >= LOG_PERIOD);
     let (_, lines) = period.get_or_insert_with(|| (Instant::now(), 0));
     *lines = lines.saturating_add(1);

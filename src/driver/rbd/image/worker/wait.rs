@@ -7,8 +7,9 @@
 //! the downtime of a migration once for each disk.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use crate::host::Mutex;
 
 /// The timeout after another wait has expired. It is enough for a node whose pool answers.
 const SHORT: Duration = Duration::from_millis(100);
@@ -32,7 +33,7 @@ impl SharedTimeout {
     /// # Errors
     /// As [`Receiver::recv_timeout`].
     pub(super) fn recv<T>(&self, receiver: &Receiver<T>) -> Result<T, RecvTimeoutError> {
-        let expired = || self.expired.lock().unwrap_or_else(PoisonError::into_inner);
+        let expired = || self.expired.lock();
         let is_short = expired().is_some_and(|at| at.elapsed() < WINDOW);
         let result = receiver.recv_timeout(if is_short { SHORT } else { self.full });
         if matches!(result, Err(RecvTimeoutError::Timeout)) {

@@ -3,10 +3,10 @@
 
 //! A block of an object that is read ahead, from the start of its fetch on.
 
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
 use crate::errno::Errno;
-use crate::host::{Buffer, Request, Signal};
+use crate::host::{Buffer, Mutex, Request, Signal};
 
 /// A block, shared by the table, the fetch and the requests that read it.
 #[derive(Debug, Default)]
@@ -21,7 +21,7 @@ impl Block {
     /// Ends the fetch, and wakes the requests that wait. Any thread.
     pub(super) fn complete(&self, result: Result<(Buffer, usize), Errno>) {
         self.result.get_or_init(|| result);
-        let waiting = std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner));
+        let waiting = std::mem::take(&mut *self.waiting.lock());
         drop(waiting);
     }
 
@@ -36,7 +36,7 @@ impl Block {
     pub(super) async fn bytes(&self, rq: &Request) -> Result<&[u8], Errno> {
         if self.is_in_flight() {
             let woken = rq.submit(|token| {
-                let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut waiting = self.waiting.lock();
                 waiting.try_reserve(1).map_err(|_| Errno::ENOMEM)?;
                 let signal = token.signal();
                 // `complete` sets the result before it takes the mutex.

@@ -14,7 +14,7 @@ use std::future::Future;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::daemon;
@@ -23,7 +23,7 @@ use crate::backend::local::LocalFile;
 use crate::driver::rbd::format::object_cache::Object;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::errno::Errno;
-use crate::host::{qemu, try_blocking, RangeLock, Request};
+use crate::host::{qemu, try_blocking, Mutex, RangeLock, Request};
 use crate::iov::{ReadMemory, Span};
 
 /// The most objects that are remembered. Then all are forgotten.
@@ -123,10 +123,6 @@ impl ParentCache {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Reads a range of an object from its file. Returns the number of bytes; `None` if the caller has to ask the cluster.
     pub(super) async fn read(
         &self,
@@ -137,7 +133,7 @@ impl ParentCache {
     ) -> Option<i64> {
         let socket = source.config.parent_cache.as_ref().filter(|_| source.parent.is_some())?;
         let id = source.final_object(range.object)?;
-        let route = self.state().route(id);
+        let route = self.state.lock().route(id);
         let file = match route {
             Route::File(file) => file,
             Route::Cluster => return None,
@@ -145,7 +141,7 @@ impl ParentCache {
         };
         let (offset, length) = (range.offset, to.length());
         let Some(bytes) = self.access(rq, move || file.read(offset, length)).await? else {
-            self.state().set(id, Err(OBJECT_PAUSE));
+            self.state.lock().set(id, Err(OBJECT_PAUSE));
             return None;
         };
         ReadMemory::Buffer(to).copy_in(0, &bytes, bytes.len());
@@ -163,10 +159,10 @@ impl ParentCache {
             let result = result.await;
             match result {
                 Ok(_) => {
-                    self.state().hang.take_if(|pause| pause.is_over());
+                    self.state.lock().hang.take_if(|pause| pause.is_over());
                 }
                 Err(Errno::ETIMEDOUT) => {
-                    Pause::renew(&mut self.state().hang);
+                    Pause::renew(&mut self.state.lock().hang);
                     self.warn(format_args!("has not read a file within {} s", TIMEOUT.as_secs()));
                 }
                 Err(_) => {}
@@ -184,7 +180,7 @@ impl ParentCache {
         id: ObjectId,
     ) -> Option<Arc<LocalFile>> {
         let _range_guard = self.asking.lock(rq, id.number..id.number.saturating_add(1)).await.ok()?;
-        let route = self.state().route(id);
+        let route = self.state.lock().route(id);
         match route {
             Route::File(file) => return Some(file),
             Route::Cluster => return None,
@@ -194,7 +190,7 @@ impl ParentCache {
             Some(file) => self.verify(rq, source, id, &file).await.map(|()| file),
             None => Err(OBJECT_PAUSE),
         };
-        self.state().set(id, file.clone());
+        self.state.lock().set(id, file.clone());
         file.ok()
     }
 
@@ -222,7 +218,7 @@ impl ParentCache {
             }
         });
         let answer = answer.await?;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match answer {
             Ok(file) => {
                 state.failure = None;

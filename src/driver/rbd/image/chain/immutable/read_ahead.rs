@@ -7,7 +7,7 @@
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::{iter, mem, thread};
 
 use super::block::Block;
@@ -15,7 +15,7 @@ use super::source::{ObjectId, Source};
 use super::table::{Key, Table};
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::errno::Errno;
-use crate::host::{Buffer, Request};
+use crate::host::{Buffer, Mutex, Request};
 use crate::iov::{ReadMemory, Span};
 use crate::range::as_len;
 
@@ -45,10 +45,6 @@ struct Piece {
 }
 
 impl ReadAhead {
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Reads a range of an object through its blocks. Returns the number of bytes, or `-ENOENT`; `None` if the caller has to ask the cluster.
     pub(super) async fn read(
         &self,
@@ -97,7 +93,7 @@ impl ReadAhead {
                 (key, range.offset.saturating_sub(key.offset)..end.saturating_sub(key.offset).min(key.size))
             })
         };
-        let (mut table, mut is_served, mut ahead) = (self.table(), true, 0);
+        let (mut table, mut is_served, mut ahead) = (self.table.lock(), true, 0);
         for (key, range) in parts() {
             let advice = table.record(key, previous(source, key), &range)?;
             is_served &= advice.is_worthwhile || table.get(key).is_some();
@@ -128,7 +124,7 @@ impl ReadAhead {
 
     /// The block, and whether this call has started its fetch. `None` without room or memory.
     fn get_or_fetch(&self, source: Source<'_>, key: Key) -> Option<(Arc<Block>, bool)> {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         if let Some(block) = table.get(key) {
             return Some((block, false));
         }
@@ -143,7 +139,7 @@ impl ReadAhead {
         if self.idle_calls.load(Ordering::Relaxed) > IDLE_CALLS {
             return;
         }
-        let mut table = self.table();
+        let mut table = self.table.lock();
         if table.in_flight().is_none() && self.idle_calls.fetch_add(1, Ordering::Relaxed) == IDLE_CALLS {
             let old = mem::take(&mut *table);
             drop(table);
@@ -154,7 +150,7 @@ impl ReadAhead {
     /// Waits until no fetch is in flight: the connection must outlive its operations. No read may be in flight.
     pub(super) async fn wait_for_fetches(&self, rq: &Request) {
         loop {
-            let Some(block) = self.table().in_flight() else { return };
+            let Some(block) = self.table.lock().in_flight() else { return };
             if block.bytes(rq).await.is_err() {
                 thread::yield_now();
             }
