@@ -7,6 +7,7 @@ use super::encryption::EncryptionError;
 use super::format::FormatError;
 use super::options::OptionsError;
 use super::refusal::FeatureError;
+use super::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
 use crate::host::HostError;
 
@@ -183,18 +184,9 @@ pub enum Error {
     /// Another client has blocklisted this client.
     #[error("rbd image '{0}': this client was blocklisted, most likely as another one has taken over the image's lock; 'rbd status' and 'rbd lock ls' show who. Nothing was written since. Reopen the node to go on with a new connection")]
     Blocklisted(String),
-    /// This client has lost the exclusive lock in the middle of a change. The request starts again, if it can.
-    #[error("the lock of the image was lost meanwhile: an administrator has ended it, or another client has taken it")]
-    LockLost,
-    /// A flatten or a migration has moved the data of a parent. The request starts again when the chain has been reopened.
-    #[error("the parents of the image have changed meanwhile")]
-    ParentMoved,
-    /// Another request has changed what this one relied on, such as an entry of the object map. The request starts again.
-    #[error("the image has changed meanwhile")]
-    Again,
-    /// The journal has to be replayed first. The request starts again after that.
-    #[error("the journal of the image has to be replayed first")]
-    ReplayDue,
+    /// No failure: the request starts again, if it can.
+    #[error(transparent)]
+    Restart(#[from] Restart),
     /// The journal is damaged.
     #[error("rbd image '{image}' can't be written, as its journal can't be replayed: {what}. No entry was applied. 'rbd journal reset' or 'rbd feature disable IMAGE journaling' discards the entries; a mirror needs 'rbd mirror image resync' then")]
     Journal {
@@ -217,7 +209,8 @@ impl ToErrno for Error {
             Self::Options(error) => error.errno(),
             Self::Format(error) => error.errno(),
             Self::Feature(error) => error.errno(),
-            Self::Secret(_) | Self::Again | Self::ReplayDue => Errno::EIO,
+            Self::Restart(restart) => restart.errno(),
+            Self::Secret(_) => Errno::EIO,
             Self::Journal { .. } => Errno::from_code(libc::EBADMSG),
             Self::Encryption { source, .. } => source.errno(),
             Self::Conf { errno, .. }
@@ -237,8 +230,7 @@ impl ToErrno for Error {
             Self::NoSnapshot { .. } => Errno::ENOENT,
             Self::LockHeld { .. } => Errno::EBUSY,
             Self::FlattenWithoutKey => Errno::from_code(libc::EPERM),
-            Self::LockLost => Errno::ENOLCK,
-            Self::ParentMoved | Self::Replaced { .. } => Errno::from_code(libc::ESTALE),
+            Self::Replaced { .. } => Errno::from_code(libc::ESTALE),
             Self::Blocklisted(_) => Errno::from_code(libc::ESHUTDOWN),
             Self::SnapshotIsReadOnly(_) => Errno::EACCES,
             Self::SnapshotEncryption(_) => Errno::EINVAL,
@@ -249,6 +241,12 @@ impl ToErrno for Error {
 impl From<Errno> for Error {
     fn from(errno: Errno) -> Self {
         Self::Errno(errno)
+    }
+}
+
+impl From<Changed> for Error {
+    fn from(changed: Changed) -> Self {
+        Restart::Again(changed).into()
     }
 }
 
@@ -280,7 +278,7 @@ from_format!(
 impl Error {
     /// Whether this is no failure, but asks the dispatcher to start the request again.
     pub(super) fn is_restart(&self) -> bool {
-        matches!(self, Self::LockLost | Self::ParentMoved | Self::Again | Self::ReplayDue)
+        matches!(self, Self::Restart(_))
     }
 
     /// What to add to the message.

@@ -28,6 +28,7 @@ mod node;
 mod open;
 mod owner;
 mod requests;
+mod restart;
 mod trash;
 
 pub use create::create;

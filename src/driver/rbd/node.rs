@@ -16,6 +16,7 @@ use super::format::operation::{Operation, Quiesce, SnapshotName};
 use super::image::{BlockStatus, Image};
 use super::options::Options;
 use super::refusal::Access;
+use super::restart::Restart;
 use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::Bs;
 use crate::host::Request;
@@ -335,7 +336,7 @@ fn snapshot_error(what: &'static str, name: &[u8], error: Error) -> Error {
         | Error::SnapshotEncryption(_)
         | Error::LockHeld { .. }
         | Error::LockRefused { .. }
-        | Error::LockLost
+        | Error::Restart(Restart::LockLost)
         | Error::Blocklist { .. }
         | Error::Blocklisted(_) => error,
         error => Error::Snapshot {

@@ -19,6 +19,7 @@ use super::load::{load, Keys, Passphrase};
 use super::node::{Mode, Origin, Rbd};
 use super::options::{Encryption, Options, OptionsError, LEGACY_WARNING};
 use super::refusal::Access;
+use super::restart::Restart;
 use super::trash::remove_orphans;
 use crate::backend::crypto::{CryptoError, Secret};
 use crate::backend::rados::PoolHandle;
@@ -180,7 +181,7 @@ async fn find(
         load(rq, header, options.snapshot.as_deref(), encryption, access).await
     };
     match attempt().await {
-        Err(Error::ParentMoved) => attempt().await,
+        Err(Error::Restart(Restart::ParentMoved)) => attempt().await,
         found => found,
     }
 }

@@ -22,6 +22,7 @@ use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::requests::{Io, Kind, Tracked};
+use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::Errno;
 use crate::host::qemu::Bs;
 use crate::host::Request;
@@ -44,8 +45,10 @@ impl Image {
         for _ in 0..MAX_RESTARTS {
             match attempt().await {
                 // Rare branches are on the heap, which keeps the future of a request small.
-                Err(Error::ParentMoved) => Box::pin(self.refresh.reopen_parents(rq)).await?,
-                Err(Error::ReplayDue) => {
+                Err(Error::Restart(Restart::ParentMoved)) => {
+                    Box::pin(self.refresh.reopen_parents(rq)).await?
+                }
+                Err(Error::Restart(Restart::ReplayDue)) => {
                     Box::pin(self.operations.replay().run(rq, || true))
                         .await
                         .map_err(|error| self.state.header().check_error(error))?;
@@ -101,7 +104,7 @@ impl Image {
                 }
                 let sources = chain.read(rq, range, ReadMemory::Guest(iov), &config).await?;
                 if replay.count() != replays {
-                    return Err(Error::Again);
+                    return Err(Changed::Journal.into());
                 }
                 if sources.ancestry.is_some() {
                     self.writer.copy_on_read().record(range);
@@ -206,7 +209,7 @@ impl Image {
         let guard = self.lock.shared(rq, Purpose::Write).await?;
         // Another client may have had the lock meanwhile, and have shrunk the image.
         if range.end() > self.state.size() {
-            return Err(Error::Again);
+            return Err(Changed::Size.into());
         }
         Ok(guard)
     }
@@ -318,7 +321,7 @@ impl Image {
             }
             let (status, sources) = self.chain.block_status(rq, want_zero, inside).await?;
             if replay.count() != replays {
-                return Err(Error::Again);
+                return Err(Changed::Journal.into());
             }
             self.refresh.validate(rq, sources).await.map(|()| status)
         };
@@ -346,13 +349,15 @@ impl Image {
         let attempt = async || {
             let task = Task { rq, state, chain, objects, refresh, lock, progress: &Progress::new(requester) };
             match self.operations.execute(task, operation).await {
-                Err(Error::LockLost) if requester.is_some() => Err(Errno::from_code(libc::ERESTART).into()),
-                // The lock is never acquired for another client.
-                Err(Error::ReplayDue) if requester.is_some() => {
-                    let is_serving = || state.owner().lock.is_serving();
-                    self.operations.replay().run(rq, is_serving).await.and(Err(Error::Again))
+                Err(Error::Restart(Restart::LockLost)) if requester.is_some() => {
+                    Err(Errno::from_code(libc::ERESTART).into())
                 }
-                Err(Error::LockLost) if !is_repeatable => Ok(Err(Error::LockLost)),
+                // The lock is never acquired for another client.
+                Err(Error::Restart(Restart::ReplayDue)) if requester.is_some() => {
+                    let is_serving = || state.owner().lock.is_serving();
+                    self.operations.replay().run(rq, is_serving).await.and(Err(Changed::Journal.into()))
+                }
+                Err(Error::Restart(Restart::LockLost)) if !is_repeatable => Ok(Err(Restart::LockLost.into())),
                 result => result.map(Ok),
             }
         };

@@ -5,7 +5,7 @@
 //! section 12.
 //!
 //! After an acquisition the header and the object map are read again. Before a release all dirty bytes are written, and no operation is on its
-//! way to an OSD. While a journal has to be replayed, only the replay gets guards; others get [`Error::ReplayDue`].
+//! way to an OSD. While a journal has to be replayed, only the replay gets guards; others get [`Restart::ReplayDue`].
 //! The lock order is: the write context, then the cookie of the exclusive lock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,6 +27,7 @@ use crate::driver::rbd::owner::lock::{Event, State};
 use crate::driver::rbd::owner::object_map::LockedMap;
 use crate::driver::rbd::owner::Owner;
 use crate::driver::rbd::refusal::{self, Access};
+use crate::driver::rbd::restart::Restart;
 use crate::errno::Errno;
 use crate::host::{qemu, Mutex, Request};
 
@@ -164,7 +165,7 @@ impl ExclusiveLock {
                 self.make_ready(rq, context, Purpose::Write).await?;
             }
             match self.refresh.write_back(rq, context).await {
-                Err(Error::LockLost) => {}
+                Err(Error::Restart(Restart::LockLost)) => {}
                 result => return result,
             }
         }
@@ -194,7 +195,7 @@ impl ExclusiveLock {
             _ => self.report(error),
         })?;
         let check_replayed = || match self.state.needs_replay() && purpose != Purpose::Replay {
-            true => Err(Error::ReplayDue),
+            true => Err(Restart::ReplayDue.into()),
             false => Ok(()),
         };
         // The replay acquires the lock itself, unless the journal says that the image is not primary.

@@ -15,7 +15,7 @@
 //! | [`chain`] | reads and block status of the image and its parents |
 //! | [`state`] | the header as it was last read; the write context and its guards |
 //!
-//! A layer that needs the lock, new parents or a replay, returns an error for which [`Error::is_restart`](super::error::Error::is_restart) is true.
+//! A layer that needs the lock, new parents or a replay, returns a [`Restart`](super::restart::Restart).
 
 mod cache;
 mod chain;

@@ -24,6 +24,7 @@ use crate::driver::rbd::format::replies::Pairs;
 use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::owner::lock::{Event, State as Lock};
 use crate::driver::rbd::refusal::{self, Access};
+use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
 use crate::host::{RangeLock, Request};
 
@@ -337,16 +338,16 @@ impl Refresh {
     /// Writes all dirty bytes back, for a caller with the exclusive guard. Such a caller can't restart, so this reopens the parents in place.
     ///
     /// # Errors
-    /// The cluster's; [`Error::LockLost`]; [`Error::ReplayDue`]. What could not be written stays dirty.
+    /// The cluster's; [`Restart::LockLost`]; [`Restart::ReplayDue`]. What could not be written stays dirty.
     pub(super) async fn write_back(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
         while self.cache.is_dirty() {
             if self.state.needs_replay() {
-                return Err(Error::ReplayDue);
+                return Err(Restart::ReplayDue.into());
             }
             match Box::pin(WriteBack::all(&self.cache, rq, context)).await {
                 // Objects that have failed before may be left.
                 Ok(()) => {}
-                Err(Error::ParentMoved) => {
+                Err(Error::Restart(Restart::ParentMoved)) => {
                     if !self.try_reopen_parents(rq, context).await? {
                         return Err(Errno::ENOENT.into());
                     }
@@ -364,7 +365,7 @@ impl Refresh {
     /// Checks that the result of a read is still that of the image. The caller has no guard.
     ///
     /// # Errors
-    /// `ENOENT` if the image or the snapshot was removed; [`Error::Again`] if the image has another parent now; the cluster's.
+    /// `ENOENT` if the image or the snapshot was removed; [`Restart::Again`] if the image has another parent now; the cluster's.
     pub(super) async fn validate(&self, rq: &Request, sources: Sources) -> Result<(), Error> {
         // Rare branches are on the heap, which keeps the future of a read small.
         if sources.has_unconfirmed_hole {
@@ -373,7 +374,7 @@ impl Refresh {
         if let Some(used) = sources.ancestry.filter(|_| !self.state.learns_of_changes()) {
             Box::pin(self.revalidate_if_due(rq)).await?;
             if !used.is_same(&self.chain.ancestry()) {
-                return Err(Error::Again);
+                return Err(Changed::Parents.into());
             }
         }
         Ok(())

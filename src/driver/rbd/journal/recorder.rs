@@ -22,6 +22,7 @@ use crate::driver::rbd::format::journal::event::{Event, WRITE_OVERHEAD};
 use crate::driver::rbd::format::journal::header::{self, Layout, Position};
 use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::owner::Owner;
+use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
 use crate::host::{Completion, Mutex, RangeLock, Request, Signal};
 use crate::range::{as_u64, ByteRange};
@@ -89,7 +90,7 @@ impl Journal {
     /// set. The caller owns the exclusive lock. Blocks on a monitor if the journal's pool isn't known.
     ///
     /// # Errors
-    /// The cluster's; [`Error::Again`] if another tag has begun since `metadata` was read; [`Error::Journal`].
+    /// The cluster's; [`Restart::Again`] if another tag has begun since `metadata` was read; [`Error::Journal`].
     pub(crate) async fn start(
         rq: &Request,
         owner: &Arc<Owner>,
@@ -104,7 +105,7 @@ impl Journal {
                 if header.read(rq).await?.next_tag == *next_tag {
                     return Err(header.damaged(format_args!("its next tag, {next_tag}, can't be created")));
                 }
-                return Err(Error::Again);
+                return Err(Changed::Journal.into());
             }
             created => created?,
         }
@@ -135,7 +136,7 @@ impl Journal {
     /// ascending order, and don't overlap. The caller has a guard.
     ///
     /// # Errors
-    /// The cluster's; those of `apply`; [`Error::ReplayDue`].
+    /// The cluster's; those of `apply`; [`Restart::ReplayDue`].
     pub(crate) async fn record<'e>(
         &self,
         rq: &Request,
@@ -152,7 +153,7 @@ impl Journal {
             let Some(first) = self.append(rq, |_| events).await? else { return apply().await };
             // Another request has changed the object map meanwhile. A second attempt spares a replay.
             match apply().await {
-                Err(Error::Again) => apply().await,
+                Err(Error::Restart(Restart::Again(_))) => apply().await,
                 result => result,
             }
             .map(|()| self.state.lock().queue.set_applied(first))
@@ -175,7 +176,7 @@ impl Journal {
         let (first, end) = {
             let mut state = self.state.lock();
             if state.abandoned.is_some() {
-                return Err(Error::ReplayDue);
+                return Err(Restart::ReplayDue.into());
             }
             let mut events = events(state.queue.end()).filter_map(|event| event.encode(time)).peekable();
             if events.peek().is_none() {
@@ -239,7 +240,7 @@ impl Journal {
             Some(errno) if state.in_flight == 0 => {
                 // `EILSEQ`: an object does not have what this client has appended, as after `rbd journal reset`.
                 let errno = errno.filter(|errno| errno.code() != libc::EILSEQ);
-                return Step::Done(Err(errno.map_or(Error::ReplayDue, Error::from)));
+                return Step::Done(Err(errno.map_or(Restart::ReplayDue.into(), Error::from)));
             }
             Some(_) => {}
             None => match state.queue.next_set() {
@@ -360,7 +361,7 @@ impl OpRecord {
     /// refuse the operation: a mirror stops at an operation that has failed.
     ///
     /// # Errors
-    /// The cluster's; [`Error::ReplayDue`].
+    /// The cluster's; [`Restart::ReplayDue`].
     pub(crate) async fn begin(
         rq: &Request,
         journal: Option<&Arc<Journal>>,

@@ -26,6 +26,7 @@ use super::image::{
 use super::journal;
 use super::owner::Owner;
 use super::refusal::{self, Access};
+use super::restart::Restart;
 use crate::backend::rados::PoolHandle;
 use crate::errno::Errno;
 use crate::host::Request;
@@ -43,7 +44,7 @@ pub(super) enum Keys {
 ///
 /// # Errors
 /// No such snapshot, a feature that rules out `access`, a parent or a key that can't be used; the cluster's.
-/// [`Error::ParentMoved`] if the image's migration was executed meanwhile.
+/// [`Restart::ParentMoved`] if the image's migration was executed meanwhile.
 pub(super) async fn load(
     rq: &Request,
     header: Header,
@@ -101,7 +102,7 @@ pub(super) async fn load(
         let cluster = header.pool.cluster();
         let opened = match Parents::open(rq, &header, &data, link, &known).await {
             Err(Error::Errno(errno)) if errno == Errno::ENOENT && link.migration.is_some() => {
-                Err(Error::ParentMoved)
+                Err(Restart::ParentMoved.into())
             }
             opened => opened,
         };

@@ -24,6 +24,7 @@ use crate::driver::rbd::format::calls;
 use crate::driver::rbd::format::features::Flags;
 use crate::driver::rbd::format::lock;
 use crate::driver::rbd::format::object_map::{self, ObjectMap, State};
+use crate::driver::rbd::restart::Restart;
 use crate::errno::Errno;
 use crate::host::{RangeLock, Request};
 
@@ -290,7 +291,7 @@ impl LockedMap {
         Ok(())
     }
 
-    /// Updates the map in the cluster; [`Error::LockLost`] if this client has lost the lock. An update that fails otherwise may still be
+    /// Updates the map in the cluster; [`Restart::LockLost`] if this client has lost the lock. An update that fails otherwise may still be
     /// applied, so the map is flagged as invalid then.
     pub(crate) async fn guarded(&self, owner: &Owner, rq: &Request, call: &calls::Call) -> Result<(), Error> {
         match self.locked(owner, rq, call).await? {
@@ -299,7 +300,7 @@ impl LockedMap {
         }
     }
 
-    /// Changes the map in the cluster, if this client has the lock; else [`Error::LockLost`]. The inner result is the OSD's answer.
+    /// Changes the map in the cluster, if this client has the lock; else [`Restart::LockLost`]. The inner result is the OSD's answer.
     async fn locked(
         &self,
         owner: &Owner,
@@ -310,7 +311,7 @@ impl LockedMap {
         match owner.header.change_object(rq, &self.object, steps).await {
             Err(errno) if errno == Errno::EBUSY => {
                 owner.lose_lock();
-                Err(Error::LockLost)
+                Err(Restart::LockLost.into())
             }
             Err(errno) if errno.code() == libc::ESHUTDOWN => Err(errno.into()),
             answer => Ok(answer),

@@ -18,6 +18,7 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::objects::{Change, Extents};
 use crate::driver::rbd::image::state::{SharedGuard, WriteContext};
+use crate::driver::rbd::restart::Restart;
 use crate::errno::Errno;
 use crate::host::Request;
 use crate::range::ByteRange;
@@ -130,11 +131,12 @@ impl<'a> WriteBack<'a> {
         due.retain(|object| cache.objects().may_detach(&guard, *object));
         due.sort_unstable();
         cache.objects().pre_update(rq, &guard, due.iter().copied()).await.is_ok()
-            && cache
-                .dirty()
-                .take_detached(&due, u64::MAX, || guard.share())
-                .into_iter()
-                .all(|sending| matches!(send_detached(cache, &guard, sending), Ok(()) | Err(Error::Again)))
+            && cache.dirty().take_detached(&due, u64::MAX, || guard.share()).into_iter().all(|sending| {
+                matches!(
+                    send_detached(cache, &guard, sending),
+                    Ok(()) | Err(Error::Restart(Restart::Again(_)))
+                )
+            })
             && cache.dirty().has_detached()
     }
 

@@ -188,7 +188,7 @@ impl Chain {
     /// Reads a range of the image.
     ///
     /// # Errors
-    /// The cluster's; [`Error::ParentMoved`].
+    /// The cluster's; a restart.
     pub(super) async fn read(
         &self,
         rq: &Request,
@@ -250,7 +250,7 @@ impl Chain {
     /// holes, whose memory stays untouched. With `is_raw` nothing is decrypted. For an image that is open for writing.
     ///
     /// # Errors
-    /// The cluster's; [`Error::ParentMoved`].
+    /// The cluster's; a restart.
     pub(super) async fn read_parents(
         &self,
         rq: &Request,
@@ -319,7 +319,7 @@ impl Chain {
     /// object map everything counts as data.
     ///
     /// # Errors
-    /// The cluster's; [`Error::ParentMoved`].
+    /// The cluster's; a restart.
     pub(super) async fn block_status(
         &self,
         rq: &Request,

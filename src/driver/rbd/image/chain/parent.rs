@@ -37,6 +37,7 @@ use crate::driver::rbd::format::striping::check_size;
 use crate::driver::rbd::format::FormatError;
 use crate::driver::rbd::owner::snapshot_maps;
 use crate::driver::rbd::refusal::{self, Access};
+use crate::driver::rbd::restart::Restart;
 use crate::errno::{Errno, ToErrno};
 use crate::host::Request;
 use crate::range::as_u64;
@@ -175,7 +176,7 @@ impl Parents {
             match open.await {
                 Ok(parent) => chain.push(parent),
                 // The child is opened again, now without a source. The caller does so for the image itself.
-                Err(Error::ParentMoved) => drop(chain.pop().ok_or(Errno::ENOENT)?),
+                Err(Error::Restart(Restart::ParentMoved)) => drop(chain.pop().ok_or(Errno::ENOENT)?),
                 Err(Error::NoSnapshot { .. }) if link.migration.is_none() => {
                     gone = Some(link.spec);
                     // The child is opened again, as its object map may be from before its flatten.
@@ -241,15 +242,15 @@ impl Parents {
     }
 
     /// # Errors
-    /// [`Error::ParentMoved`] if a check has found a header changed.
+    /// [`Restart::ParentMoved`] if a check has found a header changed.
     pub(super) fn check_not_outdated(&self) -> Result<(), Error> {
-        self.outdated.get().map_or(Ok(()), |_| Err(Error::ParentMoved))
+        self.outdated.get().map_or(Ok(()), |_| Err(Restart::ParentMoved.into()))
     }
 
     /// Checks that the headers are as they were at the open. Then each object that a parent has lacked so far is a hole.
     ///
     /// # Errors
-    /// [`Error::ParentMoved`] if they aren't; the cluster's.
+    /// [`Restart::ParentMoved`] if they aren't; the cluster's.
     pub(crate) async fn revalidate(&self, rq: &Request) -> Result<(), Error> {
         self.check_not_outdated()?;
         self.revalidation.check(async || self.compare_headers(rq).await).await?;
@@ -287,7 +288,7 @@ impl Parent {
     /// how many objects the maps of the chain may still have.
     ///
     /// # Errors
-    /// [`Error::ParentMoved`] for a source that its target does not need any more; why the parent can't be used.
+    /// [`Restart::ParentMoved`] for a source that its target does not need any more; why the parent can't be used.
     async fn open(
         rq: &Request,
         (header, data, generation): (&Header, &DataObjects, usize),
@@ -308,7 +309,7 @@ impl Parent {
         let opened = opened.await;
         // The object map of a source that is being removed says that its objects are holes.
         if !target.needs_source(rq).await? {
-            return Err(Error::ParentMoved);
+            return Err(Restart::ParentMoved.into());
         }
         Ok(Self { target: Some(target), ..opened? })
     }

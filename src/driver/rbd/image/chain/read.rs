@@ -17,6 +17,7 @@ use crate::driver::rbd::cluster::window::{Window, WINDOW};
 use crate::driver::rbd::config::{Config, ReadPolicy};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::{ObjectRange, Objects};
+use crate::driver::rbd::restart::Restart;
 use crate::errno::{Errno, ToErrno};
 use crate::host::{Buffer, Lent, Pool, Request};
 use crate::iov::{ReadMemory, Span};
@@ -243,7 +244,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
             }
             Step::Revalidate(parents) => match parents.revalidate_if_due(rq).await {
                 // The caller's validation finds the parents outdated.
-                Ok(()) | Err(Error::ParentMoved) => 0,
+                Ok(()) | Err(Error::Restart(Restart::ParentMoved)) => 0,
                 Err(error) => error.errno().to_ret().into(),
             },
         };

@@ -27,6 +27,7 @@ use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::chain::{read_raw, Ancestry, Chain};
 use crate::driver::rbd::image::state::{ImageState, Purpose, WhenFull, WriteContext};
 use crate::driver::rbd::owner::snapshot_maps;
+use crate::driver::rbd::restart::Restart;
 use crate::errno::Errno;
 use crate::host::{Buffer, Pool, RangeLock, Request};
 use crate::range::{as_len, as_u64, ByteRange};
@@ -339,7 +340,7 @@ impl Copyup {
     /// Reads what the parents show in an object, and leaves out the bytes `replaced`. Needs no guard.
     ///
     /// # Errors
-    /// The cluster's; [`Error::ParentMoved`].
+    /// The cluster's; [`Restart::ParentMoved`].
     pub(super) async fn read_parent(
         &self,
         rq: &Request,
@@ -348,7 +349,7 @@ impl Copyup {
         replaced: Range<usize>,
     ) -> Result<NewObject, Error> {
         if ancestry.parents.is_none() {
-            return Err(Error::ParentMoved);
+            return Err(Restart::ParentMoved.into());
         }
         let data = self.state.data();
         if data.is_header(object) {

@@ -23,6 +23,7 @@ use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::chain::{Ancestry, Chain, MigrationTarget, Parent, ParentLink, Parents};
 use crate::driver::rbd::image::state::{ImageState, WhenFull, WriteContext};
 use crate::driver::rbd::owner::snapshot_maps;
+use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::Errno;
 use crate::host::{Buffer, RangeLock, Request, RwLock};
 use crate::range::{as_len, ByteRange};
@@ -91,16 +92,16 @@ impl DeepCopy {
         }
         let ancestry = self.chain.ancestry();
         let (source, target) =
-            ancestry.parents.as_ref().zip(ancestry.migration()).ok_or(Error::ParentMoved)?;
+            ancestry.parents.as_ref().zip(ancestry.migration()).ok_or(Restart::ParentMoved)?;
         let _range_guard = self.locks.lock(rq, object..object.saturating_add(1)).await?;
         if target.is_copied(object) {
             return Ok(());
         }
         match Box::pin(self.copy(rq, context, source, target, object)).await {
-            Err(Error::ParentMoved) => {
+            Err(Error::Restart(Restart::ParentMoved)) => {
                 *self.snapshots.write(rq).await? = None;
                 // Only a change of the image's own chain has that reopened.
-                source.revalidate(rq).await.and(Err(Error::Again))
+                source.revalidate(rq).await.and(Err(Changed::Parents.into()))
             }
             copied => copied.map(|()| target.set_copied(object)),
         }
@@ -192,7 +193,7 @@ impl DeepCopy {
             let link = ParentLink::to_source(record, Some(*id), u64::MAX);
             let parents = match self.chain.open_parents(rq, link).await {
                 // The target does not need its source any more.
-                Err(Error::Errno(errno)) if errno == Errno::ENOENT => return Err(Error::ParentMoved),
+                Err(Error::Errno(errno)) if errno == Errno::ENOENT => return Err(Restart::ParentMoved.into()),
                 parents => parents?,
             };
             parents.count_in(&mut allowance)?;
@@ -218,7 +219,7 @@ impl DeepCopy {
         let snapshots = snapshots.map(|(parents, (_, id))| (parents, Some(*id), u64::MAX));
         let mut found = Vec::new();
         for (parents, snapshot, limit) in snapshots.chain([(Arc::clone(head), None, head_size)]) {
-            let source = parents.get(1).ok_or(Error::ParentMoved)?;
+            let source = parents.get(1).ok_or(Restart::ParentMoved)?;
             // The last sector of an encrypted image is whole in its object, also behind the end.
             let size =
                 source.size().unsigned_abs().min(limit).next_multiple_of(self.state.data().sector_size());

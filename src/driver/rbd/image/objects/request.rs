@@ -19,6 +19,7 @@ use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::chain::Chain;
 use crate::driver::rbd::image::state::{ImageState, Purpose, WhenFull, WriteContext};
 use crate::driver::rbd::journal::Journal;
+use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::Errno;
 use crate::host::{Buffer, Request};
 use crate::range::{as_len, as_u64, ByteRange};
@@ -60,7 +61,9 @@ impl Options<'_> {
 
     /// Passes the result of an object to `outcome`, and returns it.
     fn report<T>(&self, object: u64, result: Result<T, Error>) -> Result<T, Error> {
-        if let Some(outcome) = self.outcome.filter(|_| !matches!(result, Err(Error::Again))) {
+        if let Some(outcome) =
+            self.outcome.filter(|_| !matches!(result, Err(Error::Restart(Restart::Again(_)))))
+        {
             outcome(object, result.is_ok());
         }
         result
@@ -287,7 +290,7 @@ impl Objects {
     /// Marks objects as existing in the object map, before they are changed. `objects` are in ascending order.
     ///
     /// # Errors
-    /// The cluster's; [`Error::LockLost`].
+    /// The cluster's; [`Restart::LockLost`].
     pub(crate) async fn pre_update(
         &self,
         rq: &Request,
@@ -436,7 +439,7 @@ impl Objects {
     /// change of a missing object ends with `ENOENT`.
     ///
     /// # Errors
-    /// [`Error::Again`] if the object is not in the map, or needs a deep copy or the journal; the library's.
+    /// [`Restart::Again`] if the object is not in the map, or needs a deep copy or the journal; the library's.
     pub(crate) fn change_detached(
         &self,
         context: &WriteContext,
@@ -445,7 +448,7 @@ impl Objects {
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Result<(), Error> {
         if context.journal.is_some() || self.copyup.deep_copy().is_due(context, range.object) {
-            return Err(Error::Again);
+            return Err(Changed::Journal.into());
         }
         let is_guarded = self.is_guarded(context, &range);
         let condition = if is_guarded { Condition::Exists } else { Condition::None };

@@ -16,6 +16,7 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::state::{WhenFull, WriteContext};
 use crate::driver::rbd::owner::lock::State as Lock;
+use crate::driver::rbd::restart::Changed;
 use crate::errno::Errno;
 use crate::host::{Buffer, Request};
 use crate::iov::ReadMemory;
@@ -51,7 +52,7 @@ pub(super) async fn write_sector(
         let mutation = Mutation { range, condition, change: Some(change) };
         match objects.sender().send(rq, context, context.pool(WhenFull::Wait), mutation).await? {
             Err(errno) if [libc::ERANGE, libc::EOVERFLOW, libc::EEXIST].contains(&errno.code()) => {
-                Err(Error::Again)
+                Err(Changed::Object.into())
             }
             result => Ok(result?),
         }
@@ -88,6 +89,6 @@ async fn unchanged(
         Ok(_) => Ok(Condition::Version(stat.version())),
         Err(errno) if errno != Errno::ENOENT => Err(errno.into()),
         Err(_) if !objects.chain().has_parent_data(object) => Ok(Condition::Create(NewObject::new(0..0)?)),
-        Err(_) => objects.copyup().create_missing(rq, context, object).await.and(Err(Error::Again)),
+        Err(_) => objects.copyup().create_missing(rq, context, object).await.and(Err(Changed::Object.into())),
     }
 }

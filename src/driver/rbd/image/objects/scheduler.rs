@@ -7,6 +7,7 @@ use super::batches::{Batch, Batches, Step};
 use super::extents::Extents;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
+use crate::driver::rbd::restart::Changed;
 use crate::errno::{Errno, ToErrno};
 use crate::host::{Promise, Request};
 use crate::iov::GuestIov;
@@ -41,7 +42,7 @@ impl Scheduler {
     /// Schedules a write of all of `iov` to one object. Waits if the object is busy.
     ///
     /// # Errors
-    /// The error of the batch; [`Error::Again`] if its leader has to start again.
+    /// The error of the batch; a restart if its leader has to start again.
     pub(super) async fn schedule(
         &self,
         rq: &Request,
@@ -69,7 +70,7 @@ impl Scheduler {
             Ok(BEGIN) => return Ok(Role::Single(Some(slot(false)))),
             Ok(LEAD) => {}
             Ok(GATHER) => rq.yield_now().await,
-            Ok(RESTART) => return Err(Error::Again),
+            Ok(RESTART) => return Err(Changed::Batch.into()),
             Ok(ret) => return Ok(Errno::check(ret).map(|_| Role::Member)?),
             // Without memory for a copy the write goes out as it is.
             Err(_) => return Ok(Role::Single(None)),

@@ -18,6 +18,7 @@ use crate::driver::rbd::cluster::window::for_each;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::image::state::{ImageState, WhenFull, WriteContext};
+use crate::driver::rbd::restart::Changed;
 use crate::errno::Errno;
 use crate::host::{Mutex, Request};
 
@@ -44,7 +45,7 @@ impl Sender {
     /// Calls `call` with the name of an object, if its state in the object map is one of `allowed`.
     ///
     /// # Errors
-    /// [`Error::Again`] if a removal has begun since the caller's update of the map.
+    /// A restart if a removal has begun since the caller's update of the map.
     fn submit<T>(
         &self,
         context: &WriteContext,
@@ -58,7 +59,7 @@ impl Sender {
             .as_ref()
             .is_some_and(|states| !allowed.contains(&states.state(object).unwrap_or(State::Absent)))
         {
-            return Err(Error::Again);
+            return Err(Changed::ObjectMap.into());
         }
         Ok(call(self.state.data().identity.names.name(object).as_c_str()))
     }
@@ -66,7 +67,7 @@ impl Sender {
     /// Starts an operation of a request, which passes the result to [`Sender::finish`].
     ///
     /// # Errors
-    /// [`Error::Again`]; those of [`Mutation::into_op`].
+    /// A restart; those of [`Mutation::into_op`].
     pub(super) fn start(
         &self,
         rq: &Request,

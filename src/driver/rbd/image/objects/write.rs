@@ -18,6 +18,7 @@ use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::state::WriteContext;
+use crate::driver::rbd::restart::Changed;
 use crate::errno::Errno;
 use crate::host::{Buffer, Pool, Request};
 use crate::iov::GuestIov;
@@ -102,7 +103,7 @@ impl Writer {
         let result = if self.objects.state().header().readiness.is_ready_but_for(Reason::WatchLost) {
             self.objects.write_extents(rq, context, &[(leader.object(), &extents)], &|_, _| ()).await
         } else {
-            Err(Error::Again)
+            Err(Changed::Batch.into())
         };
         leader.complete(&result);
         result

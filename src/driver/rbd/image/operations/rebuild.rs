@@ -10,6 +10,7 @@ use super::task::Task;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::image::state::WriteContext;
+use crate::driver::rbd::restart::Changed;
 use crate::errno::Errno;
 
 /// Flags the map as invalid, looks at each object, stores the map, and flags it as valid.
@@ -22,7 +23,7 @@ pub(super) async fn run(task: Task<'_>) -> Result<(), Error> {
     let Some(map) = guard.map.as_ref() else {
         // The map could not be loaded with the lock. To load it begins a new epoch.
         task.lock.load(rq, &mut guard).await?;
-        return Err(if guard.map.is_some() { Error::Again } else { Errno::EIO.into() });
+        return Err(if guard.map.is_some() { Changed::ObjectMap.into() } else { Errno::EIO.into() });
     };
     // Until the commit the map in memory says more than the stored one, so writes may skip an update that the stored one needs.
     map.invalidate(state.owner(), rq).await?;
@@ -30,7 +31,8 @@ pub(super) async fn run(task: Task<'_>) -> Result<(), Error> {
     drop(guard);
     task.for_each_object(0..state.object_count(), verify).await?;
     let mut guard = task.exclusive().await?;
-    let map = guard.map.as_ref().filter(|map| map.invalidations() == invalidations).ok_or(Error::Again)?;
+    let map =
+        guard.map.as_ref().filter(|map| map.invalidations() == invalidations).ok_or(Changed::ObjectMap)?;
     map.commit_rebuild(state.owner(), rq, state.object_count())
         .await
         .inspect_err(|_| state.require_refresh())?;
@@ -39,7 +41,7 @@ pub(super) async fn run(task: Task<'_>) -> Result<(), Error> {
 
 async fn verify(task: Task<'_>, context: &WriteContext, object: u64) -> Result<(), Error> {
     let (rq, data) = (task.rq, task.state.data());
-    let map = context.map.as_ref().ok_or(Error::Again)?;
+    let map = context.map.as_ref().ok_or(Changed::ObjectMap)?;
     if !data.exists(rq, object).await? {
         return Ok(());
     }

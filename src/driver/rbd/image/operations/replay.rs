@@ -30,6 +30,7 @@ use crate::driver::rbd::image::state::{ImageState, Purpose};
 use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::journal::{self, Journal, JournalHeader, Player};
 use crate::driver::rbd::refusal::Access;
+use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
 use crate::host::{qemu, spawn_blocking, Mutex, RangeLock, Request};
 use crate::range::{as_len, ByteRange};
@@ -112,14 +113,14 @@ impl Replay {
     }
 
     /// As [`Replay::run`]. An image that can't be written is read as it is.
-    /// Returns how the read's attempt ends: with [`Error::Again`], unless the cluster has failed.
+    /// Returns how the read's attempt ends: with [`Restart::Again`], unless the cluster has failed.
     pub(crate) async fn run_for_read(self: &Arc<Self>, rq: &Request) -> Error {
         match self.run(rq, || self.is_due_for_read()).await {
             Err(Error::Errno(errno)) if self.is_due_for_read() => return errno.into(),
             Err(_) => self.set_waived(true),
             Ok(()) => {}
         }
-        Error::Again
+        Changed::Journal.into()
     }
 
     /// Makes one attempt to replay, unless another request has replayed meanwhile. The caller has no guard, and starts again afterwards.
@@ -143,7 +144,7 @@ impl Replay {
                 self.set_waived(false);
                 Ok(())
             }
-            Err(Error::ParentMoved) => self.refresh.reopen_parents(rq).await,
+            Err(Error::Restart(Restart::ParentMoved)) => self.refresh.reopen_parents(rq).await,
             Err(error) if error.is_restart() || error.errno().code() == libc::ERESTART => Ok(()),
             Err(error @ (Error::Journal { .. } | Error::Feature(_))) => {
                 self.lock.report(&error);
@@ -163,7 +164,7 @@ impl Replay {
             // `rbd-mirror` keeps the lock of an image that is not primary.
             journal::check_primary(rq, self.state.header()).await?;
         }
-        let mut guard = self.lock.exclusive_if(rq, Purpose::Replay, is_needed).await?.ok_or(Error::Again)?;
+        let mut guard = self.lock.exclusive_if(rq, Purpose::Replay, is_needed).await?.ok_or(Changed::Lock)?;
         let ownership = self.lock.ownership();
         if let Some(old) = &guard.journal {
             old.abandon();
@@ -183,7 +184,7 @@ impl Replay {
         let replayed = spawn_blocking(rq, move || run(async |rq| this.replay(rq, ownership).await)).await?;
         match replayed {
             // The next owner appends and trims, so the objects that were read need not fit together.
-            Err(Error::Journal { .. }) if !self.lock.is_held_since(ownership) => Err(Error::Again),
+            Err(Error::Journal { .. }) if !self.lock.is_held_since(ownership) => Err(Changed::Lock.into()),
             replayed => replayed,
         }
     }
@@ -244,7 +245,8 @@ impl Replay {
         let flush =
             async |writes: &mut Writes| self.step(rq, ownership, async |task| writes.apply(task).await).await;
         for number in 0..=count {
-            let next = if number < count { Some(player.next(rq).await?.ok_or(Error::Again)?) } else { None };
+            let next =
+                if number < count { Some(player.next(rq).await?.ok_or(Changed::Journal)?) } else { None };
             if mem::replace(&mut tag, next.as_ref().map(|(tag, _)| *tag)) != tag {
                 flush(&mut writes).await?;
                 for operation in mem::take(&mut begun).into_values() {

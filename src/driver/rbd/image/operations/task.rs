@@ -19,6 +19,7 @@ use crate::driver::rbd::image::refresh::Refresh;
 use crate::driver::rbd::image::state::{ExclusiveGuard, ImageState, Purpose, SharedGuard, WriteContext};
 use crate::driver::rbd::journal::OpRecord;
 use crate::driver::rbd::refusal;
+use crate::driver::rbd::restart::Changed;
 use crate::errno::Errno;
 use crate::host::Request;
 
@@ -93,7 +94,7 @@ impl<'a> Task<'a> {
     /// Takes the exclusive guard for one step. For QEMU this acquires the lock; for another client it never does.
     ///
     /// # Errors
-    /// `ERESTART` if this client does not serve other clients any more; [`Error::Again`] if the earlier steps are void; why nothing can be
+    /// `ERESTART` if this client does not serve other clients any more; a restart if the earlier steps are void; why nothing can be
     /// changed.
     pub(super) async fn exclusive(self) -> Result<ExclusiveGuard<'a>, Error> {
         self.check(self.lock.exclusive_if(self.rq, self.progress.purpose(), || self.may_go_on()).await?)
@@ -115,7 +116,7 @@ impl<'a> Task<'a> {
         if epoch == self.state.epoch() {
             Ok(guard)
         } else {
-            Err(Error::Again)
+            Err(Changed::Epoch.into())
         }
     }
 
