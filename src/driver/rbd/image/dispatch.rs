@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::cache::{Admission, WriteBack};
 use super::chain::{read_start, BlockStatus};
-use super::objects::Discard;
+use super::objects::Journaled;
 use super::operations::{Progress, Task};
 use super::state::{Purpose, SharedGuard};
 use super::Image;
@@ -181,7 +181,7 @@ impl Image {
             let guard = self.guard_for(rq, range).await?;
             // The first mirror snapshot may have been made meanwhile.
             check_may_deallocate()?;
-            Discard { rq, objects: &self.objects, context: &guard }.zero_blocks(range, 0).await
+            Journaled { rq, objects: &self.objects, context: &guard }.zero_blocks(range, 0).await
         };
         self.restart(rq, attempt).await
     }
@@ -196,7 +196,7 @@ impl Image {
         self.write_back_range(rq, range).await?;
         let attempt = async || {
             let guard = self.lock.shared(rq, Purpose::Discard).await?;
-            Discard { rq, objects: &self.objects, context: &guard }.blocks(range).await
+            Journaled { rq, objects: &self.objects, context: &guard }.discard(range).await
         };
         self.restart(rq, attempt).await
     }

@@ -16,7 +16,7 @@ use super::store::Cache;
 use crate::driver::rbd::cluster::window::WINDOW;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
-use crate::driver::rbd::image::objects::{Change, Extents};
+use crate::driver::rbd::image::objects::{Change, Extents, Journaled};
 use crate::driver::rbd::image::state::{SharedGuard, WriteContext};
 use crate::driver::rbd::restart::Restart;
 use crate::errno::Errno;
@@ -169,7 +169,7 @@ async fn send(cache: &Cache, rq: &Request, context: &WriteContext, sending: &[Se
         let index = sending.binary_search_by_key(&object, Sending::object);
         index.ok().and_then(|index| sending.get(index)).inspect(|one| one.set_durable(is_durable));
     };
-    cache.objects().write_extents(rq, context, &objects, &outcome).await
+    Journaled { rq, objects: cache.objects(), context }.write_extents(&objects, &outcome).await
 }
 
 /// Starts to write one object. If a clone lacks the object after all, the operation fails, and the next attempt copies up.

@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What one operation does to a data object. No I/O.
+//! What a request does to data objects, and what one operation does to one. No I/O.
 
+use std::marker::PhantomData;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::format::{calls, migration};
 use crate::errno::Errno;
 use crate::iov::Span;
-use crate::range::as_len;
+use crate::range::{as_len, as_u64};
 
 /// A change of a range of an object.
 #[derive(Debug, Clone, Copy)]
@@ -79,6 +80,70 @@ impl Change<'_> {
         }
         Ok(vec![Arc::new(stored)])
     }
+}
+
+/// The changes that one request makes.
+pub(super) trait Changes {
+    /// The ranges of objects: the same ones at each call, in ascending order.
+    fn ranges(&self) -> impl Iterator<Item = ObjectRange>;
+
+    /// The change of a range. The ranges before it have `at` bytes.
+    ///
+    /// # Errors
+    /// `EINVAL` for a range that is not one of [`Changes::ranges`].
+    fn change(&self, range: &ObjectRange, at: usize) -> Result<Change<'_>, Errno>;
+
+    /// The objects of the ranges.
+    fn objects(&self) -> impl Iterator<Item = u64> {
+        self.ranges().map(|range| range.object)
+    }
+}
+
+/// Changes that two functions describe, as [`Changes::ranges`] and [`Changes::change`] do.
+pub(super) fn changes<'a, I, R, C>(ranges: R, change: C) -> impl Changes + use<'a, I, R, C>
+where
+    I: Iterator<Item = ObjectRange>,
+    R: Fn() -> I,
+    C: Fn(&ObjectRange, usize) -> Option<Change<'a>>,
+{
+    FromFns(ranges, change, PhantomData)
+}
+
+/// See [`changes`].
+struct FromFns<'a, R, C>(R, C, PhantomData<Change<'a>>);
+
+impl<'a, I, R, C> Changes for FromFns<'a, R, C>
+where
+    I: Iterator<Item = ObjectRange>,
+    R: Fn() -> I,
+    C: Fn(&ObjectRange, usize) -> Option<Change<'a>>,
+{
+    fn ranges(&self) -> impl Iterator<Item = ObjectRange> {
+        self.0()
+    }
+
+    fn change(&self, range: &ObjectRange, at: usize) -> Result<Change<'_>, Errno> {
+        self.1(range, at).ok_or(Errno::EINVAL)
+    }
+}
+
+/// Changes that write generations of extents to objects, which are in ascending order. `change` says whether the bytes have to be encrypted.
+pub(super) fn extent_changes<'a, G: AsRef<[Arc<Extents>]>>(
+    objects: &'a [(u64, G)],
+    change: fn(&'a [Arc<Extents>]) -> Change<'a>,
+) -> impl Changes + 'a {
+    let range = |(object, generations): &(u64, G)| {
+        // Only the length matters: it tells whether a generation fills the object.
+        let length = generations.as_ref().iter().map(|extents| extents.bytes()).max().unwrap_or(0);
+        ObjectRange::of(*object, 0, as_u64(length))
+    };
+    changes(
+        move || objects.iter().map(range),
+        move |range, _| {
+            let index = objects.binary_search_by_key(&range.object, |(object, _)| *object).ok()?;
+            objects.get(index).map(|(_, generations)| change(generations.as_ref()))
+        },
+    )
 }
 
 /// What has to be true of an object, or else the operation fails and changes nothing.

@@ -3,19 +3,17 @@
 
 //! Freeing ranges of objects: for discards, for writes of zeroes, and for a shrink. Source: RBD format document, section 16.
 
-use super::change::{Change, Condition, Mutation};
+use super::change::{changes, Change, Condition, Mutation};
 use super::copyup::one;
 use super::request::{runs, Objects, Options, WhenMissing};
 use crate::driver::rbd::cluster::window::{for_each, WINDOW};
 use crate::driver::rbd::error::{is_full, Error};
-use crate::driver::rbd::format::journal::event::Event;
 use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::state::{Purpose, WhenFull, WriteContext};
 use crate::driver::rbd::owner::snapshot_maps;
 use crate::errno::Errno;
 use crate::host::Request;
-use crate::range::ByteRange;
 
 /// One request that frees space.
 #[derive(Clone, Copy)]
@@ -26,43 +24,6 @@ pub(crate) struct Discard<'a> {
 }
 
 impl Discard<'_> {
-    /// Frees the whole blocks in a range of the image. In a full pool the parent may go on showing there, unless the image has a journal.
-    ///
-    /// # Errors
-    /// The cluster's; a restart.
-    pub(crate) async fn blocks(self, range: ByteRange) -> Result<(), Error> {
-        let state = self.objects.state();
-        // The rest of an encrypted sector could not be decrypted.
-        let range = state.data().inner_sectors(range.truncate(state.size().saturating_sub(range.offset())));
-        self.record(Purpose::Discard, range, state.config().discard_granularity).await
-    }
-
-    /// Zeroes the whole blocks of `granularity` bytes in a range of the image; with 0, all of the range.
-    ///
-    /// # Errors
-    /// The cluster's; a restart.
-    pub(crate) async fn zero_blocks(self, range: ByteRange, granularity: u64) -> Result<(), Error> {
-        self.record(Purpose::Write, range, granularity).await
-    }
-
-    /// Appends a discard to the journal, if the image has one, and frees the whole blocks.
-    async fn record(self, purpose: Purpose, range: ByteRange, granularity: u64) -> Result<(), Error> {
-        let layout = self.objects.state().layout();
-        let blocks = || {
-            layout
-                .objects(range)
-                .filter_map(move |range| whole_blocks(range, layout.object_size(), granularity))
-        };
-        let Some(journal) = &self.context.journal else { return self.unmap(purpose, blocks).await };
-        // The events have the exact ranges, so a mirror zeroes the same bytes whatever its version and its settings are.
-        let exact = blocks().flat_map(|block| layout.image_ranges(block.object, block.offset, block.length));
-        let exact = ByteRange::merge(exact, 0);
-        let events = exact.into_iter().map(|range| Event::Discard(range, 0));
-        // A mirror has zeroes there, so the image needs them also in a full pool.
-        let apply = async || self.unmap(Purpose::Write, blocks).await;
-        Box::pin(journal.record(self.rq, &[range], events, apply)).await
-    }
-
     /// Frees ranges of objects for an operation, which has its own event in a journal. They read as zeroes afterwards. `ranges`
     /// has to give the same ranges at each call, in ascending order.
     ///
@@ -85,14 +46,12 @@ impl Discard<'_> {
     ) -> Result<(), Error> {
         let size = self.objects.state().layout().object_size();
         let ranges = || objects().map(|object| ObjectRange::of(object, 0, size));
-        let options = Options { is_new_write: false, ..Options::WRITE };
-        self.objects
-            .change(self.rq, self.context, options, ranges, |_, _| Ok(Change::CreateAndTruncate))
-            .await
+        let changes = changes(ranges, |_, _| Some(Change::CreateAndTruncate));
+        self.objects.apply(self.rq, self.context, &Options::WRITE, &changes).await
     }
 
     /// Removes whole objects, unless they hide parent data, and punches the other ranges.
-    async fn unmap<R: Iterator<Item = ObjectRange>>(
+    pub(super) async fn unmap<R: Iterator<Item = ObjectRange>>(
         self,
         purpose: Purpose,
         ranges: impl Fn() -> R,
@@ -114,9 +73,9 @@ impl Discard<'_> {
         ranges: impl Fn() -> R,
     ) -> Result<(), Error> {
         let attempt = async |when_full, when_missing, part: Change<'static>, whole: Change<'static>| {
-            let options = Options { purpose, when_full, when_missing, is_new_write: false, outcome: None };
-            let change = |range: &ObjectRange, _| Ok(if self.is_whole(range) { whole } else { part });
-            self.objects.change(self.rq, self.context, options, &ranges, change).await
+            let options = Options { purpose, when_full, when_missing, outcome: None };
+            let changes = changes(&ranges, |range, _| Some(if self.is_whole(range) { whole } else { part }));
+            self.objects.apply(self.rq, self.context, &options, &changes).await
         };
         let is_refused =
             |result: &Result<(), Error>| matches!(result, Err(Error::Errno(errno)) if is_full(*errno));
@@ -215,59 +174,5 @@ impl Discard<'_> {
             }
         }
         Ok(())
-    }
-}
-
-/// The whole blocks of a range; with a granularity of 0, all of the range.
-fn whole_blocks(range: ObjectRange, object_size: u64, granularity: u64) -> Option<ObjectRange> {
-    let granularity = granularity.min(object_size).max(1);
-    let end = range.offset.saturating_add(range.length);
-    if granularity == object_size && end == object_size {
-        return Some(range);
-    }
-    let start = range.offset.checked_next_multiple_of(granularity)?;
-    let end = end.saturating_sub(end.checked_rem(granularity)?);
-    let length = end.checked_sub(start).filter(|length| *length > 0)?;
-    Some(ObjectRange::of(range.object, start, length))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::driver::rbd::format::striping::Layout;
-
-    /// The only object range of a request.
-    fn object(offset: i64, bytes: i64) -> ObjectRange {
-        Layout::plain(22).unwrap().objects(ByteRange::new(offset, bytes).unwrap()).next().unwrap()
-    }
-
-    fn blocks(offset: i64, bytes: i64) -> Option<(u64, u64)> {
-        whole_blocks(object(offset, bytes), 4 << 20, 64 << 10).map(|object| (object.offset, object.length))
-    }
-
-    #[test]
-    fn discard_keeps_what_is_no_whole_block() {
-        assert_eq!(blocks(4096, 4096), None);
-        assert_eq!(blocks(0, 64 << 10), Some((0, 64 << 10)));
-        assert_eq!(blocks(1, 64 << 10), None);
-        assert_eq!(blocks(1, (128 << 10) - 1), Some((64 << 10, 64 << 10)));
-        assert_eq!(blocks(0, 4 << 20), Some((0, 4 << 20)));
-    }
-
-    #[test]
-    fn discard_to_the_end_of_a_small_object_is_exact() {
-        let small = |offset, bytes| {
-            let range = ByteRange::new(offset, bytes).unwrap();
-            let object = Layout::plain(16).unwrap().objects(range).next().unwrap();
-            whole_blocks(object, 64 << 10, 64 << 10).map(|object| (object.offset, object.length))
-        };
-        assert_eq!(small(512, (64 << 10) - 512), Some((512, (64 << 10) - 512)));
-        assert_eq!(small(512, 1024), None);
-    }
-
-    #[test]
-    fn discard_is_exact_without_a_granularity() {
-        let exact = whole_blocks(object(1000, 7), 4 << 20, 0);
-        assert_eq!(exact.map(|object| (object.offset, object.length)), Some((1000, 7)));
     }
 }

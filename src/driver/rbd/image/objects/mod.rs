@@ -7,9 +7,10 @@
 //! The caller holds a guard of the write context, and with it the exclusive lock if the image has one. From the top:
 //!
 //! - [`Writer`] brings a guest's write into shape: it merges, encrypts, and reads the rest of a sector.
+//! - [`Journaled`] appends a write or a discard to the journal, if the image has one.
 //! - [`Discard`] chooses between removing, truncating and zeroing.
 //! - [`CopyOnRead`](copy_on_read::CopyOnRead) copies up what a guest has read.
-//! - [`Objects`] runs the steps of every change: journal, object map, operation, copyup.
+//! - [`Objects`] runs the steps of every change: deep copy, object map, operation, copyup.
 //! - [`Copyup`](copyup::Copyup) gives an object its parent's data.
 //! - [`DeepCopy`](deep_copy::DeepCopy) gives an object of a migration's target the source's data, with all snapshots.
 //! - [`Sender`](sender::Sender) submits an operation. No other code changes a data object.
@@ -24,6 +25,7 @@ mod discard;
 mod extents;
 mod generations;
 mod hints;
+mod journaled;
 mod new_object;
 mod request;
 mod rmw;
@@ -36,6 +38,7 @@ pub(super) use buffer_pool::BufferPool;
 pub(super) use change::Change;
 pub(super) use discard::Discard;
 pub(super) use extents::Extents;
-pub(super) use request::{Objects, Stored};
+pub(super) use journaled::{Journaled, Stored};
+pub(super) use request::Objects;
 pub(super) use sparsify::sparsify;
 pub(super) use write::Writer;

@@ -8,12 +8,12 @@
 
 use std::iter;
 
-use super::change::{Change, Condition, Mutation};
+use super::change::{changes, Change, Condition, Mutation};
+use super::journaled::Journaled;
 use super::new_object::NewObject;
 use super::request::{Objects, Options};
 use crate::driver::rbd::config::{Config, ReadPolicy};
 use crate::driver::rbd::error::Error;
-use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::state::{WhenFull, WriteContext};
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::restart::Changed;
@@ -45,9 +45,8 @@ pub(super) async fn write_sector(
     let write = async {
         let change = Change::Write(lent.span(0, sector.len()).ok_or(Errno::EINVAL)?);
         let Some(condition) = condition else {
-            return objects
-                .change(rq, context, Options::WRITE, || iter::once(range), |_: &ObjectRange, _| Ok(change))
-                .await;
+            let changes = changes(|| iter::once(range), |_, _| Some(change));
+            return Journaled { rq, objects, context }.write(&Options::WRITE, &changes).await;
         };
         let mutation = Mutation { range, condition, change: Some(change) };
         match objects.sender().send(rq, context, context.pool(WhenFull::Wait), mutation).await? {

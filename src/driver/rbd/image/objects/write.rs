@@ -9,8 +9,9 @@
 use std::sync::Arc;
 use std::{iter, mem};
 
-use super::change::Change;
+use super::change::{changes, Change};
 use super::copy_on_read::CopyOnRead;
+use super::journaled::Journaled;
 use super::request::{with_offsets, Objects, Options};
 use super::rmw;
 use super::scheduler::{Leader, Role, Scheduler};
@@ -19,7 +20,6 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::state::WriteContext;
 use crate::driver::rbd::restart::Changed;
-use crate::errno::Errno;
 use crate::host::{Buffer, Pool, Request};
 use crate::iov::GuestIov;
 use crate::range::{as_len, ByteRange};
@@ -76,16 +76,17 @@ impl Writer {
             },
         };
         let span = |range: &ObjectRange| iov.span(as_len(range.first), as_len(range.length));
-        let change = |range: &ObjectRange, _| span(range).map(Change::Write).ok_or(Errno::EINVAL);
+        let change = |range: &ObjectRange, _| span(range).map(Change::Write);
         let is_direct =
             |range: &ObjectRange| data.crypto.is_none() && range.is_one_piece() && span(range).is_some();
+        let journaled = Journaled { rq, objects: &self.objects, context };
         match only {
             // This saves computing the range again in each step.
             Some(only) if is_direct(&only) => {
-                self.objects.change(rq, context, Options::WRITE, || iter::once(only), change).await
+                journaled.write(&Options::WRITE, &changes(|| iter::once(only), change)).await
             }
             None if ranges().all(|range| is_direct(&range)) => {
-                self.objects.change(rq, context, Options::WRITE, ranges, change).await
+                journaled.write(&Options::WRITE, &changes(ranges, change)).await
             }
             _ => self.write_bounced(rq, context, iov, range, 0).await,
         }
@@ -101,7 +102,8 @@ impl Writer {
         let extents = [Arc::new(mem::take(leader.extents()))];
         // The header may have changed, or the lock may have gone, while the batch has waited.
         let result = if self.objects.state().header().readiness.is_ready_but_for(Reason::WatchLost) {
-            self.objects.write_extents(rq, context, &[(leader.object(), &extents)], &|_, _| ()).await
+            let journaled = Journaled { rq, objects: &self.objects, context };
+            journaled.write_extents(&[(leader.object(), &extents)], &|_, _| ()).await
         } else {
             Err(Changed::Batch.into())
         };
@@ -130,10 +132,9 @@ impl Writer {
             data.encrypt(range.object, range.offset, buffer.bytes_mut(start, as_len(range.length)))?;
         }
         let lent = buffer.lend();
-        let change = |range: &ObjectRange, start| {
-            lent.span(start, as_len(range.length)).map(Change::Write).ok_or(Errno::EINVAL)
-        };
-        let result = self.objects.change(rq, context, Options::WRITE, ranges, change).await;
+        let change = |range: &ObjectRange, start| lent.span(start, as_len(range.length)).map(Change::Write);
+        let journaled = Journaled { rq, objects: &self.objects, context };
+        let result = journaled.write(&Options::WRITE, &changes(ranges, change)).await;
         lent.returned(rq).await;
         result
     }

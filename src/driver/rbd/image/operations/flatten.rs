@@ -55,7 +55,7 @@ async fn detach(task: Task<'_>, context: &WriteContext) -> Result<Option<ParentS
 pub(super) async fn restore_luks_magic(task: Task<'_>, context: &WriteContext) -> Result<(), Error> {
     let Some(mut luks) = own_luks_header(task).await? else { return Ok(()) };
     restore_magic(&mut luks);
-    task.objects.write_raw(task.rq, context, 0, &luks).await
+    task.journaled(context).write_raw(0, &luks).await
 }
 
 /// The LUKS header of a clone that has a key of its own, without the key slots.

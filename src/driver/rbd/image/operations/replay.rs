@@ -274,7 +274,7 @@ impl Replay {
                 Event::Discard(range, granularity) => {
                     flush(&mut writes).await?;
                     let discard = async |task: Task<'_>| {
-                        task.discard(&*task.shared().await?)
+                        task.journaled(&*task.shared().await?)
                             .zero_blocks(self.within_image(range), granularity.into())
                             .await
                     };
@@ -371,6 +371,6 @@ impl Writes {
         if objects.is_empty() {
             return Ok(());
         }
-        task.objects.write_stored(task.rq, &*task.shared().await?, &objects).await
+        task.journaled(&*task.shared().await?).write_stored(&objects).await
     }
 }

@@ -14,7 +14,7 @@ use crate::driver::rbd::format::notify::{Message, RequestId};
 use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::image::chain::Chain;
 use crate::driver::rbd::image::exclusive_lock::ExclusiveLock;
-use crate::driver::rbd::image::objects::{Discard, Objects};
+use crate::driver::rbd::image::objects::{Discard, Journaled, Objects};
 use crate::driver::rbd::image::refresh::Refresh;
 use crate::driver::rbd::image::state::{ExclusiveGuard, ImageState, Purpose, SharedGuard, WriteContext};
 use crate::driver::rbd::journal::OpRecord;
@@ -158,6 +158,14 @@ impl<'a> Task<'a> {
         drop(guard);
         result?;
         self.refresh.block_and_refresh(self.rq).await
+    }
+
+    /// Changes data under the caller's guard, as a guest does.
+    pub(super) fn journaled<'b>(self, context: &'b WriteContext) -> Journaled<'b>
+    where
+        'a: 'b,
+    {
+        Journaled { rq: self.rq, objects: self.objects, context }
     }
 
     /// Frees space under the caller's guard.
