@@ -197,6 +197,20 @@ mod tests {
     }
 
     #[test]
+    fn write_path_knows_the_journal_in_one_layer() {
+        let sources = ["cache", "objects"].into_iter().flat_map(|layer| files(&format!("{IMAGE}{layer}")));
+        let looks =
+            |text: &str| ["context.journal", "guard.journal"].map(|word| code(text).matches(word).count());
+        let found: Vec<_> = sources
+            .filter(|(_, text)| looks(text) != [0, 0])
+            .map(|(path, text)| (path, looks(&text)))
+            .collect();
+        // `Objects::needs` tells the cache.
+        let expected = [("journaled.rs", [2, 0]), ("request.rs", [1, 0])];
+        assert_eq!(found, expected.map(|(name, count)| (format!("{IMAGE}objects/{name}"), count)));
+    }
+
+    #[test]
     fn drivers_have_no_unsafe_code_and_no_c_types() {
         for (path, text) in files("src/driver") {
             let code = code(&text).replace("#![forbid(unsafe_code)]", "");

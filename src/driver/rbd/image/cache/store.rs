@@ -13,7 +13,7 @@ use super::write_around::WriteArounds;
 use crate::driver::rbd::config::CacheConfig;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::{Layout, ObjectRange};
-use crate::driver::rbd::image::objects::{Change, Objects};
+use crate::driver::rbd::image::objects::{Change, Needs, Objects};
 use crate::driver::rbd::image::state::{ImageState, SharedGuard};
 use crate::driver::rbd::jobs::Job;
 use crate::errno::Errno;
@@ -110,8 +110,8 @@ impl Cache {
             return Admission::Accepted;
         }
         let is_idle = || self.bytes().saturating_add(range.len()) <= self.settings.max_dirty / 4;
-        // With a journal a write-through is copied, too. A part of a sector can't be encrypted without the rest.
-        let may_copy = (range.len() < LARGE || is_idle() || guard.journal.is_some())
+        // A part of a sector can't be encrypted without the rest.
+        let may_copy = (range.len() < LARGE || is_idle() || self.is_copied_anyway(guard, range))
             && self.state.data().is_aligned(range)
             && !self.arounds.overlaps(self.state.layout().objects(range));
         if may_copy {
@@ -119,6 +119,15 @@ impl Cache {
         } else {
             Admission::WriteThrough
         }
+    }
+
+    /// Whether a write-through would copy the bytes, too.
+    fn is_copied_anyway(&self, guard: &SharedGuard<'_>, range: ByteRange) -> bool {
+        self.state
+            .layout()
+            .objects(range)
+            .next()
+            .is_some_and(|first| self.objects.needs(guard, &first).journal)
     }
 
     /// Submits a large write that is a single operation, and doesn't wait for it. `None` if the write doesn't qualify.
@@ -130,10 +139,9 @@ impl Cache {
         }
         let (target, span) = self.as_one_operation(iov, range)?;
         // librados has the only copy, so the operation must not fail for a reason that a second attempt would mend.
-        let may_fail = self.objects.is_guarded(guard, &target)
-            || guard.needs_pre_update(target.object)
+        let may_fail = self.objects.needs(guard, &target) != Needs::NOTHING
             || data.pool.cluster().op_timeout().is_some();
-        if may_fail || guard.journal.is_some() || self.dirty.has(target.object) {
+        if may_fail || self.dirty.has(target.object) {
             return None;
         }
         let write = {
@@ -153,7 +161,7 @@ impl Cache {
             drop(share);
             drop(write);
         };
-        self.objects.change_detached(guard, target, Change::Write(span), ended).ok()
+        self.objects.change_detached(guard, target, Change::Write(span), ended).ok()?.then_some(())
     }
 
     /// The object and the memory of a write that librados can take straight from the guest, in one operation.
@@ -197,7 +205,7 @@ impl Cache {
             }
             // Such a write can go out at once, and needs no copy.
             Taken::No
-                if guard.journal.is_none()
+                if !self.is_copied_anyway(guard, range)
                     && self.as_one_operation(iov, range).is_some()
                     && !self.overlaps(range) =>
             {

@@ -14,11 +14,10 @@ use std::sync::Arc;
 use super::dirty::{Next, Sending, MAX_DETACHED_OPS};
 use super::store::Cache;
 use crate::driver::rbd::cluster::window::WINDOW;
-use crate::driver::rbd::error::Error;
+use crate::driver::rbd::error::{ignore, Error};
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::objects::{Change, Extents, Journaled};
 use crate::driver::rbd::image::state::{SharedGuard, WriteContext};
-use crate::driver::rbd::restart::Restart;
 use crate::errno::Errno;
 use crate::host::Request;
 use crate::range::ByteRange;
@@ -64,21 +63,23 @@ impl<'a> WriteBack<'a> {
     ) -> Result<bool, Error> {
         let rest = self.objects.get(window.saturating_mul(WINDOW)..).unwrap_or_default();
         let (now, later) = rest.split_at_checked(WINDOW).unwrap_or((rest, &[]));
+        let objects = self.cache.objects();
+        let needs = |object: &u64| objects.object_needs(&guard, *object);
         // Later windows begin now as far as they need no waiting, or a large flush would take a round trip for each window.
         let is_prepared = |object: &u64| {
-            !guard.needs_pre_update(*object) && !self.cache.objects().may_need_copyup(&guard, *object)
+            let needs = needs(object);
+            !needs.map_update && !needs.copies()
         };
         let ahead: Vec<_> = later.iter().copied().take(MAX_DETACHED_OPS).filter(is_prepared).collect();
         let mut now = now.to_vec();
-        if guard.journal.is_some() {
+        if now.first().is_some_and(|object| needs(object).journal) {
             // A write that waits for the journal can't be detached.
             now.extend(self.cache.dirty().ready(&ahead));
         } else {
             self.detach(&guard, &ahead);
-            let objects = self.cache.objects();
             let mut plain = self.cache.dirty().ready(&now);
             let ready = plain.len();
-            plain.retain(|object| objects.may_detach(&guard, *object));
+            plain.retain(|object| needs(object).may_detach());
             plain.sort_unstable();
             objects.pre_update(rq, &guard, plain.iter().copied()).await?;
             if self.is_unawaited || plain.len() < ready {
@@ -100,7 +101,7 @@ impl<'a> WriteBack<'a> {
     fn detach(&self, guard: &SharedGuard<'_>, objects: &[u64]) {
         for sending in self.cache.dirty().take_detached(objects, self.last, || guard.share()) {
             // After an error the bytes are dirty again, and their window writes them.
-            drop(send_detached(self.cache, guard, sending));
+            ignore(send_detached(self.cache, guard, sending));
         }
     }
 
@@ -128,15 +129,14 @@ impl<'a> WriteBack<'a> {
         cache.begin_making_room();
         let Some(guard) = cache.state().try_shared() else { return false };
         let mut due = cache.dirty().due();
-        due.retain(|object| cache.objects().may_detach(&guard, *object));
+        due.retain(|object| cache.objects().object_needs(&guard, *object).may_detach());
         due.sort_unstable();
         cache.objects().pre_update(rq, &guard, due.iter().copied()).await.is_ok()
-            && cache.dirty().take_detached(&due, u64::MAX, || guard.share()).into_iter().all(|sending| {
-                matches!(
-                    send_detached(cache, &guard, sending),
-                    Ok(()) | Err(Error::Restart(Restart::Again(_)))
-                )
-            })
+            && cache
+                .dirty()
+                .take_detached(&due, u64::MAX, || guard.share())
+                .into_iter()
+                .all(|sending| send_detached(cache, &guard, sending).is_ok())
             && cache.dirty().has_detached()
     }
 
@@ -172,9 +172,9 @@ async fn send(cache: &Cache, rq: &Request, context: &WriteContext, sending: &[Se
     Journaled { rq, objects: cache.objects(), context }.write_extents(&objects, &outcome).await
 }
 
-/// Starts to write one object. If a clone lacks the object after all, the operation fails, and the next attempt copies up.
-fn send_detached(cache: &Cache, context: &WriteContext, sending: Sending) -> Result<(), Error> {
+/// Starts to write one object. If the operation needs more by now, or a clone lacks the object after all, the bytes are dirty again.
+fn send_detached(cache: &Cache, context: &WriteContext, sending: Sending) -> Result<(), Errno> {
     let (range, generations) = (ObjectRange::of(sending.object(), 0, 0), sending.generations().to_vec());
     let ended = move |result: Result<(), Errno>| sending.set_durable(result.is_ok());
-    cache.objects().change_detached(context, range, Change::Extents(&generations), ended)
+    cache.objects().change_detached(context, range, Change::Extents(&generations), ended).map(drop)
 }

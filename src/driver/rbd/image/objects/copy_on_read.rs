@@ -95,7 +95,7 @@ impl CopyOnRead {
         let next = iter::from_fn(|| self.queue.lock().waiting.pop_front());
         // A deep copy waits for space. `rbd migration execute` copies the objects in any case.
         let missing =
-            next.filter(|object| !guard.is_migrating && self.objects.may_need_copyup(guard, *object));
+            next.filter(|object| !guard.is_migrating && self.objects.object_needs(guard, *object).copies());
         Some(missing.take(BATCH.min(self.objects.copyup().concurrency())).collect())
     }
 
@@ -109,7 +109,7 @@ impl CopyOnRead {
             self.queue.lock().waiting.push_front(object);
             return Ok(());
         };
-        if !objects.may_need_copyup(context, object) {
+        if !objects.object_needs(context, object).copies() {
             return Ok(());
         }
         let whole = ObjectRange::of(object, 0, objects.state().layout().object_size());

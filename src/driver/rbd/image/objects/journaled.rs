@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The guest's writes and discards: the journal records them, if the image has one, and then [`Objects`] applies them. No other file of the
-//! write path knows the journal. Source: RBD format document, section 22.4.
+//! The guest's writes and discards: the journal records them, if the image has one, and then [`Objects`] applies them. Layers above
+//! only learn of the journal from [`Objects::needs`]. Source: RBD format document, section 22.4.
 
 use std::sync::Arc;
 
@@ -159,7 +159,8 @@ impl Journaled<'_> {
         };
         // The limit of copyups holds for each call, so only one of the windows side by side may have any.
         let later = stored.get(WINDOW..).unwrap_or_default();
-        if later.is_empty() || later.iter().any(|(object, _)| objects.may_need_copyup(context, *object)) {
+        if later.is_empty() || later.iter().any(|(object, _)| objects.object_needs(context, *object).copies())
+        {
             return apply(rq, stored).await;
         }
         join_each(rq, JOURNALED_WINDOWS, stored.chunks(WINDOW), apply).await

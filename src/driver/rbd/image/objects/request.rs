@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use super::change::{Change, Changes, Condition, Mutation};
 use super::copyup::{Copyup, Miss};
+use super::needs::{Likelihood, Needs};
 use super::sender::Sender;
 use crate::backend::rados::Operation;
 use crate::driver::rbd::cluster::window::{for_each, join_each, WINDOW};
@@ -16,7 +17,7 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::chain::Chain;
 use crate::driver::rbd::image::state::{ImageState, Purpose, WhenFull, WriteContext};
-use crate::driver::rbd::restart::{Changed, Restart};
+use crate::driver::rbd::restart::Restart;
 use crate::errno::Errno;
 use crate::host::Request;
 use crate::range::as_len;
@@ -149,19 +150,32 @@ impl Objects {
 
     /// Whether a change needs a copyup if its object is missing. A change of the whole object replaces all of the parent's data, but snapshots
     /// have to keep that data.
-    pub(crate) fn is_guarded(&self, context: &WriteContext, range: &ObjectRange) -> bool {
+    fn is_guarded(&self, context: &WriteContext, range: &ObjectRange) -> bool {
         self.chain.has_parent_data(range.object)
             && (range.length != self.state.layout().object_size() || context.has_snapshots())
     }
 
-    /// Whether an object needs a deep copy, or has parent data and is not known to exist. The second is only a hint: a change needs its guard
-    /// in any case.
-    pub(crate) fn may_need_copyup(&self, context: &WriteContext, object: u64) -> bool {
-        self.copyup.deep_copy().is_due(context, object)
-            || self.chain.has_parent_data(object)
-                && context
-                    .valid_map()
-                    .map_or_else(|| !self.chain.has_existed(object), |map| map.is_absent(object))
+    /// What a write of a range needs.
+    pub(crate) fn needs(&self, context: &WriteContext, range: &ObjectRange) -> Needs {
+        let object = range.object;
+        let exists = || {
+            context.valid_map().map_or_else(|| self.chain.has_existed(object), |map| !map.is_absent(object))
+        };
+        Needs {
+            journal: context.journal.is_some(),
+            deep_copy: self.copyup.deep_copy().is_due(context, object),
+            copyup: match self.is_guarded(context, range) {
+                false => Likelihood::Never,
+                true if exists() => Likelihood::Unlikely,
+                true => Likelihood::Likely,
+            },
+            map_update: context.needs_pre_update(object),
+        }
+    }
+
+    /// What a write of any part of an object needs.
+    pub(crate) fn object_needs(&self, context: &WriteContext, object: u64) -> Needs {
+        self.needs(context, &ObjectRange::of(object, 0, 0))
     }
 
     /// Marks objects as existing in the object map, before they are changed. `objects` are in ascending order.
@@ -179,33 +193,27 @@ impl Objects {
         join_each(rq, WINDOW, runs(objects.filter(|object| context.needs_pre_update(*object))), update).await
     }
 
-    /// Whether a change of an object may be detached: it needs neither the journal nor, as far as is known, a copyup.
-    pub(crate) fn may_detach(&self, context: &WriteContext, object: u64) -> bool {
-        context.journal.is_none() && !self.may_need_copyup(context, object)
-    }
-
-    /// Starts a change that no request waits for; see [`Sender::start_detached`]. It neither updates the object map nor copies up: a guarded
-    /// change of a missing object ends with `ENOENT`.
+    /// Starts a change that no request waits for; see [`Sender::start_detached`]. False if the change [may not be detached](Needs::may_detach),
+    /// or its object is not in the map. If a clone lacks the object after all, the change ends with `ENOENT`.
     ///
     /// # Errors
-    /// [`Restart::Again`] if the object is not in the map, or needs a deep copy or the journal; the library's.
+    /// The library's.
     pub(crate) fn change_detached(
         &self,
         context: &WriteContext,
         range: ObjectRange,
         change: Change<'_>,
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
-    ) -> Result<(), Error> {
-        if context.journal.is_some() || self.copyup.deep_copy().is_due(context, range.object) {
-            return Err(Changed::Journal.into());
-        }
-        let is_guarded = self.is_guarded(context, &range);
+    ) -> Result<bool, Errno> {
+        let needs = self.needs(context, &range);
+        let is_guarded = needs.copyup != Likelihood::Never;
         let condition = if is_guarded { Condition::Exists } else { Condition::None };
-        self.sender.start_detached(context, Mutation { range, condition, change: Some(change) }, ended)?;
-        if !is_guarded {
+        let mutation = Mutation { range, condition, change: Some(change) };
+        let is_started = needs.may_detach() && self.sender.start_detached(context, mutation, ended)?;
+        if is_started && !is_guarded {
             self.chain.set_exists(range.object, true);
         }
-        Ok(())
+        Ok(is_started)
     }
 }
 

@@ -45,21 +45,21 @@ impl Sender {
     /// Calls `call` with the name of an object, if its state in the object map is one of `allowed`.
     ///
     /// # Errors
-    /// A restart if a removal has begun since the caller's update of the map.
+    /// If a removal has begun since the caller's update of the map.
     fn submit<T>(
         &self,
         context: &WriteContext,
         object: u64,
         allowed: &[State],
         call: impl FnOnce(&CStr) -> T,
-    ) -> Result<T, Error> {
+    ) -> Result<T, Changed> {
         // The read lock is held during the call, so a write that finds its object in the map is sent before any removal.
         let states = context.map.as_ref().map(|map| map.states());
         if states
             .as_ref()
             .is_some_and(|states| !allowed.contains(&states.state(object).unwrap_or(State::Absent)))
         {
-            return Err(Changed::ObjectMap.into());
+            return Err(Changed::ObjectMap);
         }
         Ok(call(self.state.data().identity.names.name(object).as_c_str()))
     }
@@ -79,7 +79,7 @@ impl Sender {
         let is_whole = range.length == self.state.layout().object_size();
         let hint = self.hint(&mutation);
         // The library's plain calls are cheaper than a compound operation.
-        match (&mutation.condition, mutation.change) {
+        Ok(match (&mutation.condition, mutation.change) {
             (Condition::None, Some(Change::Write(span))) if hint.is_none() => {
                 self.submit(context, range.object, allowed, |name| {
                     if is_whole {
@@ -96,7 +96,7 @@ impl Sender {
                 let op = mutation.into_op(self.state.data(), hint)?;
                 self.submit(context, range.object, allowed, |name| pool.change(rq, name, op))
             }
-        }
+        }?)
     }
 
     /// Turns what the library has returned for an object into a result, and remembers a timeout.
@@ -120,17 +120,17 @@ impl Sender {
         Ok(self.finish(object, ret))
     }
 
-    /// Starts an operation that no request waits for. A thread of the library calls `ended`, which must not block. After an error `ended` is
-    /// dropped without a call.
+    /// Starts an operation that no request waits for. A thread of the library calls `ended`, which must not block. False if the object map does
+    /// not allow the operation. Then, and after an error, `ended` is dropped without a call.
     ///
     /// # Errors
-    /// As [`Sender::start`]; the library's.
+    /// Those of [`Mutation::into_op`]; the library's.
     pub(super) fn start_detached(
         &self,
         context: &WriteContext,
         mutation: Mutation<'_>,
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
-    ) -> Result<(), Error> {
+    ) -> Result<bool, Errno> {
         let (object, timed_out) = (mutation.range.object, Arc::clone(&self.timed_out));
         let (allowed, hint) = (mutation.allowed_states(), self.hint(&mutation));
         let op = mutation.into_op(self.state.data(), hint)?;
@@ -142,7 +142,8 @@ impl Sender {
             ended(result);
         };
         let pool = context.pool(WhenFull::Wait);
-        Ok(self.submit(context, object, allowed, |name| pool.change_detached(name, op, ended))??)
+        let submitted = self.submit(context, object, allowed, |name| pool.change_detached(name, op, ended));
+        submitted.map_or(Ok(false), |started| started.map(|()| true))
     }
 
     /// Rolls an object back to a snapshot. Blocks the thread, as the library has no asynchronous call for this. The caller has the exclusive
