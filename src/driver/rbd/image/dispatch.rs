@@ -98,14 +98,8 @@ impl Image {
         if !dirty.covers(range.len()) {
             let (replay, chain) = (self.operations.replay(), &self.chain);
             let attempt = async || {
-                let replays = replay.count();
-                if replay.is_due_for_read() {
-                    return Err(Box::pin(replay.run_for_read(rq)).await);
-                }
-                let sources = chain.read(rq, range, ReadMemory::Guest(iov), &config).await?;
-                if replay.count() != replays {
-                    return Err(Changed::Journal.into());
-                }
+                let read = async || chain.read(rq, range, ReadMemory::Guest(iov), &config).await;
+                let sources = replay.guard_read(rq, read).await?;
                 if sources.ancestry.is_some() {
                     self.writer.copy_on_read().record(range);
                 }
@@ -313,16 +307,9 @@ impl Image {
         }
         self.state.check_not_removed()?;
         self.write_back_range(rq, inside).await?;
-        let replay = self.operations.replay();
         let attempt = async || {
-            let replays = replay.count();
-            if replay.is_due_for_read() {
-                return Err(replay.run_for_read(rq).await);
-            }
-            let (status, sources) = self.chain.block_status(rq, want_zero, inside).await?;
-            if replay.count() != replays {
-                return Err(Changed::Journal.into());
-            }
+            let find = async || self.chain.block_status(rq, want_zero, inside).await;
+            let (status, sources) = self.operations.replay().guard_read(rq, find).await?;
             self.refresh.validate(rq, sources).await.map(|()| status)
         };
         let status = self.restart(rq, attempt).await?;

@@ -78,8 +78,29 @@ impl Replay {
         Self { state, chain, objects, cache, refresh, lock, running, last, count, is_waived, is_inactive }
     }
 
-    /// Whether a read has to call [`Replay::run_for_read`] first. Otherwise a later replay could change what the guest has read.
-    pub(crate) fn is_due_for_read(&self) -> bool {
+    /// Runs one attempt of a read or of block status, which no replay may follow or overlap: it would change what the guest has read.
+    ///
+    /// # Errors
+    /// Those of `read`; a restart after a replay; the cluster's.
+    pub(crate) async fn guard_read<T>(
+        self: &Arc<Self>,
+        rq: &Request,
+        read: impl AsyncFnOnce() -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let count = self.count.load(Ordering::Acquire);
+        if self.is_due_for_read() {
+            // On the heap, which keeps the future of a read small.
+            return Err(Box::pin(self.run_for_read(rq)).await);
+        }
+        let result = read().await?;
+        if self.count.load(Ordering::Acquire) != count {
+            return Err(Changed::Journal.into());
+        }
+        Ok(result)
+    }
+
+    /// Whether a read has to wait for a replay.
+    fn is_due_for_read(&self) -> bool {
         self.state.needs_replay()
             && self.state.access() == Access::Write
             && !self.is_waived.load(Ordering::Acquire)
@@ -101,11 +122,6 @@ impl Replay {
         self.is_waived.store(is_waived, Ordering::Release);
     }
 
-    /// A number that changes before a replay applies entries. A read in flight may get old data then, and has to start again.
-    pub(crate) fn count(&self) -> u64 {
-        self.count.load(Ordering::Acquire)
-    }
-
     /// Whether a release of the lock should wait. Two clients would interrupt each other's replays for ever.
     pub(crate) fn needs_lock(&self) -> bool {
         self.running.try_lock(0..1).is_none()
@@ -114,7 +130,7 @@ impl Replay {
 
     /// As [`Replay::run`]. An image that can't be written is read as it is.
     /// Returns how the read's attempt ends: with [`Restart::Again`], unless the cluster has failed.
-    pub(crate) async fn run_for_read(self: &Arc<Self>, rq: &Request) -> Error {
+    async fn run_for_read(self: &Arc<Self>, rq: &Request) -> Error {
         match self.run(rq, || self.is_due_for_read()).await {
             Err(Error::Errno(errno)) if self.is_due_for_read() => return errno.into(),
             Err(_) => self.set_waived(true),
