@@ -5,6 +5,7 @@
 #include "test.h"
 
 #include <errno.h>
+#include <sched.h>
 #include <signal.h>
 #include <stdarg.h>
 #include <stdio.h>
@@ -80,6 +81,14 @@ void test_skip(const char *format, ...)
     vsnprintf(text, MAX_TEXT, format, args);
     va_end(args);
     _exit(SKIPPED);
+}
+
+void test_yield(const char *file, int line, const char *what, double began)
+{
+    if (test_now() - began > TIMEOUT_S / 2) {
+        test_fail(file, line, "%s does not become true", what);
+    }
+    sched_yield();
 }
 
 void test_check_int(const char *file, int line, const char *what, intmax_t actual, intmax_t expected)

@@ -50,6 +50,12 @@ __attribute__((noreturn, format(printf, 1, 2))) void test_skip(const char *forma
 /* The text contains a part. */
 #define CHECK_CONTAINS(actual, part) test_check_contains(__FILE__, __LINE__, #actual, actual, part)
 
+/* Waits for a condition that another thread makes true. Fails the test, with this line, if that takes half as long as a test may. */
+#define WAIT_UNTIL(condition)                                                   \
+    for (double wait_began = test_now(); !(condition);)                         \
+        test_yield(__FILE__, __LINE__, #condition, wait_began)
+
+void test_yield(const char *file, int line, const char *what, double began);
 void test_check_int(const char *file, int line, const char *what, intmax_t actual, intmax_t expected);
 void test_check_text(const char *file, int line, const char *what, const char *actual, const char *expected);
 void test_check_contains(const char *file, int line, const char *what, const char *actual, const char *part);

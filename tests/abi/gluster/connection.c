@@ -176,8 +176,7 @@ TEST(threads_that_wait_for_connections_to_end_are_not_behind_others)
     fake_open_gate(FAKE_FINI);
     fake_wait_for(FAKE_FINI, OPENED - LINGERING);
     /* The one that waits for those that linger. */
-    while (end_threads(&behind) != 1) {
-    }
+    WAIT_UNTIL(end_threads(&behind) == 1);
     CHECK_INT(behind, 0);
 }
 

@@ -61,6 +61,5 @@ TEST(threads_of_the_archive_take_no_signals)
     CHECK_INT(gluster.getlength(&bs), 512);
     gluster.close(&bs);
     /* One for blocking calls and one for the end of connections; threads name themselves when they first run. */
-    while (check_threads() < 2) {
-    }
+    WAIT_UNTIL(check_threads() >= 2);
 }

@@ -44,8 +44,7 @@ static void guest_start(struct guest *guest, QEMUIOVector *qiov)
     *guest = (struct guest) { .memory = qiov->iov[0].iov_base };
     CHECK(!pthread_create(&guest->thread, NULL, be_hostile, guest));
     /* It is at work before anything is read. */
-    while (!guest->rounds) {
-    }
+    WAIT_UNTIL(guest->rounds);
 }
 
 static void guest_stop(struct guest *guest)

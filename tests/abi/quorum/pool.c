@@ -275,8 +275,7 @@ TEST(the_thread_that_gives_memory_back_goes_with_the_node)
     }
     CHECK_INT(process_threads(), before + 1);
     voters_close(&voters);
-    while (process_threads() > before) {
-    }
+    WAIT_UNTIL(process_threads() <= before);
     qiov_free(qiov);
 }
 

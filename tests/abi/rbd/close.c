@@ -148,8 +148,7 @@ TEST(rbd_open_and_close_again_and_again_leave_nothing)
     }
     CHECK_INT(process_files(), files);
     if (!test_is_instrumented()) {
-        while (process_threads() > threads) {
-        }
+        WAIT_UNTIL(process_threads() <= threads);
     }
     CHECK_INT(ceph_alive(), 0);
 }

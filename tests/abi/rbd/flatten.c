@@ -378,8 +378,7 @@ static void wait_until_headers_are_asked(BlockDriverState *bs)
     QEMUIOVector *qiov = qiov_flat(512);
 
     ceph_fail_object(ceph_header(PARENT), CEPH_READ_OP, 0, CEPH_FOR_EVER, ETIMEDOUT);
-    while (rbd_read(bs, 0, qiov) == 0) {
-    }
+    WAIT_UNTIL(rbd_read(bs, 0, qiov) != 0);
     ceph_pass_objects();
     qiov_free(qiov);
 }

@@ -50,8 +50,7 @@ static void locked_node(BlockDriverState *bs)
 /* A thread gives the lock back; a test that waits for ever fails. */
 static void wait_until_free(void)
 {
-    while (ceph_lock_holder(IMAGE)) {
-    }
+    WAIT_UNTIL(!ceph_lock_holder(IMAGE));
 }
 
 static int64_t write_one(BlockDriverState *bs)
@@ -318,8 +317,7 @@ static void lend_lock(BlockDriverState *bs)
     CHECK_INT(tell(REQUEST), 1);
     wait_until_free();
     /* The lock was announced, asked for, and is given back for the node, too, when it tells so. */
-    while (ceph_log_count("notify") < 3) {
-    }
+    WAIT_UNTIL(ceph_log_count("notify") >= 3);
     ceph_lock_as(IMAGE, CEPH_STRANGER, COOKIE, TAG);
     CHECK_INT(tell(ACQUIRED), 1);
 }
@@ -341,8 +339,7 @@ TEST(rbd_lock_is_taken_again_from_who_has_asked_for_it)
     lend_lock(&bs);
     ceph_lock_as(IMAGE, 0, "", "");
     CHECK_INT(tell(RELEASED), 1);
-    while (ceph_lock_holder(IMAGE) != ceph_last_client()) {
-    }
+    WAIT_UNTIL(ceph_lock_holder(IMAGE) == ceph_last_client());
     /* It is as if a write had taken it. */
     CHECK_INT(write_one(&bs), 0);
     CHECK_INT(ceph_log_count(" lock ["), 2);
@@ -664,8 +661,7 @@ TEST(rbd_new_watch_renews_the_lock)
     for (i = 1; i <= 5; i++) {
         CHECK_INT(ceph_break_watches(ceph_header(IMAGE), ENOTCONN), 1);
         ceph_wait_for_watches(ceph_header(IMAGE), 1);
-        while (ceph_log_count("set_cookie") < i) {
-        }
+        WAIT_UNTIL(ceph_log_count("set_cookie") >= i);
         CHECK_INT(write_one(&bs), 0);
     }
     CHECK_INT(ceph_log_count(" lock ["), 1);
@@ -721,10 +717,8 @@ TEST(rbd_lock_that_was_lost_with_the_watch_is_taken_again_before_the_next_write)
     ceph_lock_as(IMAGE, 0, "", "");
     ceph_open_gate(CEPH_WATCH);
     ceph_wait_for_watches(ceph_header(IMAGE), 1);
-    while (!ceph_log_count("set_cookie")) {
-    }
-    while (!warnings_reported()) {
-    }
+    WAIT_UNTIL(ceph_log_count("set_cookie"));
+    WAIT_UNTIL(warnings_reported());
     CHECK_CONTAINS(warning_take(), "'a'");
     CHECK_INT(write_one(&bs), 0);
     CHECK_INT(ceph_log_count(" lock ["), 2);
@@ -741,8 +735,7 @@ static struct rbd_request *start_taking(BlockDriverState *bs, QEMUIOVector *qiov
     write = rbd_start_write(bs, 0, qiov);
     ceph_wait_for_held(1);
     CHECK(ceph_release(0));
-    while (!ceph_log_count(" lock [")) {
-    }
+    WAIT_UNTIL(ceph_log_count(" lock ["));
     ceph_wait_for_held(1);
     return write;
 }
@@ -755,8 +748,7 @@ TEST(rbd_lock_names_the_new_watch_also_while_it_is_being_taken)
     struct rbd_request *write = start_taking(&bs, qiov);
 
     CHECK_INT(ceph_break_watches(ceph_header(IMAGE), ENOTCONN), 1);
-    while (!ceph_log_count("set_cookie")) {
-    }
+    WAIT_UNTIL(ceph_log_count("set_cookie"));
     ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
     ceph_release_all();
     CHECK_INT(rbd_finish(write), 0);
@@ -883,8 +875,7 @@ TEST(rbd_lock_that_was_lost_with_a_write_without_answer_is_promised_to_nobody)
     ceph_fail_object(ceph_data(IMAGE, 3), CEPH_READ_OP, 0, CEPH_FOR_EVER, ETIMEDOUT);
     ceph_lock_as(IMAGE, CEPH_STRANGER, COOKIE, TAG);
     CHECK_INT(ceph_break_watches(ceph_header(IMAGE), ENOTCONN), 1);
-    while (!warnings_reported()) {
-    }
+    WAIT_UNTIL(warnings_reported());
     CHECK_CONTAINS(warning_take(), "'a'");
     CHECK_INT(rbd.inactivate(&bs), 0);
     CHECK_INT(tell(REQUEST), 1);
@@ -923,8 +914,7 @@ TEST(rbd_lock_whose_renewal_never_arrived_is_given_back_by_a_client_that_lives)
     ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 1, ETIMEDOUT);
     CHECK_INT(ceph_break_watches(ceph_header(IMAGE), ENOTCONN), 1);
     /* Who asks before there is another watch takes the owner for dead, as librbd does. */
-    while (!ceph_log_count("set_cookie")) {
-    }
+    WAIT_UNTIL(ceph_log_count("set_cookie"));
     rbd_open_ok(&two, IMAGE_OPTIONS, QBR_O_RDWR);
     CHECK_INT(write_one(&two), 0);
     CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
@@ -1087,8 +1077,7 @@ TEST(rbd_disk_that_was_closed_with_a_write_without_answer_keeps_its_lock_and_har
     CHECK_INT(ceph_clients(), 2);
     ceph_log_clear();
     write = rbd_start(loop_default(), (struct rbd_request) { .op = R_WRITE, .bs = &bs, .bytes = 512, .qiov = qiov });
-    while (ceph_log_count("stat ") < 2) {
-    }
+    WAIT_UNTIL(ceph_log_count("stat ") >= 2);
     ceph_do_delayed();
     ceph_pass_objects();
     CHECK_INT(rbd_finish(write), 0);
@@ -1272,8 +1261,7 @@ TEST(rbd_steady_writes_with_the_lock_allocate_nothing)
     for (i = 0; i < 10 + test_rounds(500); i++) {
         if (i == 10) {
             /* The others are told of the lock by a thread. */
-            while (!ceph_log_count("notify")) {
-            }
+            WAIT_UNTIL(ceph_log_count("notify"));
             ceph_wait_for(CEPH_NOTIFY, 1);
             CHECK_INT(rbd_write(&bs, 0, qiov), 0);
             allocations = memory_allocations();

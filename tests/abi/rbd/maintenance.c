@@ -318,8 +318,7 @@ static void *release_when_not_served(void *opaque)
 {
     struct order probe = order_sparsify(0);
 
-    while (order_send(&probe) != -EOPNOTSUPP) {
-    }
+    WAIT_UNTIL(order_send(&probe) == -EOPNOTSUPP);
     release_reads();
     return opaque;
 }

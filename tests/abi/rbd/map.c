@@ -27,8 +27,7 @@ void mapped_open(BlockDriverState *bs)
     CHECK_INT(write_object(bs, 0), 0);
     CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
     /* The others are told of the lock by a thread. */
-    while (!ceph_log_count("notify")) {
-    }
+    WAIT_UNTIL(ceph_log_count("notify"));
     ceph_log_clear();
 }
 
@@ -200,8 +199,7 @@ TEST(rbd_first_writes_of_an_object_at_once_tell_the_map_once)
 
 static void wait_until_free(void)
 {
-    while (ceph_lock_holder(IMAGE)) {
-    }
+    WAIT_UNTIL(!ceph_lock_holder(IMAGE));
 }
 
 TEST(rbd_map_is_locked_and_unlocked_with_the_image)

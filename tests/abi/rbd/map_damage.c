@@ -423,7 +423,6 @@ TEST(rbd_lock_after_a_snapshot_that_has_lost_the_maps_lock_is_given_back)
     ceph_map_lock_as(IMAGE, CEPH_STRANGER);
     CHECK_INT(rbd_snapshot(&bs, "one"), -ENOLCK);
     CHECK_CONTAINS(warning_take(), "lost its exclusive lock");
-    while (ceph_lock_holder(IMAGE)) {
-    }
+    WAIT_UNTIL(!ceph_lock_holder(IMAGE));
     rbd_close(&bs);
 }

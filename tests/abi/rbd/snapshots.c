@@ -105,8 +105,7 @@ static void check_reader_gets_no_newer_data(bool may_watch)
     CHECK_INT(delete(&bs, NULL, "one", ""), 0);
     CHECK_INT(rbd_write(&bs, 0, newer), 0);
     /* Who is not told believes for a moment that nothing has changed. */
-    while (!may_watch && rbd_read(&old, 0, qiov) == 0) {
-    }
+    WAIT_UNTIL(may_watch || rbd_read(&old, 0, qiov) != 0);
     CHECK_INT(rbd_read(&old, 0, qiov), -ENOENT);
     CHECK_CONTAINS(last_error_reported(), "'a': the snapshot that is read here was removed");
     rbd.close(&old);

@@ -114,8 +114,7 @@ static void lock_goes_to_and_fro(BlockDriverState *bs)
     unsigned notified;
 
     CHECK_INT(ceph_tell(ceph_header(IMAGE), request, sizeof(request)), 1);
-    while (ceph_lock_holder(IMAGE)) {
-    }
+    WAIT_UNTIL(!ceph_lock_holder(IMAGE));
     ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
     ceph_stranger(ceph_header(IMAGE), 77, busy, sizeof(busy));
     notified = ceph_log_count("notify rbd_header.a 27");

@@ -44,8 +44,7 @@ TEST(rbd_reader_follows_another_clients_resize)
     rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
     ceph_resize(IMAGE, 3 * OBJECT);
     CHECK_INT(ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE), 1);
-    while (rbd.getlength(&bs) != 3 * OBJECT) {
-    }
+    WAIT_UNTIL(rbd.getlength(&bs) == 3 * OBJECT);
     rbd_close(&bs);
 }
 
@@ -70,8 +69,7 @@ TEST(rbd_reader_that_may_not_watch_takes_no_removed_image_for_a_hole)
     rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
     check_hole(&bs, 0, 512);
     ceph_remove(ceph_header(IMAGE));
-    while (rbd_read(&bs, 0, qiov) == 0) {
-    }
+    WAIT_UNTIL(rbd_read(&bs, 0, qiov) != 0);
     CHECK_INT(rbd_read(&bs, 0, qiov), -ENOENT);
     CHECK_CONTAINS(last_error_reported(), "'a': the image was removed");
     rbd_close(&bs);
@@ -94,12 +92,10 @@ TEST(rbd_reader_that_may_not_watch_goes_on_with_an_image_in_the_trash_until_that
     CHECK_INT(rbd_read(&bs, 0, qiov), 0);
     /* While it is being removed nothing is sure, as that may still be refused. */
     ceph_move_to_trash(IMAGE, true);
-    while (rbd_read(&bs, 0, qiov) == 0) {
-    }
+    WAIT_UNTIL(rbd_read(&bs, 0, qiov) != 0);
     CHECK_INT(errors_reported(), 0);
     ceph_remove("rbd_trash");
-    while (rbd_read(&bs, 0, qiov) != -ENOENT) {
-    }
+    WAIT_UNTIL(rbd_read(&bs, 0, qiov) == -ENOENT);
     CHECK_INT(errors_reported(), 1);
     rbd_close(&bs);
     qiov_free(qiov);
@@ -266,8 +262,7 @@ TEST(rbd_length_follows_another_clients_resize)
     ceph_resize(IMAGE, 3 * OBJECT);
     CHECK_INT(ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE), 1);
     /* A thread reads it; nothing else asks for it. The runner ends a test that waits too long. */
-    while (rbd.getlength(&bs) != 3 * OBJECT) {
-    }
+    WAIT_UNTIL(rbd.getlength(&bs) == 3 * OBJECT);
     rbd_close(&bs);
 }
 
@@ -345,8 +340,7 @@ TEST(rbd_write_as_soon_as_there_is_a_watch_again_reads_the_header_first)
         CHECK_INT(rbd_write(&bs, 0, qiov), 0);
         ceph_log_clear();
         ceph_open_gate(CEPH_WATCH);
-        while (!ceph_watches(ceph_header(IMAGE))) {
-        }
+        WAIT_UNTIL(ceph_watches(ceph_header(IMAGE)));
         CHECK_INT(rbd_write(&bs, 0, qiov), 0);
         read = strstr(ceph_log(), "get_snapcontext");
         write = strstr(ceph_log(), "write ");
@@ -366,8 +360,7 @@ TEST(rbd_length_that_changed_without_a_watch_is_known_once_there_is_one)
     CHECK_INT(ceph_break_watches(ceph_header(IMAGE), ENOTCONN), 1);
     ceph_resize(IMAGE, 3 * OBJECT);
     ceph_open_gate(CEPH_WATCH);
-    while (rbd.getlength(&bs) != 3 * OBJECT) {
-    }
+    WAIT_UNTIL(rbd.getlength(&bs) == 3 * OBJECT);
     rbd_close(&bs);
 }
 
@@ -471,8 +464,7 @@ TEST(rbd_write_fails_if_its_user_may_not_watch_any_more)
     CHECK_INT(rbd_write(&bs, 0, qiov), -EACCES);
     CHECK_CONTAINS(last_error_reported(), "watching it");
     ceph_fail(CEPH_WATCH, 0);
-    while (rbd_write(&bs, 0, qiov) == -EACCES) {
-    }
+    WAIT_UNTIL(rbd_write(&bs, 0, qiov) != -EACCES);
     CHECK_INT(rbd_write(&bs, 0, qiov), 0);
     rbd_close(&bs);
     qiov_free(qiov);
@@ -620,8 +612,7 @@ TEST(rbd_reader_that_lost_its_image_with_the_watch_reads_no_zeroes)
     CHECK_INT(ceph_break_watches(ceph_header(IMAGE), ENOTCONN), 1);
     ceph_remove(ceph_header(IMAGE));
     ceph_open_gate(CEPH_WATCH);
-    while (!errors_reported()) {
-    }
+    WAIT_UNTIL(errors_reported());
     CHECK_CONTAINS(last_error_reported(), "'a': the image was removed");
     CHECK_INT(rbd_read(&bs, 0, qiov), -ENOENT);
     rbd_close(&bs);
@@ -789,8 +780,7 @@ TEST(rbd_node_without_a_lock_that_was_active_writes_without_its_header)
     ceph_resize(IMAGE, 2 * OBJECTS * OBJECT);
     ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
     ceph_release_all();
-    while (rbd.getlength(&bs) != 2 * OBJECTS * OBJECT) {
-    }
+    WAIT_UNTIL(rbd.getlength(&bs) == 2 * OBJECTS * OBJECT);
     rbd_close(&bs);
 }
 
@@ -838,8 +828,7 @@ TEST(rbd_nodes_share_the_timeouts_of_a_migration)
     ceph_release_all();
     for (i = 0; i < NODES; i++) {
         snprintf(name, sizeof(name), "disk%d", i);
-        while (ceph_lock_holder(name)) {
-        }
+        WAIT_UNTIL(!ceph_lock_holder(name));
     }
     for (i = 1; i < NODES; i++) {
         rbd.close(&nodes[i]);

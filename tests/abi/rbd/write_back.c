@@ -586,8 +586,7 @@ TEST(rbd_cached_writes_are_written_when_they_are_old_enough)
     CHECK_INT(flush(&bs), 0);
     CHECK_INT(write_at(&bs, 0, 1, 0), 0);
     /* A thread writes it; a test that waits for ever fails. */
-    while (!ceph_log_count("write ")) {
-    }
+    WAIT_UNTIL(ceph_log_count("write "));
     rbd_close(&bs);
 }
 
