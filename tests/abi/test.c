@@ -239,16 +239,39 @@ static void start(struct test *test)
     exit(0);
 }
 
+/* The path of a test's source below tests/abi/. */
+static const char *source_of(const struct test *test)
+{
+    const char *below = test->file, *found;
+
+    while ((found = strstr(below, "/abi/"))) {
+        below = found + strlen("/abi/");
+    }
+    return below;
+}
+
+/* Prints the beginning of a test's line, as "ok - gluster/flush: NAME". */
+static void print_outcome(const char *outcome, const struct test *test)
+{
+    printf("%s - ", outcome);
+    if (test->file) {
+        printf("%.*s: ", (int)strcspn(source_of(test), "."), source_of(test));
+    }
+    fputs(test->name, stdout);
+}
+
 /* Prints the outcome of a test that has not passed; false if it is a failure. */
 static bool report(const struct test *test, int status)
 {
     const char *why = texts[test - tests];
 
     if (WIFEXITED(status) && WEXITSTATUS(status) == SKIPPED) {
-        printf("skip - %s # %s\n", test->name, why);
+        print_outcome("skip", test);
+        printf(" # %s\n", why);
         return true;
     }
-    printf("not ok - %s\n", test->name);
+    print_outcome("not ok", test);
+    putchar('\n');
     if (*why) {
         printf("# %s\n", why);
     } else if (WIFSIGNALED(status)) {
@@ -273,7 +296,8 @@ static bool wait_for_one(void)
         /* A later test may get the same process id. */
         tests[i].pid = 0;
         if (WIFEXITED(status) && WEXITSTATUS(status) == 0) {
-            printf("ok - %s (%.1f s)\n", tests[i].name, test_now() - tests[i].begin);
+            print_outcome("ok", &tests[i]);
+            printf(" (%.1f s)\n", test_now() - tests[i].begin);
             return true;
         }
         return report(&tests[i], status);
@@ -306,13 +330,9 @@ static bool wanted(const char *name, char **patterns)
 /* Whether a test's source is in tests/abi/DRIVER/, or directly in tests/abi/, where the tests of all drivers are. */
 static bool is_of_driver(const struct test *test, const char *driver)
 {
-    const char *below = test->file, *found;
-    size_t length;
+    const char *below = source_of(test);
+    size_t length = strcspn(below, "/");
 
-    while ((found = strstr(below, "/abi/"))) {
-        below = found + strlen("/abi/");
-    }
-    length = strcspn(below, "/");
     return !below[length] || (length == strlen(driver) && !strncmp(below, driver, length));
 }
 
