@@ -2,7 +2,7 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /* blkverify: programs that end when two children differ. */
 
-#include "child.h"
+#include "subprocess.h"
 
 #include "quorum.h"
 

@@ -2,7 +2,7 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /* Programs that exit while the library is still at work, as qemu-img does. */
 
-#include "child.h"
+#include "subprocess.h"
 
 #include <pthread.h>
 #include <stdio.h>

@@ -1,6 +1,6 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Large cached writes, which are acknowledged as soon as librados has them. Here they have the size of an object. */
+/* Write-around: large cached writes, which are acknowledged as soon as librados has them. Here they have the size of an object. */
 
 #include "rbd.h"
 

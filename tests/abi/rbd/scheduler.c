@@ -1,6 +1,6 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Small writes of an object that has several writes under way: they wait, and go out together. */
+/* The scheduler: small writes of an object that has several writes in flight wait, and are merged. */
 
 #include "rbd.h"
 

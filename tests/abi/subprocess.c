@@ -6,8 +6,8 @@
 #include <string.h>
 
 #include "test.h"
-#include "gluster/child.h"
-#include "quorum/child.h"
+#include "gluster/subprocess.h"
+#include "quorum/subprocess.h"
 
 static int overflow(void)
 {
