@@ -24,7 +24,7 @@ use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::requests::{Io, Kind, Tracked};
 use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::Errno;
-use crate::host::qemu::Bs;
+use crate::host::qemu::{self, Bs};
 use crate::host::Request;
 use crate::iov::{GuestIov, ReadMemory};
 use crate::range::ByteRange;
@@ -42,8 +42,9 @@ impl Image {
         rq: &Request,
         attempt: impl AsyncFn() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        for _ in 0..MAX_RESTARTS {
+        for left in (0..MAX_RESTARTS).rev() {
             match attempt().await {
+                Err(Error::Restart(restart)) if left == 0 => self.report_restarts(restart),
                 // Rare branches are on the heap, which keeps the future of a request small.
                 Err(Error::Restart(Restart::ParentMoved)) => {
                     Box::pin(self.refresh.reopen_parents(rq)).await?
@@ -58,6 +59,14 @@ impl Image {
             }
         }
         Err(Errno::EIO.into())
+    }
+
+    #[cold]
+    fn report_restarts(&self, last: Restart) {
+        qemu::report_error(&format!(
+            "rbd image '{}': a request fails after {MAX_RESTARTS} attempts; the last one ended because {last}",
+            self.state.header().text()
+        ));
     }
 
     /// The beginning of a request that reads or changes data: counts it as in flight, and has the header's time follow.
