@@ -149,7 +149,7 @@ def odd_size_on_a_sharded_volume_is_read_to_the_last_byte(t):
     with Daemon(t.cell, t.work) as daemon:
         check(daemon.create({"volume": "shard", "path": t.image(), "server": [t.gluster.server()]}, (9 << 20) + 77) is None, "create")
     url = t.url(volume="shard")
-    t.io(url, f"write -P 4 9M 77", "read -P 4 9M 77", f"read -P 0 {(9 << 20) + 77} {512 - 77}", "read -P 0 8M 1M")
+    t.io(url, "write -P 4 9M 77", "read -P 4 9M 77", f"read -P 0 {(9 << 20) + 77} {512 - 77}", "read -P 0 8M 1M")
 
 
 @test()

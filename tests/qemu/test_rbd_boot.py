@@ -5,7 +5,7 @@ import hashlib
 import os
 import subprocess
 
-from lib.cell import BUILD, TOP
+from lib.cell import TOP
 from lib.harness import Skip, check, test, wait_for
 from lib.rbd import exported, plain, spec, url
 

@@ -31,6 +31,7 @@ STUBS = {
     "scripts/test/adapters.sh": "echo ok - an adapter",
     "tests/abi/run.sh": "echo ok - an export",
     "tools/shellcheck": "",
+    "tools/ruff": "",
     "tools/rustc": "echo rustc 1.85.0",
     "tools/cargo": "echo cargo 1.85.0; echo ok - a unit",
 }

@@ -321,7 +321,7 @@ def connect(**settings):
     return rados.Rados(conffile=os.environ["CEPH_CONF"], conf={"rbd_default_clone_format": "2", **settings})
 
 
-with connect() as cluster, cluster.open_ioctx(sys.argv[1]) as pool:
+with connect() as cluster, cluster.open_ioctx(sys.argv[1]) as pool:  # noqa: F811
     for line in sys.stdin:
         function, *arguments = json.loads(line)
         print(json.dumps(globals()[function](*arguments)), flush=True)
