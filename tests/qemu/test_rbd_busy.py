@@ -6,7 +6,6 @@ QBR_MAINTENANCE_ROUNDS is how often each driver is timed.
 
 import errno
 import os
-import signal
 import zlib
 
 from lib.harness import Skip, cases, check, check_equal, check_latency, test, wait_for
@@ -106,7 +105,7 @@ def in_the_middle_of_a_flatten(t, meanwhile):
 
 
 def tool_is_killed(t, tool, daemon):
-    tool.process.send_signal(signal.SIGKILL)
+    tool.process.kill()
     tool.wait()
     wait_for(lambda: "is done" in daemon.output(), 120, "the end of the flatten")
 

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """The QEMU programs under test: one cell is one set of binaries together with our driver, or with the C driver."""
 
+import contextlib
 import copy
 import os
 import signal
@@ -49,7 +50,9 @@ def kill_all():
     _stopped.set()
     for child in list(_children):
         if child.poll() is None:
-            child.kill()
+            # The group has the command of a fork server, too.
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(child.pid, signal.SIGKILL)
 
 
 class Result:
@@ -85,6 +88,7 @@ class Tree:
             cls._open.clear()
 
     def __init__(self, suite):
+        self._suite, self._libraries = suite, {}
         in_root = os.path.join(TOP, "scripts", "servers", "in-root")
         self.holder = subprocess.Popen([in_root, suite, "sh", "-c", "echo ready; exec cat > /dev/null"],
                                        stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True)
@@ -95,6 +99,19 @@ class Tree:
         return ["nsenter", f"--target={self.holder.pid}", "--mount", "--root", "--",
                 "/usr/bin/env", "-C", cwd, "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root", "LC_ALL=C",
                 *(f"{name}={value}" for name, value in variables.items()), *argv]
+
+    def library(self, name):
+        """The path of tests/backends/NAME/NAME.c as a library for LD_PRELOAD. The tree's compiler builds it once in a run."""
+        with self._lock:
+            if name not in self._libraries:
+                path = os.path.join(BUILD, "tests", "preload", self._suite, f"{name}.so")
+                # Another run may be using the library.
+                new, source = f"{path}.{os.getpid()}", os.path.join(TOP, "tests", "backends", name, f"{name}.c")
+                os.makedirs(os.path.dirname(path), exist_ok=True)
+                subprocess.run(self.argv(BUILD, {}, ["gcc", "-O2", "-shared", "-fPIC", "-pthread", "-o", new, source]), check=True)
+                os.replace(new, path)
+                self._libraries[name] = path
+            return self._libraries[name]
 
 
 class Cell:

@@ -8,10 +8,15 @@ import os
 import re
 import subprocess
 
+from . import forkserver
 from .cell import BUILD, TOP, Tree
 from .harness import Environment, check_server
 
 SCRIPT = os.path.join(TOP, "scripts", "servers", "ceph.sh")
+# Seconds.
+TIMEOUT = 180
+# In the environment of Ceph's tools: one messenger thread, and a heap that keeps its pages.
+LEAN_TOOL = {"CEPH_ARGS": "--ms-async-op-threads=1", "GLIBC_TUNABLES": f"glibc.malloc.mmap_threshold={32 << 20}:glibc.malloc.trim_threshold={256 << 20}"}
 # For the Python of the tree, which has the library.
 PYTHON = """
 import json, os, rados, sys
@@ -38,7 +43,7 @@ cluster.shutdown()
 """
 
 
-def run(argv, *words, stdin=None, timeout=180, fault=RuntimeError, **more):
+def run(argv, *words, stdin=None, timeout=TIMEOUT, fault=RuntimeError, **more):
     """What a program prints, as bytes; `words` are what its error is told with."""
     source = {"stdin": subprocess.DEVNULL} if stdin is None else {"input": stdin}
     done = subprocess.run(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, timeout=timeout, check=False, start_new_session=True, **source, **more)
@@ -59,14 +64,22 @@ class Ceph:
         self.name, self.suite, self.osds, self.store, self.mgr = name, suite, osds, store, mgr
         self._env = {**os.environ, "QBR_CEPH": name, "QBR_CEPH_SUITE": suite}
 
-    def _call(self, *args, timeout=180):
+    def _call(self, *args, timeout=TIMEOUT):
         """What the script prints, as bytes. It starts and stops daemons and creates pools, so no driver makes it fail."""
         return run([SCRIPT, *map(str, args)], "ceph.sh", *args, env=self._env, timeout=timeout, fault=Environment)
 
     def _tool(self, program, *args, stdin=None, variables=None):
         """What a program of the tree prints, as bytes. ceph.sh would cost as much again as most of them."""
-        argv = Tree.get(self.suite).argv(BUILD, {**self.env, **(variables or {})}, [program, *map(str, args)])
-        return run(argv, program, *args, stdin=stdin)
+        variables, argv = self.env | (variables or {}), [program, *map(str, args)]
+        if program not in forkserver.PROGRAMS:
+            return run(Tree.get(self.suite).argv(BUILD, variables, argv), *argv, stdin=stdin)
+        done = forkserver.run(self.suite, variables | LEAN_TOOL, argv, stdin or b"", TIMEOUT)
+        check_server(done, *argv)
+        return done.stdout
+
+    def start_tool(self, cwd, argv, files):
+        """Start one of forkserver.PROGRAMS as a client, with quick_keys(). Returns its forkserver.Process."""
+        return forkserver.Process(self.suite, cwd, self.env | quick_keys() | LEAN_TOOL, argv, files)
 
     def start(self):
         self._call("start", "--osds", self.osds, "--store", self.store, *(["--mgr"] if self.mgr else []), timeout=900)

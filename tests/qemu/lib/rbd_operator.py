@@ -6,14 +6,13 @@ import json
 import os
 import random
 import re
-import select
-import subprocess
+import sys
 import threading
 import time
 import zlib
 
-from .ceph import quick_keys
-from .cell import TOP, Result, Tree, spawn
+from .cell import TOP, Result, Tree
+from .forkserver import is_readable, pipe
 from .harness import Failure, check, wait_for
 from .nbd import NbdError
 from .rbd import POOL, plain
@@ -30,24 +29,29 @@ WITH_KEY = {"daemon_args": ("--object", f"secret,id=k,data={PASSPHRASE}"), "encr
 def librbd(t, ceph=None, pool=POOL):
     """A function that has lib/librbd_client.py do something. Its attribute `kill` kills that client."""
     ceph, script = ceph or plain(t), os.path.join(TOP, "tests", "qemu", "lib", "librbd_client.py")
-    argv = Tree.get(ceph.suite).argv(t.work, ceph.env | quick_keys(), ["python3", "-I", "-W", "ignore::DeprecationWarning", script, pool])
-    with spawn(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
-        def call(*words):
-            print(json.dumps(words), file=client.stdin, flush=True)
-            if not select.select([client.stdout], [], [], LIBRBD_TIMEOUT)[0]:
-                client.kill()
-                raise TimeoutError(f"librbd does not answer to {words[0]}")
-            return json.loads(client.stdout.readline())
+    (stdin, requests), (replies, stdout) = pipe(), pipe()
+    with stdin, stdout:
+        client = ceph.start_tool(t.work, ["python3", script, pool], (stdin, stdout, sys.stderr))
 
-        call.kill = client.kill
-        yield call
+    def call(*words):
+        requests.write(json.dumps(words).encode() + b"\n")
+        requests.flush()
+        if not is_readable(replies, LIBRBD_TIMEOUT):
+            client.kill()
+            raise TimeoutError(f"librbd does not answer to {words[0]}")
+        return json.loads(replies.readline())
+
+    call.kill = client.kill
+    try:
+        with requests, replies:
+            yield call
+    finally:
+        client.wait()
 
 
 def far_away(t, seconds):
     """The cell, with that round trip to the cluster."""
-    done = t.stock.run("gcc", "-O2", "-shared", "-fPIC", "-pthread", "-o", t.path("latency.so"), os.path.join(TOP, "tests", "backends", "latency", "latency.c"))
-    check(done.status == 0, done)
-    return t.cell.behind("env", f"LD_PRELOAD={t.path('latency.so')}", f"LATENCY_US={int(seconds * 1e6)}")
+    return t.cell.behind("env", f"LD_PRELOAD={Tree.get(t.stock.suite).library('latency')}", f"LATENCY_US={int(seconds * 1e6)}")
 
 
 class Tool:
@@ -56,26 +60,30 @@ class Tool:
     def __init__(self, t, *words, ceph=None):
         ceph = ceph or plain(t)
         self._words, self._begin, self._said = ["rbd", *words], time.monotonic(), b""
-        argv = Tree.get(ceph.suite).argv(t.work, ceph.env | quick_keys(), self._words)
-        self.process = spawn(argv, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, bufsize=0)
+        self._stderr, stderr = pipe()
+        with open(os.devnull, "r+b") as null, stderr:
+            self.process = ceph.start_tool(t.work, self._words, (null, null, stderr))
 
     def wait_progress(self):
         """Wait until the tool shows a percentage between 0 and 100."""
         while not percentages(self._said.decode(errors="replace")):
-            said = self.process.stderr.read(4096)
+            said = self._stderr.read1()
             check(said, f"{' '.join(self._words)} has ended without progress: {self._said}")
             self._said += said
         return self
 
     def wait(self, timeout=120):
         """Its Result; the status is -9 after the timeout."""
-        try:
-            _, said = self.process.communicate(timeout=timeout)
-        except subprocess.TimeoutExpired:
-            self.process.kill()
-            _, said = self.process.communicate()
-        said = (self._said + said).decode(errors="replace").replace("\r", " ")
-        return Result(self._words, self.process.returncode, "", said, time.monotonic() - self._begin)
+        end = time.monotonic() + timeout
+        while not self._stderr.closed:
+            if time.monotonic() > end or not is_readable(self._stderr, end - time.monotonic()):
+                self.process.kill()
+            said = self._stderr.read1()
+            self._said += said
+            if not said:
+                self._stderr.close()
+        said = self._said.decode(errors="replace").replace("\r", " ")
+        return Result(self._words, self.process.wait(), "", said, time.monotonic() - self._begin)
 
     def succeed(self):
         done = self.wait()
