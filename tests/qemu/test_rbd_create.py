@@ -178,7 +178,7 @@ def leaves_nothing(t, step):
     ceph = plain(t)
     make(t, "first", MIB)
     user = t.image("u").replace(".", "-")
-    ceph.cli("auth", "get-or-create", f"client.{user}", "mon", "profile rbd", "osd", STEPS[step])
+    ceph.add_user(user, STEPS[step])
     key = ceph.key(user)
     conf = ceph.with_settings(t.path("more.conf"), rbd_default_features=61)
     secret = "--object", f"secret,id=s,format=base64,data={key}"
@@ -203,7 +203,7 @@ cases("rbd_create", [(f"create leaves nothing behind when {step}", leaves_nothin
 def format_1_create_that_fails_leaves_nothing_behind(t):
     ceph = plain(t)
     user = t.image("u").replace(".", "-")
-    ceph.cli("auth", "get-or-create", f"client.{user}", "mon", "profile rbd", "osd", "allow rwx object_prefix rbd_directory, allow r")
+    ceph.add_user(user, "allow rwx object_prefix rbd_directory, allow r")
     secret = "--object", f"secret,id=s,format=base64,data={ceph.key(user)}"
     conf = ceph.with_settings(t.path("more.conf"), rbd_default_format=1)
     done = t.cell.run("qemu-img", "create", "-q", "-f", "raw", *secret, "-o", "password-secret=s", f"rbd:{spec(t)}:conf={conf}:id={user}", "9M",

@@ -384,7 +384,7 @@ def user_who_loses_his_right_to_write_gets_errors_and_no_hang(t):
     ceph = sturdy(t)
     make(t, "a", SIZE, ceph=ceph)
     user = t.image("u").replace(".", "-")
-    ceph.cli("auth", "get-or-create", f"client.{user}", "mon", "profile rbd", "osd", "profile rbd-read-only")
+    ceph.add_user(user, "profile rbd-read-only")
     secret = "--object", f"secret,id=s,format=base64,data={ceph.key(user)}"
     options = {"driver": "rbd", "pool": POOL, "image": t.image("a"), "conf": ceph.conf, "user": user, "key-secret": "s"}
     done = t.cell.run("qemu-io", *secret, "-c", "write 0 4k", image_json(options), cwd=t.work)
@@ -404,7 +404,7 @@ def blocklisted_client_gets_errors_and_another_one_goes_on(t):
             client.write(0, data)
             usual = answer_times(daemon)
             (watcher,) = ceph.rbd_json("status", spec(t))["watchers"]
-            ceph.cli("osd", "blocklist", "add", watcher["address"])
+            ceph.blocklist("add", watcher["address"])
 
             def fails():
                 try:
@@ -417,7 +417,7 @@ def blocklisted_client_gets_errors_and_another_one_goes_on(t):
             queries_answer(daemon, usual)
             (found,) = daemon.command("query-named-block-nodes")
             check(found["node-name"] == "r", found)
-            ceph.cli("osd", "blocklist", "rm", watcher["address"])
+            ceph.blocklist("rm", watcher["address"])
             check(fails(), "a client that was shut out writes again by itself")
         check(daemon.quit() == 0, daemon.output())
     compare(data, exported(t, ceph=ceph)[:MIB], "the image")

@@ -102,8 +102,8 @@ def clone_with_a_parent_in(t, pool, content):
     ceph.rbd("snap", "create", "--no-progress", spec(t, "parent") + "@s")
     ceph.rbd("clone", "--rbd-default-clone-format", "2", spec(t, "parent") + "@s", spec(t))
     ceph.rbd("resize", "--no-progress", "-s", "64M", spec(t))
-    ceph.cli("osd", "pool", "set", pool, "size", "2")
-    ceph.cli("osd", "pool", "set", pool, "min_size", "1")
+    ceph.set_pool(pool, "size", 2)
+    ceph.set_pool(pool, "min_size", 1)
 
 
 @test()
@@ -114,8 +114,9 @@ def guest_writes_while_copy_on_read_waits_for_the_data_pool_of_the_parent(t):
         # The copies begin when a write has acquired the lock.
         for offset in range(0, 16 * MIB, 4 * MIB):
             client.read(offset, BLOCK)
-        ceph.cli("osd", "pool", "set", pool, "min_size", "2")
+        ceph.set_pool(pool, "min_size", 2)
         try:
+            wait_for_osds(ceph)
             client.write(16 * MIB, bytes(BLOCK))
             client.flush()
             wait_for(lambda: "qbr-rbd-job" in client.daemon.threads(), 30, "the copy")
@@ -125,7 +126,7 @@ def guest_writes_while_copy_on_read_waits_for_the_data_pool_of_the_parent(t):
             Tool(t, "image-meta", "set", spec(t), "key", "value").succeed()
             client.flush()
         finally:
-            ceph.cli("osd", "pool", "set", pool, "min_size", "1")
+            ceph.set_pool(pool, "min_size", 1)
     compare(content + written, exported(t), "librbd")
 
 
@@ -136,7 +137,7 @@ def guest_writes_and_metadata_changes_while_a_write_back_waits_for_the_data_pool
     with Served(t, conf=ceph.with_settings(t.path("conf"), rbd_cache_max_dirty_age="0.01")) as client:
         client.write(16 * MIB, bytes(BLOCK))
         client.flush()
-        ceph.cli("osd", "pool", "set", pool, "min_size", "2")
+        ceph.set_pool(pool, "min_size", 2)
         try:
             wait_for_osds(ceph)
             content[:BLOCK] = bytes(BLOCK)
@@ -146,5 +147,5 @@ def guest_writes_and_metadata_changes_while_a_write_back_waits_for_the_data_pool
             for offset in range(0, 48 * MIB, MIB // 2):
                 client.write(16 * MIB + offset, written[offset:offset + MIB // 2])
         finally:
-            ceph.cli("osd", "pool", "set", pool, "min_size", "1")
+            ceph.set_pool(pool, "min_size", 1)
     compare(bytes(content) + written, exported(t), "librbd")

@@ -504,7 +504,7 @@ def killed_during_execute(t, is_finished_by_librbd):
             served.daemon.kill()
             tool.wait()
         for watcher in plain(t).rbd_json("status", disk.spec)["watchers"]:
-            plain(t).cli("osd", "blocklist", "add", watcher["address"])
+            plain(t).blocklist("add", watcher["address"])
         found = dict(other("checksums_of_versions", t.image(disk.name), None))[None]
         check(found[0] != zlib.crc32(disk.head[:BLOCK]), "the deep copy of the first object is complete, or librbd has learned to see that it is not")
         disk.check_ours()

@@ -219,7 +219,7 @@ def ours_that_was_blocklisted_stops_and_can_be_reopened(t):
         ours = scene.ours()
         ours.write().wait_writes()
         address = address_of(ours, scene)
-        scene.ceph.cli("osd", "blocklist", "add", address)
+        scene.ceph.blocklist("add", address)
         code = ours.wait_failure()
         said = ours.daemon.output()
         check(code == ESHUTDOWN, f"NBD error {code}, not {ESHUTDOWN}: {said}")

@@ -282,7 +282,7 @@ def source_killed_before_the_switch_over_keeps_the_lock_until_it_is_shut_out(t):
         check(not target.is_active() and target.acked() == 0 and scene.lockers() == [owner], "the target has taken the lock")
         # Instead of waiting for the end of the dead one's watch.
         begin = time.monotonic()
-        scene.ceph.cli("osd", "blocklist", "add", owner[2])
+        scene.ceph.blocklist("add", owner[2])
         wait_for(lambda: owner[2] not in scene.watchers(), WATCH, "the end of the watch")
         t.note(f"the watch ends {time.monotonic() - begin:.2f} s after the source was shut out")
         heir.write().wait_writes(1, SOON)

@@ -121,7 +121,7 @@ def settings_of_the_monitors_win_over_the_tuning_of_the_driver(t):
     wanted = {"objecter_inflight_ops": 2, "objecter_inflight_op_bytes": MIB, "ms_tcp_prefetch_max_size": 8192, "client_mount_timeout": 77}
     ceph.cli("auth", "get-or-create", f"client.{user}", "mon", "profile rbd", "osd", "profile rbd", "-o", t.path("keyring"))
     for name, value in wanted.items():
-        ceph.cli("config", "set", f"client.{user}", name, value)
+        ceph.command("config set", who=f"client.{user}", name=name, value=str(value))
     # The path of a socket has to be short.
     conf = ceph.with_settings(t.path("conf"), keyring=t.path("keyring"), admin_socket="/proc/self/cwd/asok")
     make(t)

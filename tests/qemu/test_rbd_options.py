@@ -272,7 +272,7 @@ def auto_read_only(t, caps, is_snapshot):
     make(t)
     plain(t).rbd("snap", "create", "--no-progress", spec(t) + "@s")
     user = t.image("user").replace(".", "-")
-    plain(t).cli("auth", "get-or-create", f"client.{user}", "mon", "profile rbd", "osd", caps)
+    plain(t).add_user(user, caps)
     options = base(t, conf=plain(t).conf, user=user, **{"key-secret": "k", **({"snapshot": "s"} if is_snapshot else {})})
     objects = "--object", f"secret,id=k,format=base64,data={plain(t).key(user)}"
     # The C driver only tries to write, so that such a user can not open anything but snapshots.

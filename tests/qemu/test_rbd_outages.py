@@ -368,8 +368,8 @@ class Scene(contextlib.ExitStack):
 def pool_away(pool):
     """The pool has one of two replicas; now it needs both."""
     def outage(scene, undo):
-        undo(scene.ceph.cli, "osd", "pool", "set", pool, "min_size", "1")
-        scene.ceph.cli("osd", "pool", "set", pool, "min_size", "2")
+        undo(scene.ceph.set_pool, pool, "min_size", 1)
+        scene.ceph.set_pool(pool, "min_size", 2)
         wait_for_osds(scene.ceph)
 
     return outage

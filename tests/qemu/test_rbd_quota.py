@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """A pool that is full: requests wait for space, or fail as the options say; nothing that was acknowledged is lost."""
 
-import json
 from concurrent.futures import ThreadPoolExecutor, wait
 
 from lib.harness import Skip, check, check_equal, test, wait_for
@@ -25,31 +24,31 @@ def pool_with_data(t, name):
 
 
 def make_full(ceph, name):
-    ceph.cli("osd", "pool", "set-quota", name, "max_bytes", "1")
+    ceph.command("osd pool set-quota", pool=name, field="max_bytes", val="1")
     wait_for(lambda: is_full(ceph, name), 60, "the pool being full")
     wait_for_osds(ceph)
 
 
 def wait_for_osds(ceph):
     """The OSDs hear of a change a moment after the monitor."""
-    epoch = json.loads(ceph.cli("osd", "dump", "--format", "json"))["epoch"]
-    osds = json.loads(ceph.cli("osd", "ls", "--format", "json"))
+    epoch = ceph.command("osd dump")["epoch"]
+    osds = ceph.command("osd ls")
     for osd in osds:
         wait_for(lambda osd=osd: newest_map(ceph, osd) >= epoch, 60, f"osd.{osd} knowing that")
 
 
 def newest_map(ceph, osd):
     """The epoch of an OSD's newest map, which Ceph 20 reports as a string."""
-    return int(json.loads(ceph.cli("tell", f"osd.{osd}", "status"))["newest_map"])
+    return int(ceph.command("status", osd)["newest_map"])
 
 
 def is_full(ceph, name):
-    (pool,) = [pool for pool in json.loads(ceph.cli("osd", "dump", "--format", "json"))["pools"] if pool["pool_name"] == name]
+    (pool,) = [pool for pool in ceph.command("osd dump")["pools"] if pool["pool_name"] == name]
     return "full" in pool["flags_names"].split(",")
 
 
 def more_space(ceph, name):
-    ceph.cli("osd", "pool", "set-quota", name, "max_bytes", "0")
+    ceph.command("osd pool set-quota", pool=name, field="max_bytes", val="0")
     wait_for(lambda: not is_full(ceph, name), 60, "the pool having space again")
 
 

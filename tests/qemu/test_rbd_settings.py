@@ -2,7 +2,6 @@
 """What an operator sets with `rbd config`, beside the C driver; and the lines in the log about requests that wait."""
 
 import contextlib
-import json
 import time
 
 from lib.harness import cases, check, check_equal, test, wait_for
@@ -137,14 +136,14 @@ cases("rbd_settings", [("writes are visible at once with {1}={2} of the {0}".for
 def compression_hint_has_a_passive_pool_compress(t):
     ceph = t.clusters.sturdy()
     pool = own_pool(t, ceph)
-    ceph.cli("osd", "pool", "set", pool, "compression_mode", "passive")
+    ceph.set_pool(pool, "compression_mode", "passive")
     ceph.rbd("config", "pool", "set", pool, "rbd_compression_hint", "compressible")
 
     def compressed():
-        (found,) = [one for one in json.loads(ceph.cli("df", "detail", "--format", "json"))["pools"] if one["name"] == pool]
+        (found,) = [one for one in ceph.command("df", detail="detail")["pools"] if one["name"] == pool]
         return found["stats"]["compress_under_bytes"]
 
-    copies = json.loads(ceph.cli("osd", "pool", "get", pool, "size", "--format", "json"))["size"]
+    copies = ceph.command("osd pool get", pool=pool, var="size")["size"]
     for count, (name, cell) in enumerate(drivers(t), 1):
         make(t, name, 32 * MIB, pool=pool, ceph=ceph)
         with Served(t, name, cell=cell, pool=pool, ceph=ceph) as client:
@@ -188,8 +187,7 @@ def reads_go_to_replicas_and_see_each_write(t):
     ceph.rbd("config", "image", "set", spec(t), "rbd_read_from_replica_policy", "balance")
 
     def reads():
-        dumps = (json.loads(ceph.cli("tell", f"osd.{osd}", "perf", "dump")) for osd in range(3))
-        return [dump["osd"]["op_r"] for dump in dumps]
+        return [ceph.command("perf dump", osd)["osd"]["op_r"] for osd in range(3)]
 
     with Served(t, ceph=ceph, cache={"direct": True}) as client:
         for seed in range(30):

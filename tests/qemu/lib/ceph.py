@@ -22,20 +22,29 @@ PYTHON = """
 import json, os, rados, sys
 cluster = rados.Rados(conffile=os.environ["CEPH_CONF"])
 cluster.connect()
+"""
+IN_POOL = """
 pool = cluster.open_ioctx(sys.argv[1])
 """
-SIZES = """
+COMMAND = """
+code, out, error = cluster.osd_command(int(sys.argv[2]), sys.argv[1], b"") if sys.argv[2:] else cluster.mon_command(sys.argv[1], b"")
+cluster.shutdown()
+if code:
+    raise OSError(-code, error)
+print(out.decode())
+"""
+SIZES = IN_POOL + """
 print(json.dumps({o.key: pool.stat(o.key)[0] for o in pool.list_objects() if o.key.startswith(sys.argv[2])}))
 cluster.shutdown()
 """
-OMAP = """
+OMAP = IN_POOL + """
 with rados.ReadOpCtx() as op:
     found, _ = pool.get_omap_vals_by_keys(op, (sys.argv[3],))
     pool.operate_read_op(op, sys.argv[2])
     print(dict(found)[sys.argv[3]].hex())
 cluster.shutdown()
 """
-SET_OMAP = """
+SET_OMAP = IN_POOL + """
 with rados.WriteOpCtx() as op:
     pool.set_omap(op, tuple(sys.argv[3::2]), tuple(map(bytes.fromhex, sys.argv[4::2])))
     pool.operate_write_op(op, sys.argv[2])
@@ -103,7 +112,7 @@ class Ceph:
 
     def key(self, user):
         """The key of a user, in base64."""
-        return self.cli("auth", "get-key", f"client.{user}").strip()
+        return self.command("auth get-key", entity=f"client.{user}")["key"]
 
     def with_settings(self, path, **settings):
         """Write a configuration file in which clients have these settings, too; its path."""
@@ -128,7 +137,23 @@ class Ceph:
         self._call("namespace", pool, name)
 
     def cli(self, *args):
+        """The ceph tool, which takes ten times the CPU time of command()."""
         return self._tool("ceph", *args).decode()
+
+    def command(self, prefix, osd=None, **arguments):
+        """Send a command to the monitor, or to an OSD. Returns the JSON of the reply, or None."""
+        reply = self._python(COMMAND, json.dumps({"prefix": prefix, "format": "json", **arguments}), *([] if osd is None else [osd]))
+        return json.loads(reply) if reply.strip() else None
+
+    def set_pool(self, pool, name, value):
+        self.command("osd pool set", pool=pool, var=name, val=str(value))
+
+    def blocklist(self, action, address):
+        """`action` is add or rm."""
+        self.command("osd blocklist", blocklistop=action, addr=address)
+
+    def add_user(self, user, osd_caps):
+        self.command("auth get-or-create", entity=f"client.{user}", caps=["mon", "profile rbd", "osd", osd_caps])
 
     def rbd(self, *args, variables=None):
         """Files are in the checkout or the build folder."""
@@ -216,8 +241,7 @@ class Ceph:
 
     def bytes_read(self):
         """How many bytes all OSDs have sent for reads so far."""
-        dumps = (json.loads(self.cli("tell", f"osd.{number}", "perf", "dump", "osd")) for number in range(self.osds))
-        return sum(dump["osd"]["op_r_out_bytes"] for dump in dumps)
+        return sum(self.command("perf dump", osd)["osd"]["op_r_out_bytes"] for osd in range(self.osds))
 
     def wait_clean(self):
         self._call("wait-clean")

@@ -42,7 +42,7 @@ class Clusters:
                 ceph.namespace(POOL, SPACE)
                 if kind == "sturdy":
                     # How long a client that has died still has its locks.
-                    ceph.cli("config", "set", "osd", "osd_client_watch_timeout", "12")
+                    ceph.command("config set", who="osd", name="osd_client_watch_timeout", value="12")
                     ceph.pool(ERASURE_POOL, erasure=True)
                 else:
                     ceph.pool(DATA_POOL)
