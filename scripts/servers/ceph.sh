@@ -153,6 +153,8 @@ mon osd min down reporters = 1
 mon osd reporter subtree level = osd
 mon osd adjust heartbeat grace = false
 paxos propose interval = 0.05
+ms async op threads = 1
+mon enable op tracker = false
 debug mon = 0/0
 debug rocksdb = 0/0
 debug paxos = 0/0
@@ -176,6 +178,8 @@ admin socket = $run/\$name.asok
 log file = $dir/log/\$name.log
 osd objectstore = $store
 osd op queue = wpq
+ms async op threads = 1
+osd enable op tracker = false
 # A memstore is written down when it is unmounted, which a fast shutdown leaves out.
 osd fast shutdown = $([[ $store == memstore ]] && echo false || echo true)
 osd fast shutdown notify mon = true
@@ -391,8 +395,8 @@ END
 daemon() {
     local id=$1
     if daemon_pid "$dir/pid/$id" > /dev/null; then return; fi
-    # Debian 13's OSD looks for its classes in a relative folder.
-    start_daemon "$dir/pid/$id" "$dir/log/$id.start" "$QBR_TOP/scripts/servers/in-root" "$suite" env -C / \
+    # Debian 13's OSD looks for its classes in a relative folder. Debian 12's daemons lack the allocator of Ceph's other builds.
+    start_daemon "$dir/pid/$id" "$dir/log/$id.start" "$QBR_TOP/scripts/servers/in-root" "$suite" env -C / LD_PRELOAD=libtcmalloc.so.4 \
         "ceph-${id%.*}" -f -i "${id#*.}" -c "$conf" || die "$id of '$name' did not start"
 }
 
@@ -687,6 +691,9 @@ stop)
     ! load || stop
     ;;
 destroy)
+    # An OSD that stops in order would first write its whole memstore to disk.
+    mapfile -t pids < <(instance_pids)
+    ((${#pids[@]} == 0)) || kill_processes "${pids[@]}"
     destroy
     ;;
 esac

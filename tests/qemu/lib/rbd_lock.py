@@ -40,8 +40,9 @@ def locks(t):
         if not getattr(ceph, "talks", False):
             # Also after the OSD was started again.
             with open(ceph.env["CEPH_CONF"], "a", encoding="utf-8") as file:
-                file.write("\n[osd.0]\ndebug optracker = 6\n")
-            ceph.cli("tell", "osd.0", "config", "set", "debug_optracker", "6")
+                file.write("\n[osd.0]\nosd enable op tracker = true\ndebug optracker = 6\n")
+            for name, value in (("osd_enable_op_tracker", "true"), ("debug_optracker", "6")):
+                ceph.command("config set", 0, var=name, val=[value])
             ceph.talks = True
     return ceph
 
