@@ -67,7 +67,7 @@ def written(t, kind):
     for name, cell in (("a", t.cell), ("b", c_cell(t))):
         with Served(t, name, pool=pool, cell=cell) as client:
             client.zero(0, client.size)
-            check(not any(client.read_all()), "zeroes are no zeroes")
+            check(client.read_all() == bytes(client.size), "zeroes are no zeroes")
     found.append(tuple(objects(t, name, pool, data=data_pool(kind, pool)) for name in "ab"))
     check(all(ours == c for ours, c in found), f"objects with data and of zeroes, ours and the C driver's: {found}")
     plain(t).rbd("rm", "--no-progress", spec(t, pool=pool))

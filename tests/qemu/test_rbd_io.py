@@ -113,7 +113,7 @@ def zeroes_and_discards_give_space_back(t):
             check_equal(objects(t), 1)
             give_back()
             check_equal(objects(t), 0)
-            check(not any(client.read(0, 4 * MIB)), "what was discarded is there")
+            check(client.read(0, 4 * MIB) == bytes(4 * MIB), "what was discarded is there")
 
 
 @test()

@@ -3,7 +3,7 @@
 
 import json
 
-from lib.harness import cases, check, check_equal, test, wait_for
+from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
 from lib.model import Load, Model, compare
 from lib.nbd import NbdError
 from lib.qmp import Daemon, QmpError
@@ -51,7 +51,7 @@ def written_and_trimmed(t, options, pool, where):
     with Served(t, pool=pool, conf=conf) as client:
         model.run(client, 300)
         client.flush()
-        wait_for(lambda: status(t, pool)["active_set"] - status(t, pool)["minimum_set"] <= 1, 30, "the trimming")
+        wait_for(lambda: status(t, pool)["active_set"] - status(t, pool)["minimum_set"] <= 1, 30, "the trimming", LONG_PAUSE)
     check(status(t, pool)["active_set"] > 10 and 0 < len(data_objects(t, where, pool)) <= 8, status(t, pool))
     check_equal(entries(t, pool), [])
     compare(bytes(model.data), exported(t, pool=pool), "what librbd reads")
@@ -201,7 +201,7 @@ def demoted_image_is_read_only_until_it_is_promoted(t):
         Tool(t, "mirror", "image", "demote", image).succeed()
         guest.go_on()
         check(guest.errors and "promote" in client.daemon.output(), client.daemon.output())
-        wait_for(lambda: not plain(t).rbd_json("lock", "ls", image), 10, "the release of the lock")
+        wait_for(lambda: not plain(t).rbd_json("lock", "ls", image), 10, "the release of the lock", LONG_PAUSE)
         with Daemon(t.cell, t.work) as daemon:
             daemon.add(node(t, pool=pool, **{"auto-read-only": True}))
             check(all(entry["ro"] for entry in daemon.command("query-named-block-nodes")), "the node is writable")

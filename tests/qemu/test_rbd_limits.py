@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """A process at its limit of threads or file descriptors, and what a node must not wait for."""
 
-from lib.harness import Skip, cases, check, check_equal, test, wait_for
+from lib.harness import LONG_PAUSE, Skip, cases, check, check_equal, test, wait_for
 from lib.limits import leave_descriptors, leave_threads, limited_cell
 from lib.model import compare
 from lib.nbd import WRITE
@@ -90,7 +90,7 @@ def deleting_the_last_snapshot_of_a_clone_does_not_stall_the_writer_of_its_paren
         daemon.raw("blockdev-snapshot-delete-internal-sync", {"device": "clone", "name": "last"}, timeout=25)
         while client.in_flight:
             check(client.receive()[1] == 0, "a write fails")
-        wait_for(lambda: not all_snapshots(t, "parent"), 25, "the removal from the trash")
+        wait_for(lambda: not all_snapshots(t, "parent"), 25, "the removal from the trash", LONG_PAUSE)
         compare(content, client.read_all(), "the parent")
 
 

@@ -3,7 +3,7 @@
 
 import time
 
-from lib.harness import check, check_latency, test, wait_for
+from lib.harness import LONG_PAUSE, check, check_latency, test, wait_for
 from lib.nbd import Client
 from lib.rbd import exported, node
 from lib.rbd_lock import BLOCK, ESHUTDOWN, WATCH, Scene
@@ -197,7 +197,7 @@ def watch_is_lost_and_made_anew(t):
         owner = scene.owner()
         ours.stop()
         try:
-            wait_for(lambda: owner[2] not in scene.watchers(), WATCH + MORE, "the end of the watch")
+            wait_for(lambda: owner[2] not in scene.watchers(), WATCH + MORE, "the end of the watch", LONG_PAUSE)
         finally:
             ours.cont()
         ours.wait_writes()

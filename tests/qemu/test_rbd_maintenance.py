@@ -6,7 +6,7 @@ import random
 import signal
 
 from lib import nbd
-from lib.harness import check, test, wait_for
+from lib.harness import LONG_PAUSE, check, test, wait_for
 from lib.model import Model, compare
 from lib.nbd import StatusClient
 from lib.qmp import Daemon
@@ -165,7 +165,7 @@ def rollback_of_an_idle_disk_is_refused_after_a_snapshot_was_made(t):
         check(lockers() == ours, "the lock was given away")
         refused(ceph, "snap", "rollback", "--no-progress", f"{spec(t)}@s")
         ceph.rbd("object-map", "check", "--no-progress", spec(t))
-        wait_for(lambda: lockers() == ours, 20, "the lock to be taken again")
+        wait_for(lambda: lockers() == ours, 20, "the lock to be taken again", LONG_PAUSE)
         t.note(refused(ceph, "snap", "rollback", "--no-progress", f"{spec(t)}@s").strip()[-200:])
         check(client.read(0, 4096) == b"1" * 4096, "the disk has changed")
     check(not lockers(), "the lock is kept after the end")

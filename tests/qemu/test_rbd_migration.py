@@ -9,7 +9,7 @@ import contextlib
 import time
 
 from lib.guest import Guest
-from lib.harness import Skip, check, check_equal, test, wait_for
+from lib.harness import LONG_PAUSE, Skip, check, check_equal, test, wait_for
 from lib.model import compare
 from lib.nbd import Client
 from lib.qmp import Machine, has_machine
@@ -283,7 +283,7 @@ def source_killed_before_the_switch_over_keeps_the_lock_until_it_is_shut_out(t):
         # Instead of waiting for the end of the dead one's watch.
         begin = time.monotonic()
         scene.ceph.blocklist("add", owner[2])
-        wait_for(lambda: owner[2] not in scene.watchers(), WATCH, "the end of the watch")
+        wait_for(lambda: owner[2] not in scene.watchers(), WATCH, "the end of the watch", LONG_PAUSE)
         t.note(f"the watch ends {time.monotonic() - begin:.2f} s after the source was shut out")
         heir.write().wait_writes(1, SOON)
         t.note(f"another one goes on {time.monotonic() - begin:.2f} s after the source was shut out")

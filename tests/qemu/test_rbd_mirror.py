@@ -8,7 +8,7 @@ import contextlib
 import time
 
 from lib import nbd
-from lib.harness import Failure, cases, check, test, wait_for
+from lib.harness import LONG_PAUSE, Failure, cases, check, test, wait_for
 from lib.model import Load, Model, compare
 from lib.rbd import MIB, MIRRORED_POOL, Served, c_cell, make, spec, url
 from lib.rbd_lock import DEFAULT
@@ -53,13 +53,13 @@ class Mirrored:
         while (found := self.ask[self.far]("versions", self.name)) != wanted:
             if time.monotonic() > end:
                 raise Failure(f"{what}: the copy has {found}, not {wanted}")
-            time.sleep(0.05)
+            time.sleep(LONG_PAUSE)
 
     def fail_over(self):
         self.rbd("mirror image demote IMAGE")
         self.near, self.far = self.far, self.near
         # The promotion is refused until the copy has followed the demotion.
-        wait_for(lambda: not Tool(self.t, "mirror", "image", "promote", self.spec, ceph=self.near).wait().status, 120, "the promotion")
+        wait_for(lambda: not Tool(self.t, "mirror", "image", "promote", self.spec, ceph=self.near).wait().status, 120, "the promotion", LONG_PAUSE)
 
 
 MAINTENANCE = ("snap create IMAGE@one", "resize -s 12M IMAGE", "snap create IMAGE@two", "snap protect IMAGE@two", "image-meta set IMAGE color green",

@@ -3,7 +3,7 @@
 
 from concurrent.futures import ThreadPoolExecutor, wait
 
-from lib.harness import Skip, check, check_equal, test, wait_for
+from lib.harness import LONG_PAUSE, Skip, check, check_equal, test, wait_for
 from lib.model import compare
 from lib.nbd import FLUSH, TRIM, WRITE, Client, NbdError
 from lib.qmp import Daemon
@@ -25,7 +25,7 @@ def pool_with_data(t, name):
 
 def make_full(ceph, name):
     ceph.command("osd pool set-quota", pool=name, field="max_bytes", val="1")
-    wait_for(lambda: is_full(ceph, name), 60, "the pool being full")
+    wait_for(lambda: is_full(ceph, name), 60, "the pool being full", LONG_PAUSE)
     wait_for_osds(ceph)
 
 
@@ -49,7 +49,7 @@ def is_full(ceph, name):
 
 def more_space(ceph, name):
     ceph.command("osd pool set-quota", pool=name, field="max_bytes", val="0")
-    wait_for(lambda: not is_full(ceph, name), 60, "the pool having space again")
+    wait_for(lambda: not is_full(ceph, name), 60, "the pool having space again", LONG_PAUSE)
 
 
 @test(alone=True)

@@ -64,7 +64,7 @@ def block_resize_of_an_open_node(t):
             daemon.raw("block_resize", {"node-name": "r", "size": size})
             (found,) = daemon.command("query-named-block-nodes")
             check(found["image"]["virtual-size"] == size, found)
-        served(t, daemon, lambda client: check(client.size == 8 * MIB and not any(client.read(0, 8 * MIB)), "what was cut off is there again"))
+        served(t, daemon, lambda client: check(client.size == 8 * MIB and client.read(0, 8 * MIB) == bytes(8 * MIB), "what was cut off is there again"))
         served(t, daemon, lambda client: client.write(7 * MIB, b"y" * 100))
     data = exported(t)
     check(len(data) == 8 * MIB and data[7 * MIB:7 * MIB + 100] == b"y" * 100, "the image")

@@ -4,7 +4,7 @@
 import contextlib
 import time
 
-from lib.harness import cases, check, check_equal, test, wait_for
+from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
 from lib.model import compare
 from lib.nbd import READ, WRITE, Client
 from lib.qmp import Daemon
@@ -149,7 +149,7 @@ def compression_hint_has_a_passive_pool_compress(t):
         with Served(t, name, cell=cell, pool=pool, ceph=ceph) as client:
             for offset in range(0, 32 * MIB, MIB):
                 client.write(offset, b"repeated" * (MIB // 8))
-        wait_for(lambda count=count: compressed() >= count * copies * 32 * MIB, 60, f"{name}: all data being compressed")
+        wait_for(lambda count=count: compressed() >= count * copies * 32 * MIB, 60, f"{name}: all data being compressed", LONG_PAUSE)
 
 
 @test()
@@ -162,7 +162,7 @@ def times_of_access_and_modification_move(t):
             for key, request in (("access_timestamp", lambda: client.read(0, BLOCK)), ("modify_timestamp", lambda: client.write(0, b"w" * BLOCK))):
                 for _ in range(2):
                     before = info(t)[key]
-                    wait_for(lambda key=key, request=request, before=before: (request(), info(t)[key] != before)[1], 20, f"{name}: a new {key}")
+                    wait_for(lambda key=key, request=request, before=before: (request(), info(t)[key] != before)[1], 20, f"{name}: a new {key}", LONG_PAUSE)
 
 
 @test()
@@ -176,7 +176,7 @@ def copy_on_read_copies_what_is_read(t):
         with Served(t, name, cell=cell) as client:
             client.write(0, data[:BLOCK])
             client.read(5 * MIB, BLOCK)
-            wait_for(lambda name=name: objects(t, name) == 2, 20, f"{name}: the copy")
+            wait_for(lambda name=name: objects(t, name) == 2, 20, f"{name}: the copy", LONG_PAUSE)
         compare(data, exported(t, name), name)
 
 

@@ -9,6 +9,8 @@ import time
 
 TESTS = []
 _folders = []
+# Seconds between two polls that are expensive.
+LONG_PAUSE = 0.5
 
 
 class Failure(Exception):
@@ -77,8 +79,8 @@ def check_latency(condition, text):
     check(condition, text)
 
 
-def wait_for(condition, seconds, what):
-    """Poll until condition() gives something true, and return that."""
+def wait_for(condition, seconds, what, pause=0.02):
+    """Poll until condition() gives something true, and return that. A condition that starts a process wants LONG_PAUSE."""
     end = time.monotonic() + seconds
     while True:
         value = condition()
@@ -86,7 +88,7 @@ def wait_for(condition, seconds, what):
             return value
         if time.monotonic() > end:
             raise Failure(f"{what} did not happen within {seconds} s")
-        time.sleep(0.02)
+        time.sleep(pause)
 
 
 def memory_folder(t):

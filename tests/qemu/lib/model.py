@@ -96,7 +96,7 @@ class Model:
         for offset, length in trimmed:
             now = client.read(offset, length)
             old = self.data[offset:offset + length]
-            if any(new not in (was, 0) for new, was in zip(now, old)):
+            if now not in (old, bytes(length)) and any(new not in (was, 0) for new, was in zip(now, old)):
                 raise Failure(f"after a trim of {length} bytes at {offset} there is neither old data nor zeroes")
             self.data[offset:offset + length] = now
         trimmed.clear()
