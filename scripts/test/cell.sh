@@ -21,12 +21,16 @@ shift
 
 # The drop-in module for the programs of a tree, built in that tree.
 tree() {
-    local archive=()
+    local archive=() release=${1%-backports}
     "$QBR_TOP/scripts/servers/root.sh" create "$1"
-    if [[ ${1%-backports} == "$(. /etc/os-release && echo "${VERSION_CODENAME:-}")" ]]; then
-        # Out of the same release, with the same libraries, comes the same archive.
+    # Out of the same release, with the same libraries, comes the same archive.
+    if [[ $release == "$(. /etc/os-release && echo "${VERSION_CODENAME:-}")" ]]; then
         "$QBR_TOP/scripts/build/archive.sh" > /dev/null
         archive=("QBR_ARCHIVE=$QBR_BUILD/lib/libqemu_block_rs.a")
+    elif [[ $release != "$1" ]]; then
+        "$QBR_TOP/scripts/servers/root.sh" create "$release"
+        "$QBR_TOP/scripts/servers/in-root" "$release" "QBR_BUILD=$QBR_BUILD/in-$release" "$QBR_TOP/scripts/build/archive.sh" > /dev/null
+        archive=("QBR_ARCHIVE=$QBR_BUILD/in-$release/lib/libqemu_block_rs.a")
     fi
     "$QBR_TOP/scripts/servers/in-root" "$1" "QBR_BUILD=$QBR_BUILD/in-$1" "QBR_SRC=${QBR_SRC:-$QBR_BUILD/src}" "${archive[@]}" \
         "$QBR_TOP/scripts/modules.sh" > /dev/null

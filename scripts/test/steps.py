@@ -76,7 +76,9 @@ def builds(host):
     yield Step("archive", SETUP, 1, "scripts/build/archive.sh")
     for cell, (suite, version) in DEBIAN_CELLS.items():
         needs = (f"tree-{suite}", f"source-{version}", *(("archive",) if suite.removesuffix("-backports") == host else ()))
-        yield Step(f"build@{cell}", SETUP, 1, f"scripts/test/cell.sh --prepare-only {cell}", needs)
+        # The backports get the archive of their release.
+        wants = (f"build@{cell.removesuffix('-backports')}",) if cell.endswith("-backports") else ()
+        yield Step(f"build@{cell}", SETUP, 1, f"scripts/test/cell.sh --prepare-only {cell}", needs, wants)
     for cell in BUILT_CELLS:
         modular = cell.removesuffix("-builtin")
         # A cell without modules is compared with the C drivers of the one with modules.
