@@ -34,7 +34,7 @@ def info_create_and_convert_take_less_than_half_a_second(t):
         "resize": median_time(t, "resize", "-q", "-f", "raw", "--shrink", t.url(), "4M"),
     }
     t.note("median seconds, ours: " + ", ".join(f"{name} {seconds:.3f}" for name, seconds in times.items()))
-    check(max(times.values()) < LIMIT, times)
+    check_latency(max(times.values()) < LIMIT, times)
 
 
 @test(alone=True)

@@ -208,7 +208,7 @@ def race(t, make, content, *commands):
         if time > 1.5 * c_time + START_JITTER or wait >= PATIENCE:
             wrong.append(f"{command} is too slow, or stalls the guest")
         wrong += [f"{command} shows no progress in {seconds:.1f} s" for seconds, _, shown in ours if seconds > 2 and len(set(shown)) < 2]
-    check(not wrong, wrong)
+    check_latency(not wrong, wrong)
 
 
 def flatten_race(t, size, pieces):

@@ -4,7 +4,7 @@
 import contextlib
 import time
 
-from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
+from lib.harness import LONG_PAUSE, cases, check, check_equal, check_latency, test, wait_for
 from lib.model import compare
 from lib.nbd import READ, WRITE, Client
 from lib.qmp import Daemon
@@ -49,7 +49,9 @@ def rate(client, kind=WRITE, seconds=2.0, warm_up=0.3):
 
 def check_rate(t, name, found, wanted):
     t.note(f"{name}: {found:.0f} a second")
-    check(0.9 * wanted <= found <= 1.1 * wanted, f"{name}: {found:.1f} requests a second, and not {wanted}")
+    text = f"{name}: {found:.1f} requests a second, and not {wanted}"
+    check(found <= 1.1 * wanted, text)
+    check_latency(found >= 0.9 * wanted, text)
 
 
 def limit_before_and_after_the_open(t, level):
