@@ -55,10 +55,9 @@ gcli() {
 
 # Every process of this instance: glusterd, bricks, self-heal daemon.
 instance_pids() {
-    local id pid
-    id=$(stat -L -c %d:%i "$real" 2> /dev/null) || return 0
+    local pid
     for pid in /proc/[0-9]*; do
-        [[ $(stat -L -c %d:%i "$pid/exe" 2> /dev/null) != "$id" ]] || echo "${pid#/proc/}"
+        [[ ! $pid/exe -ef $real ]] || echo "${pid#/proc/}"
     done
 }
 
@@ -125,6 +124,8 @@ END
 exec sed -i -e '/^ *option remote-port /d' \\
     -e 's/^\( *\)option remote-host .*/\1option remote-host $HOST\n\1option remote-port $port/' "\$1"
 END
+    # At each start glusterd runs Python some fifty times to configure geo-replication, which nothing here uses.
+    printf '%s\n' '#!/bin/sh' 'echo gsyncd' > "$dir/sbin/gsyncd"
     printf '%s\n' '127.0.0.1 localhost' "$HOST $BRICK_HOST" > "$dir/hosts"
     # Runs inside the tree, in the mount namespace that glusterd and all its children live in.
     cat > "$dir/sbin/launch" << END
@@ -138,9 +139,10 @@ mount -t tmpfs -o mode=755,size=1m filters "\$filters"
 cp '$dir/sbin/filter' "\$filters/"
 mount --bind '$dir/hosts' /etc/hosts
 mount --bind '$dir/sbin/wrapper' /usr/sbin/glusterfsd
+mount --bind '$dir/sbin/gsyncd' /usr/lib/*/glusterfs/gsyncd
 exec -a /usr/sbin/glusterd '$real' -N -f '$dir/glusterd.vol' -l '$dir/log/glusterd.log' -p '$run/glusterd.pid'
 END
-    chmod 755 "$dir/sbin/wrapper" "$dir/sbin/filter" "$dir/sbin/launch"
+    chmod 755 "$dir/sbin/wrapper" "$dir/sbin/filter" "$dir/sbin/gsyncd" "$dir/sbin/launch"
 }
 
 start_glusterd() {
@@ -209,11 +211,16 @@ brick_pidfile() {
 brick_pid() {
     local pid=''
     { read -r pid < "$(brick_pidfile "$1" "$2")"; } 2> /dev/null || true
-    if [[ -n $pid && $(stat -L -c %d:%i "/proc/$pid/exe" 2> /dev/null) == "$(stat -L -c %d:%i "$real")" ]]; then
+    if [[ -n $pid && /proc/$pid/exe -ef $real ]]; then
         echo "$pid"
     else
         echo -
     fi
+}
+
+# Whether process $1 listens on a TCP port. `ss -p` would read the file descriptors of all processes.
+process_listens() {
+    grep -qFxf <(awk '$4 == "0A" { print "socket:[" $10 "]" }' /proc/net/tcp) <(readlink "/proc/$1"/fd/*)
 }
 
 # A brick is ready when it listens and glusterd knows its port.
@@ -224,7 +231,7 @@ wait_bricks() {
         ready=1
         for ((i = 0; i < count; i++)); do
             pid=$(brick_pid "$volume" "$i")
-            { [[ $pid != - ]] && ss -Htlnp 2> /dev/null | grep -qF "pid=$pid,"; } || ready=
+            { [[ $pid != - ]] && process_listens "$pid"; } || ready=
         done
         if [[ -n $ready ]] && [[ $(gcli volume status "$volume" --xml 2> /dev/null |
             grep -o '<port>[0-9]*</port>' | grep -vc '<port>0</port>') -ge $count ]]; then
