@@ -6,7 +6,7 @@ import statistics
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from lib.harness import check, check_latency, test, wait_for
+from lib.harness import LONG_PAUSE, check, check_latency, test, wait_for
 from lib.qmp import Daemon, QmpError
 
 LIMIT = 0.5
@@ -165,7 +165,7 @@ def many_different_connections_leave_threads_descriptors_and_memory_flat(t):
             for level in range(6):
                 daemon.add(t.node(debug=level))
                 daemon.remove()
-            wait_for(lambda: END_THREAD not in daemon.threads(), 90, "the end of all connections")
+            wait_for(lambda: END_THREAD not in daemon.threads(), 90, "the end of all connections", LONG_PAUSE)
             samples.append(usage(daemon))
         t.note(f"threads, descriptors, KiB resident after each turn of six connections: {samples}")
         check(samples[2][0] <= samples[0][0] and samples[2][1] <= samples[0][1], samples)

@@ -80,7 +80,7 @@ def check_latency(condition, text):
 
 
 def wait_for(condition, seconds, what, pause=0.02):
-    """Poll until condition() gives something true, and return that. A condition that starts a process wants LONG_PAUSE."""
+    """Poll until condition() gives something true, and return that. An expensive condition wants LONG_PAUSE."""
     end = time.monotonic() + seconds
     while True:
         value = condition()
