@@ -145,7 +145,9 @@ def listing(pool, ceph):
 
 
 def some_bytes(size, seed=1):
-    return random.Random(seed).randbytes(size)
+    """The bytes of random.Random(seed).randbytes(size). One long call would hold Python's global lock, and stall the guests of other tests."""
+    chance, piece = random.Random(seed), 64 << 10
+    return b"".join(chance.randbytes(min(piece, size - at)) for at in range(0, size, piece))
 
 
 def fill(t, data, *args, where="a", pool=POOL, ceph=None, cell=None):
