@@ -9,7 +9,7 @@
 
 /* Objects of the clone: one that it has, one that only the parent has, and two behind the overlap. */
 enum { OWN = 0, INHERITED = 1, NEW = 8, OTHER = 9 };
-enum { BLOCK = 4096 };
+enum { BLOCK = 4096, CACHE = 32768 };
 
 static void write_at(BlockDriverState *bs, int64_t offset, uint64_t position, unsigned flags)
 {
@@ -112,6 +112,40 @@ TEST(rbd_write_back_that_waits_for_one_osd_stops_no_other_write)
     open_clone(&bs, "0.01");
     hold_write_back(&bs, OWN, CEPH_WRITE_OP);
     overflow_cache(&bs, OWN, NEW, 4);
+}
+
+/* The worker waits for the other clients before it has ever made room. */
+TEST(rbd_notification_of_the_lock_that_waits_stops_no_write)
+{
+    BlockDriverState bs = { 0 };
+
+    make_clone(WITH_MAP);
+    ceph_mode(CEPH_NOTIFY, CEPH_WHEN_RELEASED);
+    open_clone(&bs, "0.01");
+    ceph_wait_for_held(1);
+    ceph_mode(CEPH_NOTIFY, CEPH_ON_THREAD);
+    write_at(&bs, OWN * OBJECT, 2, 0);
+    overflow_cache(&bs, OWN, NEW, 4);
+}
+
+/* The worker does not wait for a detached write, and no timer makes it write the objects that need a copyup. */
+TEST(rbd_detached_write_that_waits_for_one_osd_stops_no_copyup)
+{
+    static const size_t halves[] = { BLOCK / 2, BLOCK / 2, 0 };
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *scattered = qiov_bytes_in(halves, 3);
+    int64_t at;
+
+    make_clone(WITH_MAP);
+    open_clone(&bs, "1000");
+    hold_write_back(&bs, OWN, CEPH_WRITE_OP);
+    for (at = BLOCK; at < CACHE; at += BLOCK) {
+        write_at(&bs, INHERITED * OBJECT + at, at, 0);
+    }
+    CHECK_INT(rbd_write(&bs, (INHERITED + 1) * OBJECT, scattered), 0);
+    ceph_wait_for_log(ceph_data(IMAGE, INHERITED), 1);
+    overflow_cache(&bs, OWN, INHERITED, 3);
+    qiov_free(scattered);
 }
 
 /* A flush of @held and @object waits in a call for @held. A write with FUA has to write @object back first. */

@@ -80,9 +80,9 @@ struct State {
     waiting: Vec<(u64, Promise)>,
     /// How often the worker has begun to write everything back.
     rounds: u64,
-    /// When the worker last began to make room.
+    /// When the worker last began to write objects back.
     making_room_since: Option<Instant>,
-    /// Requests have waited for room [`STALL`] or more after that.
+    /// Requests have waited for room [`STALL`] or more after that, and the worker has not ended a round since.
     is_stalled: bool,
     /// How many objects are being written.
     sent: usize,
@@ -309,18 +309,22 @@ impl DirtyObjects {
         self.state.lock().is_stalled
     }
 
-    /// The worker begins to make room, which ends a stall.
-    pub(super) fn begin_making_room(&self) {
-        let mut state = self.state.lock();
-        (state.making_room_since, state.is_stalled) = (Some(Instant::now()), false);
+    /// The worker begins to write objects back.
+    pub(super) fn record_progress(&self) {
+        self.state.lock().making_room_since = Some(Instant::now());
     }
 
-    /// Begins a stall and wakes the requests that wait for room, if the worker last began to make room [`STALL`] or more before `now`. The
-    /// worker may be waiting for a pool or an OSD that these requests don't need.
+    /// The worker has tried every dirty object.
+    pub(super) fn end_stall(&self) {
+        self.state.lock().is_stalled = false;
+    }
+
+    /// Begins a stall and wakes the requests that wait for room, unless the worker began to write objects back less than [`STALL`] before `now`.
+    /// The worker may be waiting for a pool, an OSD or another client that these requests don't need.
     pub(super) fn tick(&self, now: Instant) {
         let mut state = self.state.lock();
         let is_late =
-            state.making_room_since.is_some_and(|since| now.saturating_duration_since(since) >= STALL);
+            state.making_room_since.is_none_or(|since| now.saturating_duration_since(since) >= STALL);
         if !is_late || state.waiting.is_empty() {
             return;
         }

@@ -234,7 +234,6 @@ impl Cache {
     /// The worker begins [`Job::MakeRoom`]: writes from here on request it again.
     pub(super) fn begin_making_room(&self) {
         self.is_room_requested.store(false, Ordering::Relaxed);
-        self.dirty.begin_making_room();
     }
 
     /// For the watchdog. While the worker makes no room, writes that find none are written through. Any thread; does not block.
@@ -255,8 +254,10 @@ impl Cache {
         // This takes a mutex that every write takes. So a write whose bytes are not seen below finds the timer unset.
         self.dirty.begin_round();
         if self.is_dirty() {
+            self.dirty.record_progress();
             return true;
         }
+        self.dirty.end_stall();
         if !self.dirty.release_if_idle(Instant::now()) {
             let jobs = &self.state.owner().jobs;
             jobs.add_after(Job::WriteBack, IDLE);
@@ -270,6 +271,7 @@ impl Cache {
 
     /// The worker has ended a round. After an error the requests that have waited for room fail.
     pub(crate) fn end_round(&self, result: Result<(), Errno>) {
+        self.dirty.end_stall();
         if let Err(errno) = result {
             self.dirty.refuse_waiting(errno);
         }

@@ -124,13 +124,18 @@ impl<'a> WriteBack<'a> {
     }
 
     /// Starts to write the objects that are due, without waiting for them, so that the cluster is never idle. False if nothing is in flight
-    /// afterwards, or that has failed: then the worker writes everything back.
+    /// afterwards, if that has failed, or in a stall: then the worker writes everything back.
     pub(crate) async fn make_room(cache: &Cache, rq: &Request) -> bool {
         cache.begin_making_room();
-        let Some(guard) = cache.state().try_shared() else { return false };
+        let Some(guard) = cache.state().try_shared().filter(|_| !cache.dirty().is_stalled()) else {
+            return false;
+        };
         let mut due = cache.dirty().due();
         due.retain(|object| cache.objects().object_needs(&guard, *object).may_detach());
         due.sort_unstable();
+        if !due.is_empty() {
+            cache.dirty().record_progress();
+        }
         cache.objects().pre_update(rq, &guard, due.iter().copied()).await.is_ok()
             && cache
                 .dirty()
