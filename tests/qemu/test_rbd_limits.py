@@ -1,11 +1,17 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """A process at its limit of threads or file descriptors, and what a node must not wait for."""
 
+import os
+import random
+import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
+
 from lib.harness import LONG_PAUSE, Skip, cases, check, check_equal, test, wait_for
 from lib.limits import leave_descriptors, leave_threads, limited_cell
 from lib.model import compare
 from lib.nbd import WRITE
-from lib.rbd import MIB, Served, exported, features, make, node, plain, snapshots, some_bytes, spec
+from lib.rbd import MIB, Served, c_cell, exported, features, make, node, plain, snapshots, some_bytes, spec
 from lib.rbd_operator import BLOCK, PASSPHRASE, WITH_KEY, Guest, Tool, librbd
 from test_rbd_quota import wait_for_osds
 
@@ -149,3 +155,67 @@ def guest_writes_and_metadata_changes_while_a_write_back_waits_for_the_data_pool
         finally:
             ceph.set_pool(pool, "min_size", 1)
     compare(bytes(content) + written, exported(t), "librbd")
+
+
+def overwrite(client, content, rng, start):
+    """Overlapping writes of data and zeroes to `content` behind `start`, more than the cache holds. Each is followed by a read."""
+    for _ in range(200):
+        length = rng.choice((BLOCK, MIB // 2, 3 * MIB // 4))
+        offset = rng.randrange(start, len(content) - length, BLOCK)
+        data = rng.randbytes(length)
+        if rng.randrange(20) == 0:
+            data = bytes(length)
+            client.zero(offset, length)
+        else:
+            client.write(offset, data)
+        content[offset:offset + length] = data
+        offset = rng.randrange(start, len(content) - BLOCK, BLOCK)
+        compare(content[offset:offset + BLOCK], client.read(offset, BLOCK), f"the block at {offset}")
+
+
+def watch_is_lost_while_a_write_waits(t, has_c_driver):
+    ceph, content, pool, rng = plain(t), bytearray(some_bytes(16 * MIB)), t.image("pool"), random.Random(1)
+    clone_with_a_parent_in(t, pool, bytes(content))
+    content += bytes(48 * MIB)
+
+    def watchers():
+        # Each call starts a program.
+        time.sleep(2)
+        return ceph.rbd_json("status", spec(t))["watchers"]
+
+    with Served(t, cell=c_cell(t) if has_c_driver else None) as client:
+        client.write(16 * MIB, bytes(BLOCK))
+        client.flush()
+        ceph.set_pool(pool, "min_size", 2)
+        try:
+            wait_for_osds(ceph)
+            content[:BLOCK] = bytes(BLOCK)
+            client.write(0, bytes(BLOCK))
+            overwrite(client, content, rng, 16 * MIB)
+            os.kill(client.daemon.pid, signal.SIGSTOP)
+            try:
+                wait_for(lambda: not watchers(), 120, "the end of the watch")
+            finally:
+                os.kill(client.daemon.pid, signal.SIGCONT)
+            # A write has to begin while the driver knows that it has no watch.
+            with ThreadPoolExecutor() as threads:
+                is_back = threads.submit(wait_for, watchers, 60, "the new watch")
+                while not is_back.done():
+                    client.write(16 * MIB, content[16 * MIB:16 * MIB + BLOCK])
+                is_back.result()
+            Tool(t, "image-meta", "set", spec(t), "key", "value").succeed()
+            overwrite(client, content, rng, 16 * MIB)
+            snapshot = Tool(t, "snap", "create", "--no-progress", spec(t) + "@s")
+        finally:
+            ceph.set_pool(pool, "min_size", 1)
+        snapshot.succeed()
+        before = bytes(content)
+        overwrite(client, content, rng, 0)
+    compare(before, exported(t, "a@s"), "the snapshot")
+    compare(bytes(content), exported(t), "librbd")
+
+
+cases("rbd_limits", [
+    ("the guest writes without a watch while a write waits for the parent's pool", watch_is_lost_while_a_write_waits, False),
+    ("the guest of the C driver writes without a watch while a write waits for the parent's pool", watch_is_lost_while_a_write_waits, True),
+])

@@ -238,3 +238,60 @@ TEST(rbd_write_after_a_snapshot_of_another_client_keeps_it_while_a_write_back_wa
     rbd_close(&bs);
     qiov_free(block);
 }
+
+/* Loses the watch while a write-back waits for the parent. No new watch can be registered until the gate opens. */
+static void lose_watch_beside_write_back(BlockDriverState *bs, uint64_t features)
+{
+    make_clone(features);
+    open_clone(bs, "0.01");
+    write_at(bs, OTHER * OBJECT, 5, QBR_REQ_FUA);
+    hold_write_back(bs, INHERITED, CEPH_READ);
+    ceph_close_gate(CEPH_WATCH);
+    CHECK_INT(ceph_break_watches(ceph_header(IMAGE), ENOTCONN), 1);
+}
+
+TEST(rbd_write_back_that_waits_for_the_parent_stops_no_write_without_a_watch)
+{
+    BlockDriverState bs = { 0 };
+
+    lose_watch_beside_write_back(&bs, WITH_MAP);
+    write_at(&bs, OTHER * OBJECT, 6, QBR_REQ_FUA);
+    ceph_open_gate(CEPH_WATCH);
+    overflow_cache(&bs, INHERITED, OWN, 1);
+}
+
+TEST(rbd_write_back_that_waits_for_the_parent_stops_no_discard_without_a_watch)
+{
+    BlockDriverState bs = { 0 };
+
+    lose_watch_beside_write_back(&bs, WITH_MAP);
+    CHECK_INT(rbd_discard(&bs, OTHER * OBJECT, OBJECT), 0);
+    check_hole(&bs, OTHER * OBJECT, BLOCK);
+    ceph_open_gate(CEPH_WATCH);
+    overflow_cache(&bs, INHERITED, OWN, 1);
+}
+
+/* The first write has read the header since the watch was lost. That says nothing about the second one. */
+TEST(rbd_write_without_a_watch_keeps_a_snapshot_of_another_client_while_a_write_back_waits)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *block = qiov_bytes(BLOCK, 7);
+    struct rbd_request *write;
+    unsigned reads;
+
+    lose_watch_beside_write_back(&bs, CEPH_LAYERING);
+    write_at(&bs, OTHER * OBJECT, 6, QBR_REQ_FUA);
+    ceph_snapshot(IMAGE, "other");
+    reads = ceph_log_count("get_snapcontext");
+    write = rbd_start(loop_default(), (struct rbd_request) {
+        .op = R_WRITE, .bs = &bs, .offset = OTHER * OBJECT, .bytes = BLOCK, .qiov = block, .flags = QBR_REQ_FUA });
+    ceph_wait_for_log("get_snapcontext", reads + 1);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(write), 0);
+    ceph_open_gate(CEPH_WATCH);
+    rbd_close(&bs);
+    rbd_open_ok(&bs, IMAGE_OPTIONS ",snapshot=other", 0);
+    check_image(&bs, OTHER * OBJECT, BLOCK, 6);
+    rbd_close(&bs);
+    qiov_free(block);
+}

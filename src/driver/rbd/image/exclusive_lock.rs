@@ -110,11 +110,12 @@ impl ExclusiveLock {
                 Purpose::Discard | Purpose::Replay => Some(self.state.context().block_writes(rq).await?),
                 Purpose::Write => self.refresh.block_unless_unchanged(rq).await?,
             };
-            let Some(mut guard) = guard else { continue };
-            if !is_needed() {
-                break;
+            if let Some(mut guard) = guard {
+                if !is_needed() {
+                    break;
+                }
+                self.make_ready(rq, &mut guard, purpose).await?;
             }
-            self.make_ready(rq, &mut guard, purpose).await?;
             has_refreshed = true;
         }
         Ok(None)

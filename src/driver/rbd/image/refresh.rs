@@ -35,6 +35,9 @@ const NOTIFY_TIMEOUT: u64 = 5000;
 const REOPEN_ATTEMPTS: u32 = 300;
 /// The pause between two attempts to reopen the parents.
 const REOPEN_PAUSE: Duration = Duration::from_millis(100);
+/// The reasons to read the header before a write. The watch is restored only after a refresh is required, so the order matters to a reader
+/// who looks at one after the other.
+const HEADER_IN_DOUBT: [Reason; 2] = [Reason::WatchLost, Reason::NeedsRefresh];
 
 /// Brings the layers below up to date with the header.
 #[derive(Debug)]
@@ -118,7 +121,8 @@ impl Refresh {
     }
 
     /// Takes the exclusive guard for a refresh. That waits for the writes in flight, which may wait for another pool, and keeps all later
-    /// writes out. So while writes are in flight this first tries to refresh beside them; `None` if that has succeeded.
+    /// writes out. So while writes are in flight this first tries to refresh beside them; `None` if that has succeeded. Without a
+    /// watch each call reads the header.
     ///
     /// # Errors
     /// `ENOMEM`.
@@ -130,17 +134,22 @@ impl Refresh {
         if let Some(guard) = context.try_block_writes() {
             return Ok(Some(guard));
         }
-        if readiness.is_ready_but_for(Reason::NeedsRefresh) {
+        if self.is_ready_but_for_header() {
             let guard = context.shared(rq, Purpose::Write).await?;
             let _range_guard = self.comparing.lock(rq, 0..1).await?;
             // After an error the refresh under the exclusive guard tries again, and reports its own.
-            if !readiness.has(Reason::NeedsRefresh)
+            if !HEADER_IN_DOUBT.into_iter().any(|reason| readiness.has(reason))
                 || Box::pin(self.refresh_if_unchanged(rq, &guard)).await.unwrap_or(false)
             {
                 return Ok(None);
             }
         }
         context.block_writes(rq).await.map(Some)
+    }
+
+    /// Whether a write may go out once the header is found unchanged.
+    fn is_ready_but_for_header(&self) -> bool {
+        self.state.header().readiness.is_ready_but_for_any(HEADER_IN_DOUBT.into_iter())
     }
 
     /// Refreshes under a shared guard, if nothing has changed in the header but its metadata. Returns whether that is so.
@@ -243,7 +252,7 @@ impl Refresh {
     /// Whether a discard may go on although a refresh is required: nothing has changed in the header, except that snapshots were removed. A
     /// refresh waits for all writes, and in a full pool those wait for discards.
     pub(super) async fn can_be_skipped(&self, rq: &Request, context: &WriteContext) -> bool {
-        self.state.header().readiness.is_ready_but_for(Reason::NeedsRefresh)
+        self.is_ready_but_for_header()
             && self.read_header(rq).await.is_ok_and(|(header, snapshots)| {
                 (header.snap_context == context.snap_context
                     || header.snap_context.is_rest_of(&context.snap_context))
