@@ -784,6 +784,20 @@ TEST(rbd_node_without_a_lock_that_was_active_writes_without_its_header)
     rbd_close(&bs);
 }
 
+TEST(rbd_node_is_closed_before_the_probe_of_its_activation_has_an_answer)
+{
+    BlockDriverState bs = { 0 };
+
+    rbd_node(&bs);
+    CHECK_INT(rbd.inactivate(&bs), 0);
+    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+    check_activation(&bs, NULL);
+    rbd.close(&bs);
+    ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
+    ceph_release_all();
+    ceph_wait_for_no_client();
+}
+
 TEST(rbd_node_that_was_active_finds_a_change_that_was_not_notified)
 {
     BlockDriverState bs = { 0 };
