@@ -183,6 +183,38 @@ TEST(rbd_flush_that_waits_for_the_map_holds_no_other_object)
     write_beside_flush(NEW, CEPH_WRITE_OP, OWN);
 }
 
+/* An object is in flight when the flush detaches the others, and has bytes to write when the copyup begins. */
+TEST(rbd_flush_that_waits_for_the_parent_holds_no_object_that_it_could_not_detach)
+{
+    BlockDriverState bs = { 0 };
+    struct rbd_request *flush;
+    QEMUIOVector *sector = qiov_bytes(512, 3);
+
+    make_clone(WITH_MAP);
+    open_clone(&bs, "1000");
+    hold_write_back(&bs, OWN, CEPH_WRITE_OP);
+    CHECK_INT(rbd_write(&bs, OWN * OBJECT, sector), 0);
+    CHECK_INT(rbd_write(&bs, INHERITED * OBJECT, sector), 0);
+    CHECK_INT(rbd_write(&bs, NEW * OBJECT, sector), 0);
+    ceph_mode(CEPH_READ, CEPH_WHEN_RELEASED);
+    ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
+    flush = start_flush(&bs);
+    /* The second one is the update of the map. */
+    ceph_wait_for_held(2);
+    ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
+    CHECK(ceph_release(0));
+    CHECK(ceph_release(0));
+    ceph_wait_for_held(1);
+    ceph_mode(CEPH_READ, CEPH_ON_THREAD);
+    write_at(&bs, OWN * OBJECT, 4, QBR_REQ_FUA);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(flush), 0);
+    check_image(&bs, OWN * OBJECT, BLOCK, 4);
+    check_image(&bs, INHERITED * OBJECT, 512, 3);
+    rbd_close(&bs);
+    qiov_free(sector);
+}
+
 TEST(rbd_write_back_that_waits_for_the_parent_delays_no_change_of_the_metadata)
 {
     BlockDriverState bs = { 0 };

@@ -86,7 +86,7 @@ impl<'a> WriteBack<'a> {
                 self.detach(&guard, &plain);
             }
         }
-        match self.cache.dirty().next(rq, &now, self.last) {
+        match self.next(rq, &guard, &now) {
             Next::Nothing => return Ok(true),
             Next::Write(sending) => send(self.cache, rq, &guard, &sending).await?,
             Next::Wait(ended) => {
@@ -95,6 +95,23 @@ impl<'a> WriteBack<'a> {
             }
         }
         Ok(false)
+    }
+
+    /// What to do next with some objects. Without a journal no other object is written together with one that needs a copyup: it would wait
+    /// for the parent, too.
+    fn next(&self, rq: &Request, context: &WriteContext, objects: &[u64]) -> Next {
+        let dirty = self.cache.dirty();
+        let needs_copyup = |object: &u64| self.cache.objects().object_needs(context, *object).copies();
+        if context.journal.is_none() && objects.iter().any(needs_copyup) {
+            let (copyups, plain): (Vec<u64>, Vec<u64>) = objects.iter().copied().partition(needs_copyup);
+            for group in [dirty.ready(&plain), copyups] {
+                match dirty.next(rq, &group, self.last) {
+                    Next::Nothing => {}
+                    next => return next,
+                }
+            }
+        }
+        dirty.next(rq, objects, self.last)
     }
 
     /// Starts detached operations for objects that need neither an update of the map nor a copyup.
