@@ -608,10 +608,13 @@ TEST(rbd_object_maps_go_with_their_feature)
 
 TEST(rbd_lock_is_released_with_its_feature)
 {
+    struct order order = order_features(CEPH_EXCLUSIVE_LOCK, false);
     BlockDriverState bs = { 0 };
 
     owner_of(&bs, CEPH_EXCLUSIVE_LOCK);
-    CHECK_INT(order_run(order_features(CEPH_EXCLUSIVE_LOCK, false)), 0);
+    /* The request is not repeated: between the release and the result no owner would answer. */
+    CHECK_INT(order_send(&order), 0);
+    CHECK_INT(order_result(&order, 1), 0);
     CHECK_INT(write_object(&bs, 4), 0);
     CHECK(!ceph_image_features(IMAGE) && !ceph_lock_holder(IMAGE));
     rbd_close(&bs);
