@@ -226,6 +226,10 @@ impl Quorum {
     /// The permissions that the node takes on a child, given the permissions of the node's parents.
     #[must_use]
     pub fn permissions(&self, child: Option<Child>, parents: Permissions) -> Permissions {
+        // The block layer also asks when an inactivation has succeeded.
+        if self.mirror().has_superblocks() && self.mirror().bs().is_inactive() {
+            self.metadata().set_loaded(false);
+        }
         // The block layer asks after a block job has replaced the child's node.
         if let Some(member) = child.and_then(|child| self.mirror().member(child)) {
             member.refresh_location();

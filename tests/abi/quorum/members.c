@@ -667,9 +667,11 @@ TEST(node_that_becomes_active_reads_the_superblocks_again)
 {
     struct image before[2], after[2];
     struct voters voters;
-    unsigned i;
+    unsigned i, writes;
 
     create(&voters, 2, ONE);
+    /* By this mark the second member is behind the first. */
+    write_durably(&voters, BYTES);
     for (i = 0; i < 2; i++) {
         before[i] = image_of(voters.disk[i]);
     }
@@ -680,14 +682,64 @@ TEST(node_that_becomes_active_reads_the_superblocks_again)
         restore(voters.disk[i], before[i]);
     }
     voters.bs.inactive = true;
+    writes = voters_calls(&voters, QBR_CHILD_WRITE);
     OPEN(&voters, AB ONE);
     for (i = 0; i < 2; i++) {
         restore(voters.disk[i], after[i]);
     }
+    /* QEMU clears the flag first, and may run timers before the callback. */
     voters.bs.inactive = false;
+    quorum_rounds(&voters.bs, ENOUGH);
+    CHECK_INT(voters_calls(&voters, QBR_CHILD_WRITE), writes);
     co_join(co_start(loop_default(), activate, &voters.bs));
     CHECK(reads_news(&voters, 0));
     heal(&voters);
+    finish(&voters);
+}
+
+static void run_with_ticks(BlockDriverState *bs, void (*work)(void *))
+{
+    struct co *co = co_start(loop_main(), work, bs);
+
+    quorum_tick(bs, ENOUGH);
+    co_join(co);
+}
+
+TEST(activation_waits_for_a_server_that_has_restarted_since_the_open)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    quorum.close(&voters.bs);
+    voters.bs.inactive = true;
+    OPEN(&voters, AB ONE);
+    disk_fail_some(voters.disk[0], QBR_CHILD_READ, 0, 2, EIO);
+    voters.bs.inactive = false;
+    run_with_ticks(&voters.bs, activate);
+    CHECK_TEXT(states(&voters), IN_SYNC);
+    finish(&voters);
+}
+
+TEST(node_whose_inactivation_is_refused_can_still_lose_a_member)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    CHECK_INT(qbr_quorum_inactivate(&voters.bs), 0);
+    heal(&voters);
+    miss_a_write(&voters, 0);
+    finish(&voters);
+}
+
+TEST(member_that_has_died_under_an_idle_vm_is_stale_after_the_close)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    /* QEMU passes no flush on to a child that was not written. */
+    disk_fail(voters.disk[0], QBR_CHILD_WRITE, EIO);
+    quorum.close(&voters.bs);
+    OPEN(&voters, "children.0=disk1," ONE);
     finish(&voters);
 }
 

@@ -219,7 +219,7 @@ impl Fanout {
     }
 
     /// Waits for one tick. Returns false at once during a drain, in which the resync doesn't run.
-    pub(crate) async fn let_resync_work(&self, rq: &Request) -> bool {
+    pub(crate) async fn wait_a_tick(&self, rq: &Request) -> bool {
         !self.mirror.node().is_quiesced() && self.watch.next_tick(rq, self.mirror.node()).await.is_ok()
     }
 

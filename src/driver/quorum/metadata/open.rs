@@ -8,7 +8,7 @@ use serde_json::{json, Value};
 use super::header;
 use super::store::{FlushFailure, Metadata};
 use crate::driver::quorum::error::Error;
-use crate::driver::quorum::ledger::{ChildId, Event};
+use crate::driver::quorum::ledger::{ChildId, Event, Stamp};
 use crate::driver::quorum::mirror::{new_id, Member, Mirror};
 use crate::driver::quorum::options::Action;
 use crate::driver::quorum::superblock::{
@@ -19,8 +19,8 @@ use crate::host::qemu::report_info;
 use crate::host::{random, Request};
 use crate::range::ByteRange;
 
-/// How often the headers are read while another process keeps changing them.
-const ATTEMPTS: usize = 5;
+/// How often the headers are read while they change, or can't be read.
+const ATTEMPTS: usize = 10;
 
 /// The headers of all children, or why they could not be read.
 type Headers = Vec<(ChildId, Result<Candidate, Errno>)>;
@@ -40,29 +40,31 @@ pub(crate) async fn find_members(metadata: &Metadata, rq: &Request) -> Result<bo
     if mirror.members().iter().any(Member::is_guarded) {
         mirror.edit(|_| {});
     }
-    metadata.set_loaded();
+    metadata.set_loaded(true);
     Ok(false)
 }
 
 /// Opens the set of the children, or carries out the `action`. A writable node has the permission to write to its children.
 pub(crate) async fn open(metadata: &Metadata, rq: &Request, action: Option<Action>) -> Result<(), Error> {
     let mirror = metadata.mirror();
+    // No round of the resync may use what an inactive node has read.
+    metadata.set_loaded(false);
     mirror.members().iter().for_each(|member| member.set_guarded(true));
-    // The reads of the headers show which children have failed.
-    for member in mirror.members() {
-        mirror.apply(Event::Recovered { child: member.id, began: mirror.now() });
-    }
     let session = u64::try_from(random()? >> 64).unwrap_or_default();
     match action {
         Some(Action::Examine) => return examine(metadata, rq).await,
         Some(Action::Create { size, chunk }) => create(metadata, rq, size, chunk, session).await?,
         Some(Action::Choose) => {
-            let headers = header::read_headers(rq, metadata.fanout(), |_| true).await?;
+            let (began, headers) =
+                (mirror.now(), header::read_headers(rq, metadata.fanout(), |_| true).await?);
             let winner = headers.first().map_or(Err(Errno::EINVAL), |(_, winner)| winner.clone())?;
             let assembly = Assembly::choose(&winner, &candidates(&headers), session);
-            load(metadata, &assembly.map_err(|refusal| refused(mirror, &refusal, &headers))?, session);
+            load(metadata, &assembly.map_err(|refusal| refused(mirror, &refusal, &headers))?, session, began);
         }
-        None => load(metadata, &assemble(metadata, rq).await?, session),
+        None => {
+            let (assembly, began) = assemble(metadata, rq).await?;
+            load(metadata, &assembly, session, began);
+        }
     }
     if mirror.bs().is_writable() {
         // The flush makes durable what the source has kept from before a crash, as the guest may read it from now on. It has to follow a
@@ -73,7 +75,7 @@ pub(crate) async fn open(metadata: &Metadata, rq: &Request, action: Option<Actio
             FlushFailure::NoCompleteMember => Error::Start(Errno::EIO),
         })?;
     }
-    metadata.set_loaded();
+    metadata.set_loaded(!mirror.bs().is_inactive());
     mirror.wake_resync();
     Ok(())
 }
@@ -86,26 +88,32 @@ pub(crate) async fn activate(metadata: &Metadata, rq: &Request) -> Result<(), Er
     open(metadata, rq, None).await
 }
 
-async fn assemble(metadata: &Metadata, rq: &Request) -> Result<Assembly, Error> {
-    let mut headers = header::read_headers(rq, metadata.fanout(), |_| true).await?;
-    // The source of a migration writes records meanwhile, so one child may seem older than another.
-    for _ in 1..ATTEMPTS {
-        if Assembly::new(&candidates(&headers)).is_ok() {
-            break;
+/// Also returns the time before the headers were read.
+async fn assemble(metadata: &Metadata, rq: &Request) -> Result<(Assembly, Stamp), Error> {
+    let (mirror, mut attempts, mut earlier) = (metadata.mirror(), 1..ATTEMPTS, Headers::new());
+    loop {
+        let (began, headers) = (mirror.now(), header::read_headers(rq, metadata.fanout(), |_| true).await?);
+        let readable = candidates(&headers);
+        let assembly = Assembly::new(&readable).map_err(|refusal| refused(mirror, &refusal, &headers));
+        let is_enough = assembly.is_ok() && readable.len() >= mirror.options().threshold;
+        // The source of a migration writes records meanwhile, so one child may seem older than another. And after a server's restart, a
+        // failed request is what makes QEMU connect again.
+        let has_failures = readable.len() < headers.len();
+        if is_enough || attempts.next().is_none() || (!has_failures && headers == earlier) {
+            return Ok((assembly?, began));
         }
-        let again = header::read_headers(rq, metadata.fanout(), |_| true).await?;
-        if std::mem::replace(&mut headers, again) == headers {
-            break;
+        if has_failures {
+            metadata.fanout().wait_a_tick(rq).await;
         }
+        earlier = headers;
     }
-    Assembly::new(&candidates(&headers)).map_err(|refusal| refused(metadata.mirror(), &refusal, &headers))
 }
 
 fn candidates(headers: &Headers) -> Vec<Candidate> {
     headers.iter().filter_map(|(_, candidate)| candidate.clone().ok()).collect()
 }
 
-fn load(metadata: &Metadata, assembly: &Assembly, session: u64) {
+fn load(metadata: &Metadata, assembly: &Assembly, session: u64, began: Stamp) {
     let mirror = metadata.mirror();
     mirror.set_size(assembly.size());
     metadata.load(|old, ledger| {
@@ -117,9 +125,10 @@ fn load(metadata: &Metadata, assembly: &Assembly, session: u64) {
             assembly.standings().find(|(child, ..)| *child == member.id).map(|(_, standing, _)| standing);
         metadata.note_standing(member, standing);
         match standing {
-            // A member that stays short has failed.
-            Some(Standing::Member | Standing::Older) => drop(metadata.fit(member)),
-            Some(Standing::Foreign(_)) | None => {
+            Some(Standing::Member | Standing::Older) if metadata.fit(member).is_ok() => {
+                mirror.apply(Event::Recovered { child: member.id, began });
+            }
+            _ => {
                 let errno = mirror.ledger().error(member.id).unwrap_or(Errno::EMEDIUMTYPE);
                 mirror.apply(Event::Failed { child: member.id, errno, has_lost_cache: false });
             }

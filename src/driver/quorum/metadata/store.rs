@@ -110,8 +110,6 @@ impl Metadata {
 
     #[cold]
     async fn write_marks(&self, rq: &Request, range: ByteRange) -> Result<(), Errno> {
-        // An inactivation that fails further up leaves the node active, without a callback.
-        self.is_loaded.store(true, Ordering::Release);
         self.mirror().wake_resync();
         let mut retries = Retries::default();
         loop {
@@ -244,8 +242,8 @@ impl Metadata {
         state.set = self.mirror().edit(|ledger| load(state.set.take(), ledger));
     }
 
-    pub(super) fn set_loaded(&self) {
-        self.is_loaded.store(true, Ordering::Release);
+    pub(crate) fn set_loaded(&self, is_loaded: bool) {
+        self.is_loaded.store(is_loaded, Ordering::Release);
     }
 
     /// Whether a later [`Metadata::upkeep`] may have something to write.
@@ -276,10 +274,15 @@ impl Metadata {
 
     /// Ends the session, so that the next open has nothing to reconcile. After a failure that open finds the state of a crash.
     pub(crate) async fn close(&self, rq: &Request) {
-        self.is_loaded.store(false, Ordering::Release);
+        // After the last record no member can drop out any more. So an ordinary one shows first which members have died unnoticed.
+        self.with_set(Membership::review);
+        let _settled = self.settle(rq).await;
         let _flushed = self.flush(rq, None).await;
         self.with_set(Membership::close);
         let _settled = self.settle(rq).await;
+        // If the node stays active, because its parents refuse the inactivation, the upkeep goes on with the session.
+        self.with_set(Membership::review);
+        self.mirror().wake_resync();
     }
 }
 

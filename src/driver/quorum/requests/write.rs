@@ -153,7 +153,7 @@ impl Requests {
                 Ok(()) => return Ok(()),
                 Err(FlushFailure::Own(errno)) => return Err(errno.into()),
                 Err(FlushFailure::NoCompleteMember)
-                    if ticks.next().is_some() && self.fanout().let_resync_work(rq).await =>
+                    if ticks.next().is_some() && self.fanout().wait_a_tick(rq).await =>
                 {
                     continue
                 }
