@@ -252,8 +252,12 @@ int coroutine_fn qbr_host_child_read(BdrvChild *child, int64_t offset, int64_t b
 int coroutine_fn qbr_host_child_write(BdrvChild *child, int64_t offset, int64_t bytes, QEMUIOVector *qiov, size_t qiov_offset,
                                       uint32_t flags)
 {
-    return qbr_child_reaches_block(child, offset + bytes)
-        ? bdrv_co_pwritev_part(child, offset, bytes, qiov, qiov_offset, flags) : -EIO;
+    /* The block layer's own flush for FUA is skipped if this is the first write since the last flush. */
+    uint32_t emulated = flags & BDRV_REQ_FUA & ~child->bs->supported_write_flags;
+    int ret = qbr_child_reaches_block(child, offset + bytes)
+        ? bdrv_co_pwritev_part(child, offset, bytes, qiov, qiov_offset, flags & ~emulated) : -EIO;
+
+    return emulated && ret >= 0 ? bdrv_co_flush(child->bs) : ret;
 }
 
 int coroutine_fn qbr_host_filter_flush(BlockDriverState *bs)

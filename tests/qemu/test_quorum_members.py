@@ -5,6 +5,7 @@ import contextlib
 import json
 import os
 import random
+import struct
 
 from lib.harness import Skip, cases, check, check_equal, test, wait_for
 from lib.nbd import WRITE, Client
@@ -241,6 +242,21 @@ def write_in_flight(t, count):
 
 cases("quorum_members", [(f"write in flight at a kill on a disk of 100 gib is reconciled on {count} members", write_in_flight, count)
                          for count in (2, 3)])
+
+
+@test()
+def record_is_flushed_on_a_child_without_fua(t):
+    path, log = raw_files(t, 2, HEADER + SIZE)
+    act(t, [file_node(path)], 1, "create", superblock_size=SIZE)
+    node = quorum_node([{"driver": "blklogwrites", "file": file_node(path), "log": file_node(log)}], 1)
+    t.io("json:" + json.dumps(node), "write 4k 4k", options=("-t", "writeback"))
+    entries = []
+    with open(log, "rb") as file:
+        for _ in range(struct.unpack("<QQQ", file.read(512)[:24])[2]):
+            sector, sectors, flags = struct.unpack("<QQQ", file.read(512)[:24])
+            entries.append("flush" if flags & 1 else "record" if sector < HEADER // 512 else "data")
+            file.seek(sectors * 512, os.SEEK_CUR)
+    check("data" in entries and all(after == "flush" for entry, after in zip(entries, entries[1:]) if entry == "record"), entries)
 
 
 def qcow2_on(node):
