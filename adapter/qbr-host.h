@@ -34,7 +34,7 @@ typedef struct QemuOpts QemuOpts;
 typedef struct ReplicationState ReplicationState;
 
 /* Raised whenever a declaration below changes; an adapter and an archive with different numbers do not register. */
-#define QBR_HOST_VERSION 25u
+#define QBR_HOST_VERSION 26u
 
 /* Modules and built-in drivers alike keep these services to themselves. */
 #ifndef QBR_HOST_API
@@ -134,7 +134,6 @@ QBR_HOST_API int qbr_host_apply_auto_read_only(BlockDriverState *bs, const char 
 
 /* Roles of children, as in BdrvChildRole. */
 #define QBR_CHILD_DATA 0x1u
-#define QBR_CHILD_METADATA 0x2u
 #define QBR_CHILD_PRIMARY 0x10u
 
 /* Opens the node that @options describe under "@name" or "@name.", and attaches it. NULL with *errp set. Main loop. */
@@ -279,7 +278,7 @@ QBR_HOST_API void qbr_host_quorum_schedule_resync(QbrQuorumNode *node, uint32_t 
 /* Asks .bdrv_child_perm for each child again. 0, or -errno with *errp set. In the open, and in qbr_quorum_co_prepare_resync(). */
 QBR_HOST_API int qbr_host_quorum_refresh_perms(QbrQuorumNode *node, Error **errp);
 typedef void (*QbrWorkFn)(void *opaque);
-/* Calls @work in a coroutine of the node's event loop, as a request of the node, and waits for it. Main loop, outside of coroutines. */
+/* Calls @work in a coroutine of the node's event loop, as a request of the node, and waits for it. Main loop. */
 QBR_HOST_API void qbr_host_quorum_run(QbrQuorumNode *node, bool is_in_open, QbrWorkFn work, void *opaque);
 /* Whether a drain of the node itself has begun and not ended. Any thread. */
 QBR_HOST_API bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node);
@@ -307,6 +306,11 @@ QBR_HOST_API void qbr_host_quorum_report_child(void *list, const QbrChildReport 
 
 /* Whether the child's node, or a node below it, is a replication node. With the graph locked. */
 QBR_HOST_API bool qbr_host_child_is_replication(BdrvChild *child);
+/*
+ * Allows reads of a child that `qemu-img info` has opened for its properties only. False if the child has a format, which may have left
+ * out its keys or files for that reason. In the open.
+ */
+QBR_HOST_API bool qbr_host_child_allow_reads(BdrvChild *child);
 /* Whether the child's data is reached through anything but files and devices of this host. With the graph locked. */
 QBR_HOST_API bool qbr_host_child_is_remote(BdrvChild *child);
 /* Whether the child's image is on an NBD node with a reconnect-delay. With the graph locked. */

@@ -206,6 +206,11 @@ void qbr_host_quorum_run(QbrQuorumNode *node, bool is_in_open, QbrWorkFn fn, voi
     QbrWork work = { .work = fn, .opaque = opaque };
     AioContext *ctx = bdrv_get_aio_context(node->bs);
 
+    /* QEMU 7.2 opens and closes nodes in coroutines too. */
+    if (qemu_in_coroutine()) {
+        fn(opaque);
+        return;
+    }
     /* A child may have pulled the new node into its iothread, whose lock nobody holds yet. */
     if (is_in_open) {
         qbr_context_lock(ctx);
@@ -386,6 +391,17 @@ static inline BlockDriverState *qbr_protocol_node(BdrvChild *child)
         bs = bdrv_primary_bs(bs);
     }
     return bs;
+}
+
+bool qbr_host_child_allow_reads(BdrvChild *child)
+{
+    BlockDriverState *bs = child->bs;
+    bool is_plain = qbr_has_driver(bs, "raw") || (bs->drv && bs->drv->protocol_name && QLIST_EMPTY(&bs->children));
+
+    if (bs->open_flags & BDRV_O_NO_IO && is_plain && !bs->encrypted && (!bs->file || qbr_host_child_allow_reads(bs->file))) {
+        bs->open_flags &= ~BDRV_O_NO_IO;
+    }
+    return !(bs->open_flags & BDRV_O_NO_IO);
 }
 
 bool qbr_host_child_is_remote(BdrvChild *child)

@@ -102,6 +102,8 @@ unsafe fn open_children(
         }
     }
     if let Err(error) = quorum.open(action, unopened) {
+        // The close of a child may run the event loop, and no round of the resync may start then.
+        let _drained = bs.drain();
         // SAFETY: nobody else uses the children of a node that isn't open yet.
         unsafe { bs.close_children(quorum.children().get().list()) };
         return Err(error);

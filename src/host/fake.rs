@@ -90,6 +90,7 @@ absent! {
     qbr_host_quorum_schedule_resync(node: *mut QbrQuorumNode, delay_ms: u32);
     qbr_host_quorum_refresh_perms(node: *mut QbrQuorumNode, errp: *mut *mut Error) -> c_int;
     qbr_host_quorum_report_child(list: *mut c_void, report: *const QbrChildReport);
+    qbr_host_child_allow_reads(child: *mut BdrvChild) -> bool;
     qbr_host_child_may_grow(child: *mut BdrvChild) -> bool;
     qbr_host_child_filename(child: *mut BdrvChild) -> *mut c_char;
     qbr_host_quorum_run(node: *mut QbrQuorumNode, is_in_open: bool, work: QbrWorkFn, opaque: *mut c_void);

@@ -338,6 +338,36 @@ def set_of_more_than_16_members_is_not_created(t):
 
 
 @test()
+def member_that_another_vm_has_locked_is_not_left_out(t):
+    paths = raw_files(t, 3, HEADER + SIZE)
+    t.img("create", "-q", "-f", "qcow2", paths[0], str(HEADER + SIZE))
+    nodes = [{"driver": "qcow2", "file": file_node(paths[0], locking="on")}, file_node(paths[1]), file_node(paths[2])]
+    act(t, nodes, 2, "create", superblock_size=SIZE)
+    with Daemon(t.cell, t.work) as first, Daemon(t.cell, t.work) as second:
+        first.add(node := quorum_node(nodes, 2))
+        check("lock" in refusal(second, node), second.output())
+
+
+@test()
+def formats_of_plain_children_are_probed_as_with_the_c_driver(t):
+    for name in "ab":
+        t.img("create", "-q", "-f", "qcow2", name, "64M")
+    options = "driver=quorum,vote-threshold=2,children.0.file.filename=a,children.1.file.filename=b"
+    check("virtual size: 64 MiB" in t.img("info", "--image-opts", options).out, "another size")
+    t.io(options, "read -P 0 0 64k", options=("--image-opts",))
+
+
+@test()
+def image_is_created_on_a_set_that_the_job_opens(t):
+    """QEMU 7.2 opens and closes the node in the job's coroutine."""
+    paths = raw_files(t, 2, HEADER)
+    act(t, nodes := [file_node(path) for path in paths], 1, "create", superblock_size=0, superblock_chunk_size=MIB)
+    with Daemon(t.cell, t.work) as daemon:
+        daemon.job("blockdev-create", {"options": {"driver": "qcow2", "file": quorum_node(nodes, 1), "size": 64 * MIB}})
+    t.img("check", "-q", "json:" + json.dumps(qcow2_on(quorum_node(nodes, 1))))
+
+
+@test()
 def set_in_an_iothread_opens_and_closes(t):
     paths = raw_files(t, 2, HEADER + SIZE)
     act(t, [file_node(path) for path in paths], 1, "create", superblock_size=SIZE)

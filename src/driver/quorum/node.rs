@@ -21,6 +21,9 @@ use crate::host::{Flags, HostError, Request};
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 
+/// What QEMU says of an image or a node that another user has.
+const IN_USE: [&str; 3] = ["\" lock", "Failed to lock byte", "Permission conflict"];
+
 /// An open node. All requests share it, on any thread.
 #[derive(Debug)]
 pub struct Quorum {
@@ -72,10 +75,14 @@ impl Quorum {
             return Err(Error::WrongMode);
         }
         let find = async |rq: &Request| metadata::find_members(self.metadata(), rq).await;
-        let is_set = !mirror.members().is_empty() && (action.is_some() || node.run_in_open(find)?);
+        let can_read = mirror.members().iter().all(|member| member.child.allow_reads());
+        let is_set =
+            can_read && !mirror.members().is_empty() && (action.is_some() || node.run_in_open(find)?);
         let (threshold, children) = (mirror.options().threshold, mirror.members().len());
         for (name, error) in unopened {
-            if !is_set || children < threshold || action.is_some() {
+            // Another VM runs on the set then. QEMU's error has no number that would tell.
+            let is_in_use = IN_USE.iter().any(|words| error.to_string().contains(words));
+            if !is_set || children < threshold || action.is_some() || is_in_use {
                 return Err(Error::Child(error));
             }
             report_warning(&format!(

@@ -13,8 +13,7 @@ use crate::sys::host as raw;
 use crate::sys::host::{BdrvChild, BlockDriverState, QDict};
 
 impl Bs {
-    /// Opens the node that `options` describe under `name`, as a child that holds data and may hold a superblock. Without that role
-    /// the child of a node that is opened only for its properties can't be read.
+    /// Opens the node that `options` describe under `name`, as a child that holds data.
     ///
     /// # Errors
     /// The block layer's.
@@ -30,7 +29,7 @@ impl Bs {
                     self.as_raw(),
                     options.as_ptr(),
                     name.as_ptr(),
-                    raw::QBR_CHILD_DATA | raw::QBR_CHILD_METADATA,
+                    raw::QBR_CHILD_DATA,
                     errp,
                 )
             }

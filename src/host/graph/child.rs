@@ -154,6 +154,14 @@ impl Child {
         unsafe { raw::qbr_host_child_is_replication(self.as_raw()) }
     }
 
+    /// Allows reads of a child that was opened for its properties only, if that is possible. Returns whether the child can be read. In
+    /// the parent's open.
+    #[must_use]
+    pub fn allow_reads(self) -> bool {
+        // SAFETY: valid by the constructor's contract.
+        unsafe { raw::qbr_host_child_allow_reads(self.as_raw()) }
+    }
+
     /// Whether the child's data is reached through anything but files and devices of this host. Main loop, or in a request.
     #[must_use]
     pub fn is_remote(self) -> bool {

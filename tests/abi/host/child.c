@@ -857,7 +857,7 @@ static BdrvChild *attach(BlockDriverState *bs, struct disk *disk, const char *na
     unsigned i;
 
     CHECK(!qbr_host_in_coroutine());
-    CHECK((role & ~QBR_CHILD_METADATA) == QBR_CHILD_DATA || role == QBR_CHILD_PRIMARY);
+    CHECK(role == QBR_CHILD_DATA || role == QBR_CHILD_PRIMARY);
     if (disk->refusal) {
         qbr_host_error_set(errp, disk->refusal, NULL);
         return NULL;

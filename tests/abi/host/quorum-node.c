@@ -110,6 +110,11 @@ bool qbr_host_child_is_replication(BdrvChild *child)
     return child_disk(child)->is_replication;
 }
 
+bool qbr_host_child_allow_reads(BdrvChild *child)
+{
+    return child_disk(child);
+}
+
 bool qbr_host_child_is_remote(BdrvChild *child)
 {
     return child_disk(child)->is_remote;
