@@ -77,7 +77,7 @@ impl Commands {
         match child {
             None => *self.blank_node() = (!node.is_empty()).then(|| node.to_owned()),
             Some(member) if !mirror.has_superblocks() || member.works() => return Err("that node is a child already"),
-            Some(member) if is_needed(metadata, member) => {
+            Some(member) if metadata.is_needed(member) => {
                 return Err("the member in that place has data that no other has; if it is lost for good, give it up with 'lost:' first")
             }
             Some(member) => metadata.request_join(member.id),
@@ -108,18 +108,10 @@ pub(super) fn check_removal(metadata: &Metadata, child: Child) -> Result<(), Err
             bytes,
         });
     }
-    if is_needed(metadata, member) {
+    if metadata.is_needed(member) {
         return Err(Error::LastCurrent(member.label()));
     }
     Ok(())
-}
-
-/// Whether a member has data that no other has, or is the only one that the superblocks call current.
-fn is_needed(metadata: &Metadata, member: &Member) -> bool {
-    let (mirror, whole) = (metadata.mirror(), metadata.mirror().whole());
-    let mut others = mirror.members().iter().filter(|other| other.id != member.id);
-    let is_last = metadata.is_current(member.id) && !others.any(|other| metadata.is_current(other.id));
-    is_last || !mirror.ledger().irreplaceable(member.id, whole).is_empty()
 }
 
 fn retire(metadata: &Metadata, name: &str) -> Result<(), &'static str> {

@@ -374,6 +374,24 @@ TEST(server_that_returns_with_a_blank_disk_is_not_written_until_the_operator_say
     finish(&voters);
 }
 
+TEST(member_that_returns_after_all_is_not_overwritten_as_a_new_one)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    miss_a_write(&voters, 0);
+    CHECK_TEXT(voters_resync(&voters, "new:disk0"), "");
+    disk_restart(voters.disk[0]);
+    heal(&voters);
+    CHECK_INT(quorum_query(&voters.bs)->copied_bytes, BYTES);
+    miss_a_write(&voters, 0);
+    wipe(voters.disk[0]);
+    disk_restart(voters.disk[0]);
+    quorum_rounds(&voters.bs, 10);
+    CHECK_CONTAINS(states(&voters), "disk0:foreign:");
+    finish(&voters);
+}
+
 TEST(server_that_returns_with_an_older_copy_gets_all_data)
 {
     struct voters voters;

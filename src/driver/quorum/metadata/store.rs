@@ -343,17 +343,22 @@ impl Metadata {
 
     async fn admit(&self, rq: &Request, member: &Member) -> Result<bool, Errno> {
         let (mirror, child) = (self.mirror(), member.id);
-        if self.lock().roster.is_joining(child) {
-            let joined = self.join(rq, member).await;
-            self.lock().roster.note_header(child, None);
-            return joined.map(|()| true);
-        }
         let (_, candidate) = header::read_headers(rq, &self.fanout, |other| other.id == child)
             .await?
             .pop()
             .ok_or(Errno::EIO)?;
         let standing = candidate
             .map(|candidate| self.with_set(|set| mirror.edit(|ledger| set.identify(&candidate, ledger))));
+        // The operator's word was for the disk of that time. The member itself may be back, or the others may have failed since.
+        let is_foreign = matches!(standing, Ok(Some(Standing::Foreign(_))));
+        if is_foreign && self.lock().roster.is_joining(child) && !self.is_needed(member) {
+            let joined = self.join(rq, member).await;
+            self.lock().roster.note_header(child, None);
+            return joined.map(|()| true);
+        }
+        if standing.is_ok() && !is_foreign {
+            self.lock().roster.set_joining(child, false);
+        }
         self.note_standing(member, standing.ok().flatten());
         Ok(matches!(standing?, Some(Standing::Member | Standing::Older)))
     }
@@ -441,7 +446,7 @@ impl Metadata {
         self.with_set(|set| set.has_room(child)) == Some(true)
     }
 
-    /// Has the resync overwrite a child that doesn't work, and make it a new member.
+    /// Has the resync overwrite a child that doesn't work, and make it a new member, unless it turns out to be a member.
     pub(crate) fn request_join(&self, child: ChildId) {
         self.lock().roster.set_joining(child, true);
         self.mirror().wake_resync();
@@ -462,9 +467,14 @@ impl Metadata {
         self.with_set(retire).unwrap_or(Ok(()))
     }
 
-    /// See [`Membership::is_current`].
-    pub(crate) fn is_current(&self, child: ChildId) -> bool {
-        self.with_set(|set| set.is_current(child)) == Some(true)
+    /// Whether a member has data that no other has, or is the only one that the superblocks call current.
+    pub(crate) fn is_needed(&self, member: &Member) -> bool {
+        let is_needed = |set: &Membership, ledger: &Ledger| {
+            let mut others = self.mirror().members().iter().filter(|other| other.id != member.id);
+            let is_last = set.is_current(member.id) && !others.any(|other| set.is_current(other.id));
+            is_last || !ledger.irreplaceable(member.id, set.whole()).is_empty()
+        };
+        self.ask(is_needed) == Some(true)
     }
 
     pub(crate) fn role(&self, child: ChildId) -> Role {
