@@ -199,12 +199,28 @@ static bool qbr_child_reaches_block(BdrvChild *child, int64_t end)
     return qbr_child_reaches(child, ROUND_UP(end, qbr_host_bs_alignment(child->bs)));
 }
 
+/* Whether an NBD server has returned with a shorter export. QEMU aborts at a read beyond the new end. */
+static bool coroutine_fn qbr_child_has_shrunk(BdrvChild *child)
+{
+    BlockDriverState *bs = child->bs;
+
+    while (bdrv_primary_bs(bs)) {
+        bs = bdrv_primary_bs(bs);
+    }
+    return bs->drv && g_str_equal(bs->drv->format_name, "nbd") &&
+           bs->drv->QBR_BDRV_GETLENGTH(bs) <= (bs->total_sectors - 1) * (int64_t) BDRV_SECTOR_SIZE;
+}
+
 /* A transfer between a child and either guest memory or one buffer of the driver's. */
 static int coroutine_fn qbr_child_transfer(QbrChildIo *io)
 {
     QEMUIOVector local;
     QEMUIOVector *qiov = io->qiov;
 
+    /* The identification of a member begins at offset 0, and comes before any other request. */
+    if (io->op == QBR_CHILD_READ && io->offset == 0 && qbr_child_has_shrunk(io->child)) {
+        return -ERANGE;
+    }
     if (!qiov) {
         qemu_iovec_init_buf(&local, io->buffer, io->bytes);
         qiov = &local;

@@ -2,6 +2,7 @@
 """Children with a superblock, on qemu-nbd servers and in files: other disks, crashes, missing members, and a format on top."""
 
 import contextlib
+import errno
 import json
 import os
 import random
@@ -93,6 +94,18 @@ def server_that_returns_with_an_empty_disk_is_not_used_until_the_operator_names_
         check(not any(a.content()) and "resync new:a" in daemon.output() and "whole again" not in daemon.output(), daemon.output())
         resync(daemon, "new:a")
         check_healed(daemon, (a, b), NEW[:MIB] + OLD[MIB:])
+
+
+@test()
+def server_that_returns_with_a_file_of_no_bytes_does_not_abort_qemu(t):
+    with members(t, "ab", 1) as (daemon, a, b):
+        daemon.add(quorum_node(nodes_of((a, b)), 1, **FIFO))
+        a.kill()
+        write(t, daemon, NEW)
+        os.truncate(a.path, 0)
+        a.start()
+        wait_for(lambda: children(daemon)["a"].get("error") == os.strerror(errno.ERANGE), 120, "the identification")
+        check_reads(t, daemon, NEW)
 
 
 @test()

@@ -516,6 +516,19 @@ TEST(member_that_was_unreadable_at_the_open_is_not_written_as_a_plain_child)
     finish(&voters);
 }
 
+TEST(bad_sector_in_an_unused_part_of_the_header_does_no_harm)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    quorum.close(&voters.bs);
+    voters.disk[0]->bad_offset = 20480;
+    voters.disk[0]->bad_bytes = 512;
+    OPEN(&voters, AB ONE);
+    CHECK_TEXT(states(&voters), IN_SYNC);
+    finish(&voters);
+}
+
 TEST(plain_child_with_a_bad_first_sector_is_used)
 {
     struct voters voters;
@@ -806,6 +819,19 @@ TEST(member_that_was_away_during_a_resize_grows_when_it_returns)
     disk_restart(voters.disk[0]);
     heal(&voters);
     CHECK_TEXT(states(&voters), IN_SYNC);
+    finish(&voters);
+}
+
+TEST(member_that_does_not_grow_by_zeroes_gets_them_written)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    voters.disk[0]->flags.truncate = 0;
+    CHECK_INT(resize(&voters, 2 * LENGTH), 0);
+    CHECK_INT(voters.disk[0]->last[QBR_CHILD_WRITE_ZEROES].offset, DATA_OFFSET + LENGTH);
+    CHECK_INT(voters.disk[0]->last[QBR_CHILD_WRITE_ZEROES].bytes, LENGTH);
+    CHECK_INT(voters.disk[1]->calls[QBR_CHILD_WRITE_ZEROES], 0);
     finish(&voters);
 }
 

@@ -25,7 +25,7 @@ pub(super) async fn find_magic(
     chosen: impl Fn(&Member) -> bool,
 ) -> Result<Vec<(ChildId, Result<bool, Errno>)>, Errno> {
     let mut answers =
-        read(rq, fanout, range(0, SECTOR), chosen, |_, bytes| bytes.starts_with(LABEL_MAGIC)).await?;
+        read(rq, fanout, range(0, SECTOR), chosen, |bytes| bytes.starts_with(LABEL_MAGIC)).await?;
     // One bad sector must not keep a plain child out of use.
     let failed: Vec<ChildId> =
         answers.iter().filter(|(_, answer)| answer.is_err()).map(|(child, _)| *child).collect();
@@ -33,7 +33,7 @@ pub(super) async fn find_magic(
         let ([first, _], has_failed) = (COPIES, |member: &Member| failed.contains(&member.id));
         answers.retain(|(_, answer)| answer.is_ok());
         answers.extend(
-            read(rq, fanout, range(first, SECTOR), has_failed, |_, bytes| bytes.starts_with(RECORD_MAGIC))
+            read(rq, fanout, range(first, SECTOR), has_failed, |bytes| bytes.starts_with(RECORD_MAGIC))
                 .await?,
         );
     }
@@ -46,12 +46,29 @@ pub(super) async fn read_headers(
     fanout: &Fanout,
     chosen: impl Fn(&Member) -> bool,
 ) -> Result<Vec<(ChildId, Result<Candidate, Errno>)>, Errno> {
-    let decode = |member: &Member, bytes: &[u8]| Candidate {
-        child: member.id,
-        header: Header::decode(bytes),
-        length: fanout.mirror().length_of(member),
+    // A bad sector between the label and the copies must not matter.
+    let mut headers = read(rq, fanout, range(0, SECTOR), chosen, |bytes| bytes.to_vec()).await?;
+    for offset in COPIES {
+        let is_readable =
+            |member: &Member| headers.iter().any(|(child, bytes)| *child == member.id && bytes.is_ok());
+        for (child, copy) in
+            read(rq, fanout, range(offset, RECORD_BYTES), is_readable, |bytes| bytes.to_vec()).await?
+        {
+            for (_, header) in headers.iter_mut().filter(|(own, _)| *own == child) {
+                *header = header.clone().and_then(|mut bytes| {
+                    bytes.resize(ByteRange::between(0, offset).len(), 0);
+                    Ok([bytes, copy.clone()?].concat())
+                });
+            }
+        }
+    }
+    let mirror = fanout.mirror();
+    let length = |child| {
+        mirror.members().iter().find(|member| member.id == child).map_or(0, |member| mirror.length_of(member))
     };
-    read(rq, fanout, range(0, HEADER_BYTES), chosen, decode).await
+    let decode =
+        |child, bytes: Vec<u8>| Candidate { child, header: Header::decode(&bytes), length: length(child) };
+    Ok(headers.into_iter().map(|(child, bytes)| (child, bytes.map(|bytes| decode(child, bytes)))).collect())
 }
 
 /// Replaces a child's header by one with this label and without a record, durably.
@@ -97,14 +114,14 @@ async fn read<T>(
     fanout: &Fanout,
     range: ByteRange,
     chosen: impl Fn(&Member) -> bool,
-    decode: impl Fn(&Member, &[u8]) -> T,
+    decode: impl Fn(&[u8]) -> T,
 ) -> Result<Vec<(ChildId, Result<T, Errno>)>, Errno> {
     let members = fanout.mirror().members();
     let mut operations = ChildOperations::new(members.len(), range.len().next_multiple_of(PAGE))?;
     let job = Job { op: Op::Read, range, event: None };
     fanout.run_on_headers(rq, &mut operations, job, |index| members.get(index).is_some_and(&chosen)).await?;
     let answer = |(index, member): (usize, &Member)| {
-        (member.id, operations.result(index).map(|_| decode(member, operations.bytes(index, range.len()))))
+        (member.id, operations.result(index).map(|_| decode(operations.bytes(index, range.len()))))
     };
     Ok(members.iter().enumerate().filter(|(_, member)| chosen(member)).map(answer).collect())
 }

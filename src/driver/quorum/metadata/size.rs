@@ -4,7 +4,7 @@
 //! Changes the length of a set. The superblocks have the length, and a member that works is never shorter.
 
 use super::store::Metadata;
-use crate::abi::QBR_REQ_MAY_UNMAP;
+use crate::abi::{QBR_REQ_MAY_UNMAP, QBR_REQ_ZERO_WRITE};
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::{ChildId, Event};
 use crate::driver::quorum::mirror::Member;
@@ -64,8 +64,10 @@ pub(crate) async fn resize(metadata: &Metadata, rq: &Request, length: NewLength)
 async fn extend(metadata: &Metadata, rq: &Request, length: NewLength, needs_all: bool) -> Result<(), Error> {
     let (fanout, mirror) = (metadata.fanout(), metadata.mirror());
     let added = ByteRange::between(mirror.whole().end(), length.bytes);
-    // What a member has had beyond the end of the disk may be anything.
-    let used: Vec<i64> = mirror.members().iter().map(|member| mirror.length_of(member)).collect();
+    // What a member has had beyond the end of the disk may be anything. So may what an encrypted one gains.
+    let used =
+        |member: &Member| if grows_by_zeroes(member) { mirror.length_of(member) } else { length.bytes };
+    let used: Vec<i64> = mirror.members().iter().map(used).collect();
     let mut stuck = Vec::new();
     for member in
         mirror.members().iter().filter(|member| member.works() && mirror.length_of(member) < length.bytes)
@@ -130,12 +132,17 @@ async fn extend(metadata: &Metadata, rq: &Request, length: NewLength, needs_all:
     Ok(())
 }
 
+fn grows_by_zeroes(member: &Member) -> bool {
+    member.child.flags().truncate & QBR_REQ_ZERO_WRITE != 0
+}
+
 /// Makes a member long enough for a disk of that length. A device refuses with any error, and has no space.
 fn lengthen(member: &Member, length: NewLength) -> Result<(), (Errno, String)> {
     if !member.child.may_grow() {
         return Err((Errno::EPERM, format!("{}: {}", member.label(), Errno::EPERM)));
     }
-    let length = NewLength { bytes: length.bytes.saturating_add(DATA_OFFSET), exact: false, ..length };
+    let flags = if grows_by_zeroes(member) { QBR_REQ_ZERO_WRITE } else { 0 };
+    let length = NewLength { bytes: length.bytes.saturating_add(DATA_OFFSET), exact: false, flags, ..length };
     member.child.truncate(length).map_err(|(errno, error)| {
         let errno = if [Errno::ENOTSUP, Errno::EINVAL].contains(&errno) { Errno::ENOSPC } else { errno };
         (errno, format!("{}: {error}", member.label()))
