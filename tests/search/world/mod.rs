@@ -725,6 +725,8 @@ impl<'a> World<'a> {
     fn choose(&mut self, child: usize) -> Option<()> {
         let unknown = self.ledger.unknown(self.setup.whole());
         require(!unknown.is_empty() && self.ledger.works(id(child)) && !self.setup.has_forgotten)?;
+        // The advice is about the member, and not about a disk that has taken its place unnoticed.
+        require(!self.setup.has_superblocks || !self.outside.disks[child].has_restarted)?;
         let is_advised = self.ledger.with_flushed_data().contains(&id(child));
         for sector in (0..self.setup.sectors).filter(|sector| unknown.overlaps(range(*sector))) {
             self.outside.versions(sector).into_iter().for_each(|version| *version *= 2);
