@@ -978,6 +978,86 @@ TEST(rbd_object_is_copied_up_as_long_as_what_a_striped_parent_has_and_stays)
     rbd_close(&bs);
 }
 
+struct stripes {
+    uint64_t unit, count;
+};
+
+/* An image whose first object set has the bytes of its positions. */
+static void make_striped(const char *image, struct stripes stripes)
+{
+    static unsigned char bytes[OBJECT];
+
+    ceph_striped_image(image, OBJECTS * OBJECT, ORDER, stripes.unit, stripes.count);
+    for (unsigned object = 0; object < stripes.count; object++) {
+        for (uint64_t at = 0; at < OBJECT; at++) {
+            bytes[at] = ceph_byte((at / stripes.unit * stripes.count + object) * stripes.unit + at % stripes.unit);
+        }
+        ceph_put(ceph_data(image, object), bytes, OBJECT);
+    }
+}
+
+/* A read of a striped clone takes @reads operations of its parent, and a copy-up of one object @copy_up. */
+static void check_reads_of_parent(struct stripes clone, struct stripes parent, unsigned reads, unsigned copy_up)
+{
+    BlockDriverState bs = { 0 };
+
+    make_striped(PARENT, parent);
+    ceph_striped_image_with(IMAGE, OBJECTS * OBJECT, ORDER, clone.unit, clone.count, FEATURES);
+    ceph_set_parent(IMAGE, PARENT, ceph_snapshot(PARENT, "one"), OBJECTS * OBJECT);
+    ceph_setting("rbd_readahead_max_bytes", "0");
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
+    ceph_log_clear();
+    check_image(&bs, 100, OBJECT - 200, 100);
+    CHECK_INT(ceph_log_count("read rbd_data." PARENT), reads);
+    ceph_log_clear();
+    CHECK_INT(write_at(&bs, 0, 1, 0), 0);
+    CHECK_INT(ceph_log_count("read rbd_data." PARENT), copy_up);
+    check_image(&bs, 0, parent.count * OBJECT, 0);
+    rbd_close(&bs);
+}
+
+/* As with librbd. */
+TEST(rbd_striped_clone_reads_each_object_of_a_parent_with_its_layout_once)
+{
+    check_reads_of_parent((struct stripes) { 512, 4 }, (struct stripes) { 512, 4 }, 4, 1);
+}
+
+TEST(rbd_striped_clone_reads_each_object_of_a_parent_with_more_stripes_once)
+{
+    check_reads_of_parent((struct stripes) { 1024, 2 }, (struct stripes) { 512, 8 }, 8, 4);
+}
+
+TEST(rbd_striped_clone_does_not_read_the_other_stripes_of_a_plain_parent)
+{
+    check_reads_of_parent((struct stripes) { 4096, 2 }, (struct stripes) { OBJECT, 1 }, 1, OBJECT / 4096);
+}
+
+/* Ceph 15 could make this clone. */
+TEST(rbd_clone_with_a_stripe_unit_of_one_byte_does_not_read_byte_by_byte)
+{
+    check_reads_of_parent((struct stripes) { 1, 4 }, (struct stripes) { OBJECT, 1 }, 1, 4);
+}
+
+TEST(rbd_striped_target_of_a_migration_reads_each_object_once)
+{
+    BlockDriverState bs = { 0 };
+
+    make_striped(IMAGE, (struct stripes) { 512, 4 });
+    ceph_snapshot(IMAGE, "one");
+    ceph_prepare_migration(IMAGE, "source", (struct ceph_target) { .flatten = false });
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
+    ceph_log_clear();
+    CHECK_INT(write_at(&bs, 0, 1, 0), 0);
+    CHECK_INT(ceph_log_count("read rbd_data."), 1);
+    rbd_close(&bs);
+    /* This node has to find out which deep copy is complete. */
+    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
+    ceph_log_clear();
+    check_image(&bs, 0, OBJECT, 0);
+    CHECK_INT(ceph_log_count("read rbd_data."), 4);
+    rbd_close(&bs);
+}
+
 TEST(rbd_client_that_is_blocklisted_in_a_copy_up_says_so)
 {
     BlockDriverState bs = { 0 };

@@ -6,6 +6,7 @@
 //! This layer reads the parents' headers, but never the image's own. A read returns [`Sources`], which the refresh layer validates.
 
 mod existence;
+mod extent;
 mod immutable;
 mod migration;
 mod parent;

@@ -3,12 +3,13 @@
 
 //! Reading through a chain. Runs in coroutines, on any thread. Source: RBD format document, section 14.
 //!
-//! A [`Reader`] cuts the parts of its walk into ranges of objects, and reads a window of them at a time. Where an object is known to be missing
+//! A [`Reader`] cuts the parts of its walk into extents of objects, and reads a window of them at a time. Where an object is known to be missing
 //! the walk descends at once, so objects of different images are read side by side. Where an object turns out to be missing, it descends for the
 //! next window. Objects of snapshots are read through the caches, side by side with the window's own operations.
 
 use std::ops::Range;
 
+use super::extent::{Extent, Extents};
 use super::immutable::{ImmutableCaches, Source};
 use super::parent::Parents;
 use super::walk::{Part, Walk};
@@ -16,7 +17,7 @@ use crate::backend::rados::Operation;
 use crate::driver::rbd::cluster::window::{Window, WINDOW};
 use crate::driver::rbd::config::{Config, ReadPolicy};
 use crate::driver::rbd::error::Error;
-use crate::driver::rbd::format::striping::{ObjectRange, Objects};
+use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::restart::Restart;
 use crate::errno::{Errno, ToErrno};
 use crate::host::{Buffer, Lent, Pool, Request};
@@ -63,10 +64,9 @@ pub(super) struct Outcome {
 }
 
 /// One operation of a read.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct Task {
-    part: Part,
-    object: ObjectRange,
+    extent: Extent,
     target: Target,
 }
 
@@ -110,10 +110,9 @@ enum Step<'a> {
 /// One read.
 pub(super) struct Reader<'a, O> {
     walk: Walk<'a>,
-    /// The part that was popped last, and its remaining objects.
-    current: Option<(Part, Objects)>,
+    extents: Extents,
     /// Objects of a migration's target whose deep copy may be incomplete.
-    unchecked: Vec<(Part, ObjectRange)>,
+    unchecked: Vec<Extent>,
     memory: ReadMemory<'a>,
     own: O,
     /// `None` for plain reads from the primary OSD.
@@ -124,7 +123,8 @@ pub(super) struct Reader<'a, O> {
 impl<'a, O: OwnObjects> Reader<'a, O> {
     /// A reader without a range.
     pub(super) fn new(walk: Walk<'a>, memory: ReadMemory<'a>, own: O, context: Option<Context<'a>>) -> Self {
-        Self { walk, current: None, unchecked: Vec::new(), memory, own, context, outcome: Outcome::default() }
+        let (extents, outcome) = (Extents::default(), Outcome::default());
+        Self { walk, extents, unchecked: Vec::new(), memory, own, context, outcome }
     }
 
     /// Has the reader list the holes in [`Outcome::holes`], and leave their memory untouched.
@@ -142,7 +142,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     /// # Errors
     /// The cluster's.
     pub(super) fn push_result(&mut self, part: Part, object: ObjectRange, ret: i64) -> Result<(), Errno> {
-        self.complete(&Task { part, object, target: Target::Memory }, ret, None)
+        self.complete(&Task { extent: Extent::new((part, object)), target: Target::Memory }, ret, None)
     }
 
     /// Adds what shows in a part whose image has no object.
@@ -196,14 +196,15 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     /// Has each unchecked object read from the target of its migration if its deep copy is complete, and else from the source.
     async fn check_copied(&mut self, rq: &Request) -> Result<(), Errno> {
         let unchecked = std::mem::take(&mut self.unchecked);
-        let check = async |rq: &Request, (part, object): &(Part, ObjectRange)| {
-            self.walk.migration(part.depth).ok_or(Errno::EINVAL)?.check_copied(rq, object.object).await
+        let check = async |rq: &Request, Extent { part, range, .. }: &Extent| {
+            self.walk.migration(part.depth).ok_or(Errno::EINVAL)?.check_copied(rq, range.object).await
         };
-        for ((part, object), is_copied) in unchecked.iter().zip(rq.join_all(unchecked.iter(), check).await) {
+        let checked = rq.join_all(unchecked.iter(), check).await;
+        for (extent, is_copied) in unchecked.into_iter().zip(checked) {
             if is_copied? {
-                pieces(*part, object).for_each(|piece| self.push(piece));
+                self.extents.put_back(extent);
             } else {
-                self.descend(*part, object);
+                self.descend(&extent);
             }
         }
         Ok(())
@@ -213,8 +214,8 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     fn next_uncached(&mut self, round: &mut Round) -> Option<Task> {
         while round.cached.len() < WINDOW {
             let task = self.next_task(&mut round.bounced)?;
-            round.deepest = round.deepest.max(task.part.depth);
-            let is_cached = |context| self.source(context, &task).is_cached(task.object.length);
+            round.deepest = round.deepest.max(task.extent.part.depth);
+            let is_cached = |context| self.source(context, &task).is_cached(task.extent.range.length);
             if matches!(task.target, Target::Nothing) || !self.context.is_some_and(is_cached) {
                 return Some(task);
             }
@@ -224,7 +225,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     }
 
     fn source(&self, context: Context<'a>, task: &Task) -> Source<'a> {
-        Source::new(&self.walk, task.part.depth, context.config)
+        Source::new(&self.walk, task.extent.part.depth, context.config)
     }
 
     /// Runs the cached tasks of a round, and returns their results. A round that reads a grandparent also checks the parents' headers if that
@@ -238,7 +239,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         }
         let run = async |rq: &Request, step: Step<'_>| match step {
             Step::Read(task) => {
-                let stored = self.stored_range(task.part, &task.object);
+                let stored = self.stored_range(&task.extent);
                 let Some(to) = self.span(task, &stored, lent) else { return Errno::EINVAL.to_ret().into() };
                 context.caches.read(rq, self.source(context, task), &stored, to, context.is_guests).await
             }
@@ -256,13 +257,8 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     /// The next operation. `bounced` counts the bytes of the bounce buffer that are given out.
     fn next_task(&mut self, bounced: &mut usize) -> Option<Task> {
         while self.unchecked.len() < WINDOW {
-            let Some((part, object)) =
-                self.current.as_mut().and_then(|(part, objects)| Some((*part, objects.next()?)))
-            else {
-                let part = self.walk.pop()?;
-                self.current = Some((part, self.walk.data(part.depth).layout().objects(part.range)));
-                continue;
-            };
+            let extent = self.extents.next(&mut self.walk)?;
+            let (part, object) = (extent.part, extent.range);
             let existence = match self.walk.parent(part.depth) {
                 None => self.own.existence(object.object),
                 Some(parent) if parent.is_absent(object.object) => Existence::Absent,
@@ -274,36 +270,37 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
                     .migration(part.depth)
                     .is_some_and(|target| target.may_be_incomplete(object.object))
             {
-                self.unchecked.push((part, object));
+                self.unchecked.push(extent);
                 continue;
             }
             if existence != Existence::Possible {
-                self.descend(part, &object);
+                self.descend(&extent);
             }
             let target = match existence {
                 Existence::Absent => continue,
                 Existence::Unlikely => Target::Nothing,
-                Existence::Possible if self.is_direct(part, &object) => Target::Memory,
+                Existence::Possible if self.is_direct(&extent) => Target::Memory,
                 Existence::Possible => {
                     let offset = *bounced;
-                    *bounced = offset.saturating_add(as_len(self.stored_range(part, &object).length));
+                    *bounced = offset.saturating_add(as_len(self.stored_range(&extent).length));
                     Target::Bounce(offset)
                 }
             };
-            return Some(Task { part, object, target });
+            return Some(Task { extent, target });
         }
         None
     }
 
     /// Whether the library can read into the request's memory. The guest must never see encrypted bytes there.
-    fn is_direct(&self, part: Part, object: &ObjectRange) -> bool {
+    fn is_direct(&self, extent: &Extent) -> bool {
+        let Extent { part, range: object, .. } = extent;
         !self.walk.decrypts(part.depth)
-            && object.is_one_piece()
+            && extent.is_one_piece()
             && self.memory.span(part.at.saturating_add(as_len(object.first)), as_len(object.length)).is_some()
     }
 
     /// The range that has to be read of an object: whole sectors, if they are encrypted.
-    fn stored_range(&self, part: Part, object: &ObjectRange) -> ObjectRange {
+    fn stored_range(&self, Extent { part, range: object, .. }: &Extent) -> ObjectRange {
         if self.walk.decrypts(part.depth) {
             self.walk.data(part.depth).whole_sectors_of(object)
         } else {
@@ -312,9 +309,10 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     }
 
     fn start(&self, rq: &Request, task: &Task, lent: Option<&Lent<'_>>) -> Result<Operation, Errno> {
-        let (data, stored) = (self.walk.data(task.part.depth), self.stored_range(task.part, &task.object));
+        let depth = task.extent.part.depth;
+        let (data, stored) = (self.walk.data(depth), self.stored_range(&task.extent));
         let policy = self.context.map_or(ReadPolicy::default(), |context| context.config.read_policy);
-        let mode = policy.mode(self.walk.origin(task.part.depth), stored.length, data.layout().object_size());
+        let mode = policy.mode(self.walk.origin(depth), stored.length, data.layout().object_size());
         if let Target::Nothing = task.target {
             return data.stat_at(rq, mode.replica, stored.object);
         }
@@ -326,14 +324,16 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         let length = as_len(stored.length);
         match task.target {
             Target::Nothing => None,
-            Target::Memory => self.memory.span(task.part.at.saturating_add(as_len(stored.first)), length),
+            Target::Memory => {
+                self.memory.span(task.extent.part.at.saturating_add(as_len(stored.first)), length)
+            }
             Target::Bounce(offset) => lent?.span(offset, length),
         }
     }
 
     /// Handles what the library has returned for a task.
     fn complete(&mut self, task: &Task, ret: i64, buffer: Option<&mut Buffer>) -> Result<(), Errno> {
-        let Task { part, object, target } = task;
+        let Task { extent: extent @ Extent { part, range: object, .. }, target } = task;
         let result = Errno::check(ret);
         let is_missing = result == Err(Errno::ENOENT);
         match part.depth {
@@ -346,24 +346,36 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
             return Ok(());
         }
         if is_missing {
-            self.descend(*part, object);
+            self.descend(extent);
             return Ok(());
         }
-        let stored = self.stored_range(*part, object);
+        let stored = self.stored_range(extent);
         let bytes = usize::try_from(result?)
             .ok()
             .filter(|bytes| *bytes <= as_len(stored.length))
             .ok_or(Errno::EIO)?;
-        let lead = as_len(object.offset.saturating_sub(stored.offset));
-        let mut source = match (*target, buffer) {
+        let bounced = match (*target, buffer) {
             (Target::Bounce(offset), Some(buffer)) => {
                 let read = buffer.bytes_mut(offset, as_len(stored.length));
                 self.decrypt(part.depth, &stored, read, bytes)?;
-                read.get(lead..)
+                Some(&*read)
             }
             _ => None,
         };
-        let mut left = bytes.saturating_sub(lead);
+        for (part, object) in extent.members() {
+            let lead = as_len(object.offset.saturating_sub(stored.offset));
+            self.scatter(
+                part,
+                &object,
+                bounced.and_then(|read| read.get(lead..)),
+                bytes.saturating_sub(lead),
+            );
+        }
+        Ok(())
+    }
+
+    /// Fills the pieces of a range of an object, of which the first `left` bytes exist. Without a `source` these bytes are in place already.
+    fn scatter(&mut self, part: Part, object: &ObjectRange, mut source: Option<&[u8]>, mut left: usize) {
         for piece in object.pieces() {
             let (at, length) = (part.at.saturating_add(as_len(piece.at)), as_len(piece.length));
             let filled = left.min(length);
@@ -375,7 +387,6 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
             self.hole(at.saturating_add(filled), length.saturating_sub(filled));
             left = left.saturating_sub(filled);
         }
-        Ok(())
     }
 
     /// Decrypts the first `bytes` bytes of `read`, if the image at that depth is encrypted.
@@ -397,8 +408,10 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     }
 
     /// Goes on in the next parent for each piece of a missing object.
-    fn descend(&mut self, part: Part, object: &ObjectRange) {
-        pieces(part, object).for_each(|piece| self.push_missing(piece));
+    fn descend(&mut self, extent: &Extent) {
+        for (part, object) in extent.members() {
+            pieces(part, &object).for_each(|piece| self.push_missing(piece));
+        }
     }
 
     fn hole(&mut self, at: usize, length: usize) {
