@@ -1038,6 +1038,31 @@ TEST(rbd_clone_with_a_stripe_unit_of_one_byte_does_not_read_byte_by_byte)
     check_reads_of_parent((struct stripes) { 1, 4 }, (struct stripes) { OBJECT, 1 }, 1, 4);
 }
 
+TEST(rbd_copy_up_writes_small_holes_of_a_striped_parent_as_zeroes)
+{
+    enum { UNIT = 512 };
+    BlockDriverState bs = { 0 };
+
+    ceph_striped_image(PARENT, OBJECTS * OBJECT, ORDER, UNIT, 2);
+    ceph_fill(ceph_data(PARENT, 0), 0, OBJECT, 0);
+    fill_objects(PARENT, 2, 4, 0);
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, FEATURES);
+    ceph_set_parent(IMAGE, PARENT, ceph_snapshot(PARENT, "one"), OBJECTS * OBJECT);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
+    /* Leaves data in the buffer of the next copy-up. */
+    CHECK_INT(write_at(&bs, 2 * OBJECT, 1, 0), 0);
+    ceph_log_clear();
+    CHECK_INT(write_at(&bs, 0, 1, 0), 0);
+    /* The guest's write, which finds no object; then the parent's data and that write again. */
+    CHECK(ceph_log_count("write rbd_data.") <= 3);
+    check_length(0, OBJECT - UNIT);
+    for (int64_t at = 0; at < OBJECT; at += 2 * UNIT) {
+        check_image(&bs, at, UNIT, at / 2);
+        check_hole(&bs, at + UNIT, UNIT);
+    }
+    rbd_close(&bs);
+}
+
 TEST(rbd_striped_target_of_a_migration_reads_each_object_once)
 {
     BlockDriverState bs = { 0 };

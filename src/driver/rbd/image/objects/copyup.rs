@@ -15,7 +15,7 @@ use std::sync::Arc;
 use super::change::{Change, Condition, Mutation};
 use super::deep_copy::DeepCopy;
 use super::generations::Generations;
-use super::new_object::NewObject;
+use super::new_object::{NewObject, BLOCK};
 use super::sender::Sender;
 use crate::backend::rados::PoolHandle;
 use crate::driver::rbd::cluster::window::{join_each, WINDOW};
@@ -368,7 +368,18 @@ impl Copyup {
         lent.returned(rq).await;
         let mut holes = holes?;
         holes.sort_unstable_by_key(|hole| hole.start);
-        let (content, extents) = (NewObject::new(replaced)?, between(&holes, length));
+        let (content, mut extents) = (NewObject::new(replaced.clone())?, between(&holes, length));
+        // Each extent costs a write, and a striped parent may have a hole in every other stripe unit. A hole before the replaced bytes
+        // stays, as the parent's data may end there.
+        extents.dedup_by(|next, last| {
+            let gap = next.start.saturating_sub(last.end);
+            let is_joined = gap < BLOCK && !replaced.contains(&next.start);
+            if is_joined {
+                buffer.bytes_mut(last.end, gap).fill(0);
+                last.end = next.end;
+            }
+            is_joined
+        });
         if data.crypto.is_none() {
             let add = |content: NewObject, extent: &Range<usize>| {
                 content.add(buffer.bytes(extent.start, extent.len()), extent.start)

@@ -13,7 +13,7 @@ use crate::errno::Errno;
 use crate::range::as_u64;
 
 /// Blocks of this size, in bytes, are left out if they are zeroes.
-const BLOCK: usize = 4096;
+pub(super) const BLOCK: usize = 4096;
 static ZEROES: [u8; BLOCK] = [0; BLOCK];
 
 /// An operation that creates an object; it fails with `EEXIST` if the object exists.
