@@ -116,6 +116,23 @@ TEST(rbd_layout_with_tiny_pieces_is_refused)
     rbd_open_fails(IMAGE_OPTIONS, 0, EINVAL, "objects of 2^0 bytes");
     ceph_striped_image(IMAGE, SIZE, 25, 256, 2);
     rbd_open_fails(IMAGE_OPTIONS, 0, EINVAL, "a stripe unit of 256");
+    ceph_striped_image(IMAGE, SIZE, 12, 32, 9);
+    rbd_open_fails(IMAGE_OPTIONS, 0, EINVAL, "a stripe unit of 32, which is too small for a stripe count of 9");
+}
+
+/* Ceph 15 could make these images. */
+TEST(rbd_layout_with_a_sector_in_eight_objects_is_accepted)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_striped_image(IMAGE, SIZE, 12, 1, 8);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
+    check_hole(&bs, 0, 512);
+    rbd_close(&bs);
+    ceph_striped_image(IMAGE, SIZE, 22, 64, 1000);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
+    check_hole(&bs, 0, 512);
+    rbd_close(&bs);
 }
 
 TEST(rbd_block_status_of_a_huge_object_set_asks_for_a_part_of_it)

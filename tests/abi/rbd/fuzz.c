@@ -70,7 +70,10 @@ static void make_image(const char *image, bool may_stripe)
     features |= chaos_one_in(4) ? 0 : CEPH_EXCLUSIVE_LOCK | (chaos_one_in(3) ? 0 : CEPH_OBJECT_MAP | CEPH_FAST_DIFF);
     has_map |= features & CEPH_OBJECT_MAP;
     if (may_stripe && chaos_one_in(4)) {
-        ceph_striped_image_with(image, size, order, 512 << chaos_below(4), 1 << chaos_below(3), features);
+        /* Ceph 15 could make a stripe unit below 512 bytes. */
+        uint64_t unit = chaos_one_in(8) ? 1 << chaos_below(6) : 512 << chaos_below(4);
+
+        ceph_striped_image_with(image, size, order, unit, 1 << chaos_below(3), features);
     } else {
         ceph_image(image, size, order, features);
     }

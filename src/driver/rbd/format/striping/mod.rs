@@ -52,6 +52,14 @@ pub enum LayoutError {
         /// The size of the objects.
         order: u8,
     },
+    /// Stripes that spread a sector over many objects. A request would need an operation for each of them.
+    #[error("the image has a stripe unit of {unit}, which is too small for a stripe count of {count}")]
+    Scattered {
+        /// The stripe unit in bytes.
+        unit: u64,
+        /// The objects in a set.
+        count: u64,
+    },
     /// A size that no image can have.
     #[error("the image size {0} is too large")]
     Size(u64),
@@ -60,7 +68,11 @@ pub enum LayoutError {
 impl ToErrno for LayoutError {
     fn errno(&self) -> Errno {
         match self {
-            Self::Order(_) | Self::Stripes { .. } | Self::TooSmall | Self::Tiny { .. } => Errno::EINVAL,
+            Self::Order(_)
+            | Self::Stripes { .. }
+            | Self::TooSmall
+            | Self::Tiny { .. }
+            | Self::Scattered { .. } => Errno::EINVAL,
             Self::Size(_) => Errno::EFBIG,
         }
     }
@@ -131,15 +143,20 @@ impl Layout {
         Ok(layout)
     }
 
-    /// Checks the layout of an image that exists. Old versions of librbd took a stripe unit below [`MIN_NEW_STRIPE_UNIT`], so only the number
-    /// of units in an object is limited, to the most that a new image can have.
+    /// Checks the layout of an image that exists. Before Ceph 16, librbd took a stripe unit below [`MIN_NEW_STRIPE_UNIT`]. So only the number
+    /// of units in an object is limited, to the most that a new image can have; and the number of objects that share a sector, to the most that
+    /// the first limit allows with objects of the default size.
     ///
     /// # Errors
     /// If the objects or the units are too small.
     pub fn for_open(self) -> Result<Self, LayoutError> {
         const MAX_UNITS: u64 = (1 << MAX_ORDER) / MIN_NEW_STRIPE_UNIT;
+        const MAX_OBJECTS_OF_SECTOR: u64 = 1 << (MAX_ORDER - DEFAULT_ORDER);
         if self.order < MIN_NEW_ORDER || self.object_size() >> self.unit_shift > MAX_UNITS {
             return Err(LayoutError::Tiny { unit: self.stripe_unit(), order: self.order });
+        }
+        if self.stripe_count().min(MIN_NEW_STRIPE_UNIT >> self.unit_shift) > MAX_OBJECTS_OF_SECTOR {
+            return Err(LayoutError::Scattered { unit: self.stripe_unit(), count: self.stripe_count() });
         }
         Ok(self)
     }
