@@ -60,6 +60,53 @@ TEST(rbd_image_that_grows_beyond_the_map_of_its_owner_gets_a_new_map)
     CHECK_INT(ceph_flags(IMAGE), CEPH_INVALID);
 }
 
+/* The parent has data beyond the end of the clone, where the clone's map has no entry. */
+static void clone_with_overlap_beyond_its_end(void)
+{
+    ceph_image("parent", SIZE, ORDER, CEPH_LAYERING);
+    fill_objects("parent", 0, 4, 0);
+    ceph_image(IMAGE, 2 * OBJECT, ORDER, MAPPED);
+    ceph_set_parent(IMAGE, "parent", ceph_snapshot("parent", "one"), SIZE);
+    forger_start(16, 500);
+}
+
+TEST(rbd_flatten_ends_at_the_size_of_an_image_with_a_larger_overlap)
+{
+    BlockDriverState bs = { 0 };
+
+    clone_with_overlap_beyond_its_end();
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(write_object(&bs, 0), 0);
+    CHECK_INT(order_run(order_flatten()), 0);
+    check_image(&bs, OBJECT, OBJECT, OBJECT);
+    rbd_close(&bs);
+}
+
+TEST(rbd_rollback_ends_at_the_size_of_a_snapshot_with_a_larger_overlap)
+{
+    BlockDriverState bs = { 0 };
+
+    clone_with_overlap_beyond_its_end();
+    ceph_snapshot(IMAGE, "s");
+    ceph_set_parent(IMAGE, "parent", 1, OBJECT);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(rbd.snapshot_goto(&bs, "s"), 0);
+    check_image(&bs, 0, 2 * OBJECT, 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_source_of_a_migration_with_an_overlap_beyond_its_end_is_read)
+{
+    BlockDriverState bs = { 0 };
+
+    clone_with_overlap_beyond_its_end();
+    ceph_prepare_migration(IMAGE, "source", (struct ceph_target) { .flatten = false });
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
+    CHECK_INT(write_object(&bs, 0), 0);
+    check_image(&bs, OBJECT, OBJECT, OBJECT);
+    rbd_close(&bs);
+}
+
 static void clone_of_parent(void)
 {
     ceph_image("parent", SIZE, ORDER, CEPH_LAYERING);

@@ -98,7 +98,7 @@ pub struct State {
     pub snap_context: SnapContext,
     /// The parent, even if only snapshots still use it.
     pub parent: Option<ParentSpec>,
-    /// How many bytes of the parent show through in the image.
+    /// How many bytes of the parent show through in the image; at most its size.
     pub parent_overlap: Option<u64>,
     /// The record of a live migration. It needs a call of its own, so the decoders here leave it out for format 2.
     pub migration: Option<Migration>,
@@ -152,7 +152,7 @@ impl State {
             flags: replies::flags(from.flags)?,
             snap_context: replies::snapcontext(from.snapcontext)?,
             parent: from.parent.0,
-            parent_overlap: from.parent.1,
+            parent_overlap: from.parent.1.map(|overlap| overlap.min(size)),
             migration: None,
         })
     }
@@ -189,7 +189,7 @@ impl State {
 pub struct Snapshot {
     /// Id, name, size, kind.
     pub info: SnapshotInfo,
-    /// How many bytes of the parent show through in the snapshot.
+    /// How many bytes of the parent show through in the snapshot; at most its size.
     pub parent_overlap: Option<u64>,
     /// Whether the snapshot's object map is flagged as invalid.
     pub flags: Flags,
@@ -223,8 +223,8 @@ impl Snapshot {
         }
         check_size(info.size)?;
         Ok(Self {
+            parent_overlap: replies::parent_overlap(overlap)?.map(|overlap| overlap.min(info.size)),
             info,
-            parent_overlap: replies::parent_overlap(overlap)?,
             flags: replies::flags(flags)?,
             protection: replies::protection_status(protection)?,
         })

@@ -388,6 +388,8 @@ impl Parent {
                     ((parent, snapshot.parent_overlap), snapshot.info.child_count > 0)
                 }
             };
+            // The open has cut the overlap at the size, too.
+            let overlap = overlap.map(|overlap| overlap.min(self.size.unsigned_abs()));
             // The next parent in the chain answers for a link to the source of a migration.
             let has_link = self.link.as_ref().is_some_and(|link| link.migration.is_some())
                 || ParentLink::new(parent.as_ref(), overlap) == self.link;
