@@ -107,6 +107,32 @@ TEST(rbd_source_of_a_migration_with_an_overlap_beyond_its_end_is_read)
     rbd_close(&bs);
 }
 
+TEST(rbd_write_without_room_in_the_cache_fails_while_deep_copies_fail)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *cached = qiov_bytes(4096, 7), *next = qiov_bytes(4096, 9);
+
+    ceph_image(IMAGE, SIZE, ORDER, CEPH_LAYERING);
+    fill_image();
+    ceph_snapshot(IMAGE, "s");
+    ceph_prepare_migration(IMAGE, "source", (struct ceph_target) { .flatten = false });
+    ceph_configure("rbd_cache_max_dirty", "4096");
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = &bs }), 0);
+    forger_start(16, 2000);
+    /* The first deep copy opens the snapshots of the source. */
+    forge((struct forgery) { .method = "get_object_prefix", .object = ".source", .kind = FORGE_ERROR, .value = EIO });
+    CHECK_INT(rbd_write(&bs, 0, cached), 0);
+    CHECK_INT(rbd_write(&bs, 2 * OBJECT - 512, next), -EIO);
+    forger_forget();
+    CHECK_INT(rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = &bs }), 0);
+    check_image(&bs, 0, 4096, 7);
+    rbd_close(&bs);
+    qiov_free(cached);
+    qiov_free(next);
+    messages_forget();
+}
+
 static void clone_of_parent(void)
 {
     ceph_image("parent", SIZE, ORDER, CEPH_LAYERING);

@@ -145,6 +145,11 @@ impl Sending {
     pub(super) fn set_durable(&self, is_durable: bool) {
         self.is_durable.set(Some(is_durable));
     }
+
+    /// Whether the bytes are durable; `None` if the operation was not tried.
+    pub(super) fn is_durable(&self) -> Option<bool> {
+        self.is_durable.get()
+    }
 }
 
 impl Drop for Sending {

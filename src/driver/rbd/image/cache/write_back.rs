@@ -191,7 +191,14 @@ async fn send(cache: &Cache, rq: &Request, context: &WriteContext, sending: &[Se
         let index = sending.binary_search_by_key(&object, Sending::object);
         index.ok().and_then(|index| sending.get(index)).inspect(|one| one.set_durable(is_durable));
     };
-    Journaled { rq, objects: cache.objects(), context }.write_extents(&objects, &outcome).await
+    let result = Journaled { rq, objects: cache.objects(), context }.write_extents(&objects, &outcome).await;
+    // An error before any operation, as of a deep copy, counts for all objects. Otherwise writes would go on waiting for their room.
+    if result.as_ref().is_err_and(|error| !error.is_restart())
+        && sending.iter().all(|one| one.is_durable() != Some(false))
+    {
+        sending.iter().filter(|one| one.is_durable().is_none()).for_each(|one| one.set_durable(false));
+    }
+    result
 }
 
 /// Starts to write one object. If the operation needs more by now, or a clone lacks the object after all, the bytes are dirty again.
