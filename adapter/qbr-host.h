@@ -263,8 +263,8 @@ typedef struct QbrQuorumNode QbrQuorumNode;
 
 /*
  * Registers a quorum node that is being opened; never NULL. Until qbr_host_quorum_unregister(), QEMU's replication core calls
- * qbr_quorum_start_replication() and its relatives, and the QOM object /quorum/NODE calls qbr_quorum_query(),
- * qbr_quorum_request_resync() and qbr_quorum_set_resync_speed(). Main loop.
+ * qbr_quorum_start_replication() and its relatives, and the QOM object /quorum/NODE calls qbr_quorum_query() and the other
+ * exports for its properties. Main loop.
  */
 QBR_HOST_API QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs);
 QBR_HOST_API void qbr_host_quorum_unregister(QbrQuorumNode *node);
@@ -303,6 +303,19 @@ typedef struct QbrChildReport {
 } QbrChildReport;
 /* Appends a report to the @list that qbr_quorum_query() has got. */
 QBR_HOST_API void qbr_host_quorum_report_child(void *list, const QbrChildReport *report);
+
+/* What the monitor shows of a scrub. */
+typedef struct QbrScrubReport {
+    const char *state;
+    int64_t offset;
+    int64_t length;
+    int64_t differing_bytes;
+    int64_t repaired_bytes;
+    int64_t undecided_bytes;
+    int64_t unchecked_bytes;
+} QbrScrubReport;
+/* Stores the report in the @answer that qbr_quorum_query_scrub() has got. */
+QBR_HOST_API void qbr_host_quorum_report_scrub(void *answer, const QbrScrubReport *report);
 
 /* Whether the child's node, or a node below it, is a replication node. With the graph locked. */
 QBR_HOST_API bool qbr_host_child_is_replication(BdrvChild *child);

@@ -290,6 +290,41 @@ static void qbr_set_resync_speed(Object *object, Visitor *visitor, const char *n
     }
 }
 
+void qbr_host_quorum_report_scrub(void *answer, const QbrScrubReport *report)
+{
+    qdict_put_str(answer, "state", report->state);
+    qdict_put_int(answer, "offset", report->offset);
+    qdict_put_int(answer, "length", report->length);
+    qdict_put_int(answer, "differing-bytes", report->differing_bytes);
+    qdict_put_int(answer, "repaired-bytes", report->repaired_bytes);
+    qdict_put_int(answer, "undecided-bytes", report->undecided_bytes);
+    qdict_put_int(answer, "unchecked-bytes", report->unchecked_bytes);
+}
+
+static void qbr_get_scrub(Object *object, Visitor *visitor, const char *name, void *opaque, Error **errp)
+{
+    ERRP_GUARD();
+    QDict *answer = qdict_new();
+    QObject *value = QOBJECT(answer);
+
+    qbr_quorum_query_scrub(opaque, answer, errp);
+    if (!*errp) {
+        visit_type_any(visitor, name, &value, errp);
+    }
+    qobject_unref(answer);
+}
+
+static void qbr_set_scrub(Object *object, Visitor *visitor, const char *name, void *opaque, Error **errp)
+{
+    g_autofree char *value = NULL;
+
+    if (visit_type_str(visitor, name, &value, errp)) {
+        bdrv_graph_rdlock_main_loop();
+        qbr_quorum_request_scrub(opaque, value, errp);
+        bdrv_graph_rdunlock_main_loop();
+    }
+}
+
 /* Creates /quorum/NODE. The caller owns a reference. */
 static Object *qbr_object_new(QbrQuorumNode *node)
 {
@@ -305,6 +340,7 @@ static Object *qbr_object_new(QbrQuorumNode *node)
     object_property_add(object, "children", "any", qbr_get_children, NULL, NULL, bs);
     object_property_add(object, "resync", "str", NULL, qbr_set_resync, NULL, bs);
     object_property_add(object, "resync-speed", "size", qbr_get_resync_speed, qbr_set_resync_speed, NULL, node);
+    object_property_add(object, "scrub", "any", qbr_get_scrub, qbr_set_scrub, NULL, bs);
     /* That fails for a node called "type", which every object has as a property. Such a node works without its object. */
     if (!object_property_try_add_child(folder, bs->node_name, object, NULL)) {
         warn_report("quorum node '%s' has no object in /quorum, as that name is taken there", bs->node_name);

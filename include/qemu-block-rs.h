@@ -623,6 +623,24 @@ void qbr_quorum_set_resync_speed(BlockDriverState *bs,
                                  Error **errp);
 
 /*
+ Carries out @value, a value of the property `scrub`: `check`, `repair` or `stop`. Main loop. On failure @errp is set.
+
+ # Safety
+ `bs` is NULL or a quorum node, `value` is NULL or a string, and `errp` is NULL or points to an error that is not set.
+ */
+void qbr_quorum_request_scrub(BlockDriverState *bs,
+                              const char *value,
+                              Error **errp);
+
+/*
+ Calls `qbr_host_quorum_report_scrub()` with @answer. Main loop. On failure @errp is set.
+
+ # Safety
+ `bs` is NULL or a quorum node, and `errp` is NULL or points to an error that is not set.
+ */
+void qbr_quorum_query_scrub(BlockDriverState *bs, void *answer, Error **errp);
+
+/*
  `.bdrv_parse_filename`. Parses @filename into @options. On failure @options are unchanged and @errp is set. Main loop.
 
  # Safety

@@ -602,3 +602,40 @@ pub unsafe extern "C" fn qbr_quorum_set_resync_speed(
     // SAFETY: the caller's promise.
     unsafe { operation(c"qbr_quorum_set_resync_speed", bs, errp, body) }
 }
+
+/// Carries out @value, a value of the property `scrub`: `check`, `repair` or `stop`. Main loop. On failure @errp is set.
+///
+/// # Safety
+/// `bs` is NULL or a quorum node, `value` is NULL or a string, and `errp` is NULL or points to an error that is not set.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_quorum_request_scrub(
+    bs: *mut BlockDriverState,
+    value: *const c_char,
+    errp: *mut *mut Error,
+) {
+    // SAFETY: the caller's promise.
+    let value = unsafe { arg::text(value) };
+    let body = |quorum: &Quorum| quorum.request_scrub(&value?.to_string_lossy());
+    // SAFETY: the caller's promise.
+    unsafe { operation(c"qbr_quorum_request_scrub", bs, errp, body) }
+}
+
+/// Calls `qbr_host_quorum_report_scrub()` with @answer. Main loop. On failure @errp is set.
+///
+/// # Safety
+/// `bs` is NULL or a quorum node, and `errp` is NULL or points to an error that is not set.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_quorum_query_scrub(
+    bs: *mut BlockDriverState,
+    answer: *mut c_void,
+    errp: *mut *mut Error,
+) {
+    let body = |quorum: &Quorum| {
+        let answer = arg::not_null(answer)?;
+        // SAFETY: this is the query that has received the answer.
+        unsafe { quorum.scrub_report().store_in(answer) };
+        Ok(())
+    };
+    // SAFETY: the caller's promise.
+    unsafe { operation(c"qbr_quorum_query_scrub", bs, errp, body) }
+}

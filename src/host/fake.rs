@@ -10,8 +10,8 @@ use libc::iovec;
 use crate::sys::host::{
     BDRVReopenState, BdrvChild, BlockDriverInfo, BlockDriverState, BlockJob, BlockdevCreateOptions, Error,
     ImageInfoSpecific, QDict, QEMUIOVector, QEMUSnapshotInfo, QbrBlocker, QbrChildIo, QbrChildReport,
-    QbrDisks, QbrFlags, QbrLimits, QbrOptionFn, QbrQuorumNode, QbrTask, QbrTurnFn, QbrWorkFn, QemuOpts,
-    ReplicationState,
+    QbrDisks, QbrFlags, QbrLimits, QbrOptionFn, QbrQuorumNode, QbrScrubReport, QbrTask, QbrTurnFn, QbrWorkFn,
+    QemuOpts, ReplicationState,
 };
 
 macro_rules! absent {
@@ -88,6 +88,7 @@ absent! {
     qbr_host_child_is_remote(child: *mut BdrvChild) -> bool;
     qbr_host_child_yank(child: *mut BdrvChild) -> bool;
     qbr_host_quorum_schedule_resync(node: *mut QbrQuorumNode, delay_ms: u32);
+    qbr_host_quorum_report_scrub(answer: *mut c_void, report: *const QbrScrubReport);
     qbr_host_quorum_refresh_perms(node: *mut QbrQuorumNode, errp: *mut *mut Error) -> c_int;
     qbr_host_quorum_report_child(list: *mut c_void, report: *const QbrChildReport);
     qbr_host_child_allow_reads(child: *mut BdrvChild) -> bool;

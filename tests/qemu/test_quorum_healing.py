@@ -52,11 +52,6 @@ def client_of(t, daemon):
     return Client(t.work, daemon.export("q"), "q")
 
 
-def wait_for_job(daemon, status):
-    while daemon.wait_event("JOB_STATUS_CHANGE")["status"] != status:
-        pass
-
-
 # --- a silent child -----------------------------------------------------------------------------------------------------
 
 
@@ -251,31 +246,40 @@ def image(t, name):
         return file.read()
 
 
+def documented_scrub(daemon, client):
+    """The counts of a scrub beside writes: differing, repaired, undecided and unchecked bytes."""
+    start, query = documented("A *scrub* reads")
+    daemon.raw(*start)
+
+    def has_finished():
+        client.write(0, NEW)
+        return daemon.command(query[0], **query[1])["state"] == "finished"
+
+    wait_for(has_finished, 60, "the scrub")
+    report = daemon.command(query[0], **query[1])
+    check_equal((report["offset"], report["length"]), (MIB, MIB))
+    return [report[f"{count}-bytes"] for count in ("differing", "repaired", "undecided", "unchecked")]
+
+
 @test(core=True)
 def documented_scrub_repairs_a_child_beside_a_guest(t):
     with Daemon(ours(t), t.work) as daemon:
-        daemon.add(quorum_node(raw_children(t, 3), 2, **{"rewrite-corrupted": True}))
+        daemon.add(quorum_node(raw_children(t, 3), 2))
         damage(t, 1)
         with client_of(t, daemon) as client:
-            for name, arguments in documented("**With the pattern `quorum`**"):
-                daemon.raw(name, {**arguments, "size": MIB} if "size" in arguments else arguments)
-                client.write(0, NEW)
-            wait_for_job(daemon, "null")
+            check_equal(documented_scrub(daemon, client), [512, 512, 0, 0])
         check_equal(daemon.wait_event("QUORUM_REPORT_BAD")["node-name"], "c1")
+        check("512 bytes differ, 512 were repaired" in daemon.output(), daemon.output())
         check(image(t, "child0") == image(t, "child1") == image(t, "child2"), "the children differ")
 
 
 @test()
-def documented_comparison_and_repair_of_a_fifo_work_beside_a_guest(t):
+def documented_scrub_and_resync_of_two_children_work_beside_a_guest(t):
     with Daemon(ours(t), t.work) as daemon:
         daemon.add(quorum_node([{**child, "node-name": name} for child, name in zip(raw_children(t, 2), "ab")], 1, **FIFO))
         damage(t, 1)
         with client_of(t, daemon) as client:
-            for name, arguments in documented("**With the pattern `fifo`**"):
-                daemon.raw(name, arguments)
-            client.write(0, NEW)
-            wait_for(lambda: not daemon.command("query-jobs"), 30, "the end of the backups")
-            check(image(t, "a.copy") == bytes(MIB) != image(t, "b.copy"), "the copies")
+            check_equal(documented_scrub(daemon, client), [512, 0, 512, 0])
             for name, arguments in documented("### Resync a whole child"):
                 daemon.raw(name, arguments)
             wait_until_whole(daemon)

@@ -118,6 +118,14 @@ pub enum Error {
         /// Why not.
         reason: &'static str,
     },
+    /// The operator asks for a scrub that is not possible.
+    #[error("Cannot set scrub to '{value}': {reason}")]
+    Scrub {
+        /// The value that the operator has given.
+        value: String,
+        /// Why not.
+        reason: &'static str,
+    },
     /// A plain error number.
     #[error("{0}")]
     Errno(Errno),
@@ -146,6 +154,7 @@ impl ToErrno for Error {
             | Self::LastSource { .. }
             | Self::SpeedTooLow(_)
             | Self::Resync { .. }
+            | Self::Scrub { .. }
             | Self::NoSuchChild => Errno::EINVAL,
             Self::StartWithMissedWrites(_) | Self::CheckpointWithMissedWrites(_) => Errno::EIO,
             Self::NoDirectory => Errno::ENOTSUP,

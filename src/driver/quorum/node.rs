@@ -15,7 +15,7 @@ use super::requests::{BlockStatus, Requests};
 use super::resync::Resync;
 use super::settings::Settings;
 use crate::abi::QBR_REQ_FUA;
-use crate::host::graph::{Child, ChildReport, GraphLocked, NewLength, Permissions};
+use crate::host::graph::{Child, ChildReport, GraphLocked, NewLength, Permissions, ScrubReport};
 use crate::host::qemu::{report_warning, Bs};
 use crate::host::{Flags, HostError, Request};
 use crate::iov::GuestIov;
@@ -364,6 +364,20 @@ impl Quorum {
     /// If there is no such child, or the command doesn't fit the child's state.
     pub fn request_resync(&self, value: &str) -> Result<(), Error> {
         self.commands.resync(self.metadata(), value).inspect(|()| self.resync.note_command())
+    }
+
+    /// Carries out a value of the property `scrub`.
+    ///
+    /// # Errors
+    /// If the value is unknown, or the node can't begin that scrub now.
+    pub fn request_scrub(&self, value: &str) -> Result<(), Error> {
+        self.resync.request_scrub(self.metadata(), value)
+    }
+
+    /// The state of the running or the last scrub, for the monitor.
+    #[must_use]
+    pub fn scrub_report(&self) -> ScrubReport {
+        self.resync.scrub_report(self.mirror())
     }
 
     /// Sets the speed of the resync in bytes per second. With 0 the resync yields to the guest.

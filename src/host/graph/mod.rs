@@ -21,5 +21,5 @@ pub use event::{QuorumEvent, QuorumOp};
 pub use failures::{FailedOp, Failure, Failures};
 pub use locked::GraphLocked;
 pub use operations::{Abandoned, ChildOperations, Job, Op, Running, Target};
-pub use quorum_node::{ChildReport, NodeHold, QuorumNode};
+pub use quorum_node::{ChildReport, NodeHold, QuorumNode, ScrubReport};
 pub use watchlist::Watchlist;

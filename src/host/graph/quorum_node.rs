@@ -174,3 +174,43 @@ impl ChildReport {
         unsafe { raw::qbr_host_quorum_report_child(list.as_ptr(), &raw const report) }
     }
 }
+
+/// What the monitor shows of a scrub.
+#[derive(Debug)]
+pub struct ScrubReport {
+    /// One word, such as "finished".
+    pub state: &'static str,
+    /// How far the scrub has got.
+    pub offset: i64,
+    /// The length of the node.
+    pub length: i64,
+    /// The bytes of the sectors in which children differ.
+    pub differing_bytes: i64,
+    /// Those of them in which the minority was overwritten.
+    pub repaired_bytes: i64,
+    /// Those of them that have no majority.
+    pub undecided_bytes: i64,
+    /// The bytes that could not be compared on all children.
+    pub unchecked_bytes: i64,
+}
+
+impl ScrubReport {
+    /// Makes the report the answer of a query.
+    ///
+    /// # Safety
+    /// `answer` is what the running `qbr_quorum_query_scrub` has received.
+    pub unsafe fn store_in(&self, answer: NonNull<c_void>) {
+        let state = c_text(self.state);
+        let report = raw::QbrScrubReport {
+            state: state.as_ptr(),
+            offset: self.offset,
+            length: self.length,
+            differing_bytes: self.differing_bytes,
+            repaired_bytes: self.repaired_bytes,
+            undecided_bytes: self.undecided_bytes,
+            unchecked_bytes: self.unchecked_bytes,
+        };
+        // SAFETY: the caller's promise; the string lives until the call returns.
+        unsafe { raw::qbr_host_quorum_report_scrub(answer.as_ptr(), &raw const report) }
+    }
+}

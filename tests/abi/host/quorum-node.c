@@ -88,6 +88,15 @@ void qbr_host_quorum_report_child(void *list, const QbrChildReport *report)
     reports->copied_bytes += report->copied_bytes;
 }
 
+void qbr_host_quorum_report_scrub(void *answer, const QbrScrubReport *report)
+{
+    struct reports *reports = answer;
+
+    snprintf(reports->text, sizeof(reports->text), "%s %jd/%jd differing=%jd repaired=%jd undecided=%jd unchecked=%jd", report->state,
+             (intmax_t)report->offset, (intmax_t)report->length, (intmax_t)report->differing_bytes, (intmax_t)report->repaired_bytes,
+             (intmax_t)report->undecided_bytes, (intmax_t)report->unchecked_bytes);
+}
+
 bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node)
 {
     return node->bs->draining;

@@ -141,6 +141,20 @@ static int64_t call_request_resync(struct scene *scene)
     return 0;
 }
 
+static int64_t call_request_scrub(struct scene *scene)
+{
+    qbr_quorum_request_scrub(&scene->voters.bs, "stop", &scene->error);
+    return 0;
+}
+
+static int64_t call_query_scrub(struct scene *scene)
+{
+    struct reports reports = { 0 };
+
+    qbr_quorum_query_scrub(&scene->voters.bs, &reports, &scene->error);
+    return 0;
+}
+
 REQUEST(co_resync, Q_RESYNC)
 REQUEST(co_truncate, Q_TRUNCATE)
 REQUEST(getlength, Q_LENGTH)
@@ -179,6 +193,8 @@ static const struct export known[] = {
     { "qbr_quorum_query", call_query, 0, true, POISONED },
     { "qbr_quorum_request_resync", call_request_resync, 0, true, POISONED },
     { "qbr_quorum_set_resync_speed", call_set_resync_speed, 0, true, POISONED },
+    { "qbr_quorum_request_scrub", call_request_scrub, 0, true, POISONED },
+    { "qbr_quorum_query_scrub", call_query_scrub, 0, true, POISONED },
 };
 
 static unsigned calls(const struct scene *scene)

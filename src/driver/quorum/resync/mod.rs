@@ -5,14 +5,15 @@
 //!
 //! A resync runs in *rounds*, which a timer starts while the node is not drained; `pace.rs` has the pauses between them. A round
 //! begins in the main loop with [`Resync::prepare`], and continues in the node's event loop with [`Resync::run`]. It counts as a request
-//! in flight. It first probes the children that have failed, then gives each working child a *turn*, and ends with the
-//! upkeep of the superblocks.
+//! in flight. It first probes the children that have failed, then gives each working child a *turn*, continues the scrub if
+//! nothing was copied, and ends with the upkeep of the superblocks.
 //!
 //! Each copy is a repair in the sense of `fanout/repair.rs`, so it never puts old data over a newer write.
 
 mod pace;
 mod permission;
 mod progress;
+mod scrub;
 mod steps;
 mod turn;
 
@@ -23,6 +24,7 @@ use std::time::{Duration, Instant};
 use pace::{Pace, MIN_SPEED};
 use permission::Permission;
 use progress::Progress;
+use scrub::Scrub;
 use steps::Target;
 use turn::Turn;
 
@@ -33,7 +35,7 @@ use super::ledger::{ChildId, Event, Health};
 use super::metadata::Metadata;
 use super::mirror::{Member, Mirror, FIRST_DELAY};
 use super::report::Resynced;
-use crate::host::graph::{Child, Permissions};
+use crate::host::graph::{Child, Permissions, ScrubReport};
 use crate::host::Request;
 use crate::range::ByteRange;
 
@@ -42,6 +44,7 @@ use crate::range::ByteRange;
 pub(super) struct Resync {
     pace: Pace,
     permission: Permission,
+    scrub: Scrub,
     state: Mutex<State>,
 }
 
@@ -78,6 +81,16 @@ impl Resync {
         Ok(())
     }
 
+    /// Starts or stops a scrub.
+    pub(super) fn request_scrub(&self, metadata: &Metadata, value: &str) -> Result<(), Error> {
+        self.scrub.command(metadata, value)
+    }
+
+    /// The state of the running or the last scrub.
+    pub(super) fn scrub_report(&self, mirror: &Mirror) -> ScrubReport {
+        self.scrub.report(mirror)
+    }
+
     /// The permissions that the node takes on a child, given the permissions of the node's parents.
     pub(super) fn permissions(
         &self,
@@ -86,7 +99,9 @@ impl Resync {
         parents: Permissions,
     ) -> Permissions {
         if !mirror.bs().is_inactive()
-            && (mirror.may_differ(ByteRange::ALL) || !mirror.members().iter().all(Member::works))
+            && (mirror.may_differ(ByteRange::ALL)
+                || !mirror.members().iter().all(Member::works)
+                || self.scrub.is_running())
         {
             // The node may have become active, or a short child may grow now.
             mirror.wake_resync();
@@ -117,20 +132,20 @@ impl Resync {
         let has_work = self.has_work(metadata);
         if has_work && mirror.bs().is_writable() {
             self.permission.begin_round(mirror);
-        } else if !has_work {
+        } else if !has_work && !self.scrub.is_running() {
             if !mirror.options().rewrite_corrupted {
                 metadata.fanout().repairs().stop_tracking();
             }
             self.permission.give_back(mirror);
         }
-        has_work || (metadata.is_ready() && metadata.needs_upkeep())
+        has_work || self.has_chores(metadata)
     }
 
     /// Ends the rounds, unless work has come meanwhile.
     pub(super) fn stop(&self, metadata: &Metadata) {
         self.pace.stop();
         metadata.mirror().end_rounds();
-        if self.has_work(metadata) || (metadata.is_ready() && metadata.needs_upkeep()) {
+        if self.has_work(metadata) || self.has_chores(metadata) {
             metadata.mirror().wake_resync();
         }
     }
@@ -156,6 +171,10 @@ impl Resync {
             }
         }
         self.permission.end_round();
+        let may_scrub = copied == 0 && self.scrub.is_running() && !node.is_quiesced();
+        if may_scrub && metadata.fanout().repairs().start_tracking() {
+            copied = self.scrub.run(rq, metadata, self.pace.batch_bytes(), self.has_work(metadata)).await;
+        }
         if !node.is_quiesced() {
             let waited = std::mem::take(&mut self.lock().waited);
             metadata.upkeep(rq, waited.saturating_add(began.elapsed())).await;
@@ -207,6 +226,11 @@ impl Resync {
         metadata.mirror().catch_up();
         metadata.is_ready()
             && Target::all(metadata).any(|target| !target.member.works() || self.needs_turn(target))
+    }
+
+    /// Whether rounds are needed although all children are in sync.
+    fn has_chores(&self, metadata: &Metadata) -> bool {
+        metadata.is_ready() && (metadata.needs_upkeep() || self.scrub.is_running())
     }
 
     /// Whether something is to be written to a child, or flushed.
