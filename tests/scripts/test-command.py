@@ -16,9 +16,9 @@ class Bench:
     def __init__(self, folder):
         self.folder, self.loader = folder, os.path.join(folder, "qbr-loader.so")
         with open(os.path.join(TOP, "packaging", "tools", "qemu-block-rs"), encoding="utf-8") as file:
-            self.write("qemu-block-rs", file.read().replace("/usr/lib/x86_64-linux-gnu/qemu-block-rs", folder))
+            self.write("qemu-block-rs", file.read().replace("/usr/lib/x86_64-linux-gnu/qemu-block-rs", folder).replace("/usr/lib/qemu-block-rs", folder))
         self.write("qbr-loader.so", "")
-        for name in ("qemu-img", "sudo", "become"):
+        for name in ("qemu-img", "sudo", "become", "quorum"):
             self.write(name, '#!/bin/sh\nprintf %s "$LD_PRELOAD"\n')
         os.chmod(os.path.join(folder, "become"), 0o4755)
 
@@ -27,8 +27,8 @@ class Bench:
             file.write(text)
         os.chmod(os.path.join(self.folder, name), 0o755)
 
-    def run(self, command):
-        return subprocess.run(["qemu-block-rs", "run", *command.split()], env={"PATH": f"{self.folder}:/usr/bin:/bin"},
+    def run(self, command, subcommand="run"):
+        return subprocess.run(["qemu-block-rs", subcommand, *command.split()], env={"PATH": f"{self.folder}:/usr/bin:/bin"},
                               capture_output=True, text=True, check=False)
 
 
@@ -36,6 +36,11 @@ def command_gets_the_loader(bench):
     for command in ("qemu-img info a", "nice env A=b qemu-img info sudo", f"{bench.folder}/qemu-img ssh"):
         done = bench.run(command)
         assert (done.returncode, done.stdout) == (0, bench.loader), done
+
+
+def quorum_tool_gets_the_loader_whatever_its_images_are_called(bench):
+    done = bench.run("examine /srv/docker", "quorum")
+    assert (done.returncode, done.stdout) == (0, bench.loader), done
 
 
 def command_that_would_lose_the_loader_is_refused(bench):
@@ -47,7 +52,8 @@ def command_that_would_lose_the_loader_is_refused(bench):
 
 def main():
     failed = 0
-    for test in (command_gets_the_loader, command_that_would_lose_the_loader_is_refused):
+    for test in (command_gets_the_loader, quorum_tool_gets_the_loader_whatever_its_images_are_called,
+                 command_that_would_lose_the_loader_is_refused):
         name = f"qemu-block-rs run: {test.__name__.replace('_', ' ')}"
         with tempfile.TemporaryDirectory() as folder:
             try:

@@ -87,6 +87,9 @@ class Server:
         with open(path, "rb") as file:
             return file.read()
 
+    def uri(self):
+        return f"nbd://127.0.0.1:{self._port}"
+
     def node(self):
         inet = {"type": "inet", "host": "127.0.0.1", "port": str(self._port)}
         return {"driver": "nbd", "node-name": self._name, "discard": "unmap",

@@ -1,0 +1,246 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""Images as the user of `qemu-block-rs quorum` names them, and QEMU's programs, which do all I/O on them."""
+
+import contextlib
+import ctypes
+import json
+import os
+import re
+import signal
+import stat
+import subprocess
+import sys
+import tempfile
+import time
+
+FORMATS = ("raw", "qcow2", "qed", "vdi", "vhdx", "vmdk", "vpc")
+# After this many seconds a short command says what it may be waiting for.
+PATIENCE = 15
+PR_SET_PDEATHSIG = 1
+# A key in the name of an rbd image, the data of a secret object, and a password in a URL.
+SECRET = re.compile(r""":key=((?:\\.|[^:"])+)|^secret,(?:.*,)?data=((?:,,|[^,])+)|"data"\s*:\s*"([^"]+)|://[^/@]*?[:%]([^/@]+)@""")
+
+
+class Failure(Exception):
+    """The command can't go on. The text is for the user."""
+
+
+def without_secrets(text):
+    """The text without the keys and passwords that the command line has."""
+    words = (word.removeprefix("--object=") for word in sys.argv[1:])
+    for secret in sorted({part for word in words for match in SECRET.findall(word) for part in match if part}, key=len, reverse=True):
+        text = text.replace(secret, "***").replace(secret.replace("\\", ""), "***")
+    return text
+
+
+def say(text, file=None):
+    """Prints a line, or several."""
+    print(without_secrets(text), file=file or sys.stdout, flush=True)
+
+
+def image_options(options):
+    """Nested options as the text for --image-opts."""
+
+    def flatten(key, value):
+        if isinstance(value, (dict, list)):
+            for name, part in value.items() if isinstance(value, dict) else enumerate(value):
+                yield from flatten(f"{key}.{name}" if key else name, part)
+        elif isinstance(value, bool):
+            yield f"{key}={'on' if value else 'off'}"
+        else:
+            yield f"{key}={'' if value is None else str(value).replace(',', ',,')}"
+
+    return ",".join(flatten("", options))
+
+
+class Image:
+    """`[FORMAT:]NAME` or `json:{OPTIONS}`. The format is never probed: a guest could forge it."""
+
+    def __init__(self, name):
+        self.name, self.format, self.filename, self.is_explicit = name, "raw", name, True
+        prefix, _, rest = name.partition(":")
+        if prefix == "json":
+            self.filename = None
+            try:
+                self.options = json.loads(rest)
+                self.format = self.options["driver"]
+            except (ValueError, TypeError, KeyError):
+                raise Failure(f"{name}: expected a JSON object with a \"driver\"") from None
+            return
+        if prefix in FORMATS and rest:
+            self.format, self.filename = prefix, rest
+        elif name.endswith(tuple(f".{other}" for other in FORMATS[1:])):
+            raise Failure(f"{name}: formats are not guessed; write {name.rpartition('.')[2]}:{name}, or raw:{name} for the file's bytes")
+        else:
+            self.is_explicit = False
+        self.options = {"driver": self.format, "file": {"filename": self.filename}}
+        if not self.is_local():
+            # Among options QEMU takes any "filename" for a file. blkdebug, which does nothing else here, has it parse a protocol's name.
+            self.options = {"driver": "blkdebug", "x-image": self.filename, "image": {"driver": self.format}}
+
+    def __str__(self):
+        return self.name
+
+    def is_local(self):
+        """Whether the image is a file or a device, which QEMU locks."""
+        return self.filename is not None and not re.match(r"[^/]*:", self.filename)
+
+    def is_regular_file(self):
+        return self.is_local() and os.path.isfile(self.filename)
+
+    def identity(self):
+        """Equal for two names of one file or device."""
+        if not self.is_local() or not os.path.exists(self.filename):
+            return os.path.realpath(self.filename) if self.is_local() else self.filename or self.name
+        found = os.stat(self.filename)
+        return found.st_rdev if stat.S_ISBLK(found.st_mode) else (found.st_dev, found.st_ino)
+
+
+class Progress:
+    """A percentage on standard error: one line on a terminal, else a line for each tenth. Use as a context."""
+
+    def __init__(self, title):
+        self.title, self.shown, self.is_terminal = title, None, sys.stderr.isatty()
+
+    def show(self, percent):
+        step = int(percent) if self.is_terminal else int(percent) // 10 * 10
+        if step != self.shown:
+            self.shown = step
+            print(without_secrets(f"{self.title}: {step:3}%"), end="\r" if self.is_terminal else "\n", file=sys.stderr, flush=True)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        if self.is_terminal and self.shown is not None:
+            print(file=sys.stderr)
+
+
+def explain(output, images):
+    """What a program has printed, with the names of the `images` in the place of children and nodes."""
+
+    def name(match):
+        return str(images[int(match[1])]) if int(match[1]) < len(images) else match[0]
+
+    text = re.sub(r"(?m)^qemu-[a-z-]+: (Could not open 'driver=.*?': |can't open(?: device .*?)?: )?", "", output.strip())
+    text = re.sub(r"quorum node '[^']*'", "the set", text)
+    return re.sub(r"children\.(\d+) \(node '[^']*'\)", name, text).replace("\n", "\n  ")
+
+
+class Qemu:
+    """Starts QEMU's programs, each with the user's --object options."""
+
+    def __init__(self, objects):
+        self._objects = [word for text in objects for word in ("--object", text)]
+
+    def start(self, command, *arguments, **popen):
+        """Starts a program, which gets SIGTERM if this process dies. `command` includes the subcommand of qemu-img."""
+        words, prctl = command.split(), ctypes.CDLL(None).prctl
+        # A slow image is no reason to go on without it.
+        environment = {**os.environ, "LC_ALL": "C", "QBR_QUORUM_TIMEOUT": "0"}
+        popen = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **popen}
+        try:
+            return subprocess.Popen([*words, *self._objects, *arguments], env=environment, text=True, errors="replace",
+                                    start_new_session=True, preexec_fn=lambda: prctl(PR_SET_PDEATHSIG, signal.SIGTERM), **popen)
+        except FileNotFoundError:
+            raise Failure(f"{words[0]} is missing; install qemu-utils (Debian 12: and qemu-system-common)") from None
+
+    def run(self, command, *arguments):
+        """Runs a short command. Returns its CompletedProcess."""
+        with running(self.start(command, *arguments)) as process:
+            try:
+                output = process.communicate(timeout=PATIENCE)
+            except subprocess.TimeoutExpired:
+                say("still waiting for an image; note that qemu-nbd without --shared serves one client at a time", sys.stderr)
+                output = process.communicate()
+        return subprocess.CompletedProcess(command, process.returncode, *output)
+
+    def must(self, what, images, command, *arguments):
+        """Runs a short command that has to succeed. Returns its CompletedProcess."""
+        done = self.run(command, *arguments)
+        if done.returncode:
+            raise Failure(f"{what}: {explain(done.stderr + done.stdout, images)}")
+        return done
+
+    def run_with_progress(self, title, command, *arguments):
+        """Runs a command of qemu-img that has the option -p. Returns its exit status and its messages."""
+        with tempfile.TemporaryFile("w+", errors="replace") as log, Progress(title) as progress:
+            with running(self.start(command, "-p", *arguments, stderr=log)) as process:
+                for line in process.stdout:
+                    for percent in re.findall(r"\((\d+)\.\d+/100%\)", line):
+                        progress.show(int(percent))
+                process.wait()
+            log.seek(0)
+            return process.returncode, log.read()
+
+    @contextlib.contextmanager
+    def daemon(self, images):
+        """A storage daemon that has the nodes "image0" and so on. Yields its Monitor.
+
+        The daemon takes no file names or URIs, but only their parts, so a qemu-nbd opens each image.
+        """
+        with contextlib.ExitStack() as stack:
+            directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="qemu-block-rs-"))
+            log = stack.enter_context(open(os.path.join(directory, "log"), "a+", encoding="utf-8", errors="replace"))
+            nodes = []
+            for number, image in enumerate(images):
+                path = os.path.join(directory, str(number))
+                server = stack.enter_context(running(self.start(
+                    "qemu-nbd", "--persistent", "--discard=unmap", f"--socket={path}", f"--pid-file={path}.pid", "--image-opts",
+                    image_options(image.options), stdout=log, stderr=log)))
+                # The file appears when the image is open.
+                while not os.path.exists(f"{path}.pid"):
+                    if server.poll() is not None:
+                        raise Failure(f"{image}: {explain(read_all(log), images)}")
+                    time.sleep(0.02)
+                node = {"driver": "nbd", "node-name": f"image{number}", "discard": "unmap", "server": {"type": "unix", "path": path}}
+                nodes += ["--blockdev", json.dumps(node)]
+            process = stack.enter_context(running(self.start("qemu-storage-daemon", *nodes, "--chardev", "stdio,id=m", "--monitor", "chardev=m",
+                                                             stdin=subprocess.PIPE, stderr=log)))
+            yield Monitor(process, log, images)
+
+
+@contextlib.contextmanager
+def running(process):
+    """Ends the process when the context ends. It gets some time to close its images."""
+    try:
+        yield process
+    finally:
+        process.terminate()
+        try:
+            process.wait(PATIENCE)
+        except subprocess.TimeoutExpired:
+            process.kill()
+            process.wait()
+
+
+def read_all(file):
+    with open(file.name, encoding="utf-8", errors="replace") as again:
+        return again.read()
+
+
+class Monitor:
+    """QMP on the standard input and output of a storage daemon."""
+
+    def __init__(self, process, log, images):
+        self._process, self._log, self._images = process, log, images
+        self._receive("QMP")
+        self.command("qmp_capabilities", {})
+
+    def log(self):
+        """What the daemon and the servers have printed."""
+        return explain(read_all(self._log), self._images)
+
+    def command(self, name, arguments):
+        """Returns the command's result."""
+        with contextlib.suppress(BrokenPipeError):
+            print(json.dumps({"execute": name, "arguments": arguments}), file=self._process.stdin, flush=True)
+        return self._receive("return")
+
+    def _receive(self, key):
+        for message in map(json.loads, self._process.stdout):
+            if "error" in message:
+                raise Failure(explain(message["error"]["desc"], self._images))
+            if key in message:
+                return message[key]
+        raise Failure(f"qemu-storage-daemon has exited: {self.log()}")

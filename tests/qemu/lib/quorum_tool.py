@@ -1,0 +1,44 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""qemu-block-rs quorum with the programs of a cell."""
+
+import json
+import os
+
+from .cell import TOP
+from .harness import Skip, check
+from .quorum import is_self
+
+HEADER = 1 << 20
+TOOL = os.path.join(TOP, "packaging", "tools", "quorum")
+
+
+def _environment(cell):
+    if is_self():
+        raise Skip("the C driver knows no superblocks")
+    return None if cell.suite else {"PATH": f"{cell.folder}:{os.environ['PATH']}"}
+
+
+def start_tool(t, *arguments, **popen):
+    return t.cell.start("python3", "-B", TOOL, *arguments, cwd=t.work, variables=_environment(t.cell), **popen)
+
+
+def tool(t, *arguments, status=0, cell=None):
+    """Run the tool, which must exit with that status."""
+    cell = cell or t.cell
+    done = cell.run("python3", "-B", TOOL, *arguments, cwd=t.work, variables=_environment(cell))
+    check(done.status == status and "Traceback" not in done.err, done)
+    return done
+
+
+def refused(t, words, *arguments, **more):
+    done = tool(t, *arguments, status=1, **more)
+    check(words in done.err, f"{words!r} is not in the message: {done}")
+
+
+def examine(t, *members, status=0):
+    return json.loads(tool(t, "examine", "--json", *members, status=status).out)
+
+
+def content(t, name):
+    with open(t.path(name), "rb") as file:
+        return file.read()
