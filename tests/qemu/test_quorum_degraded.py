@@ -194,7 +194,7 @@ def external_snapshot_of_a_quorum_with_a_child_without_image(t):
 
 
 @test(core=True)
-def child_that_has_lost_its_image_is_replaced_as_documented(t):
+def child_that_has_lost_its_image_is_replaced_by_a_copy(t):
     with Daemon(ours(t), t.work) as daemon:
         with_a_corrupt_child(t, daemon)
         with Client(t.work, daemon.export("q"), "q") as client:

@@ -248,7 +248,7 @@ def image(t, name):
 
 def documented_scrub(daemon, client):
     """The counts of a scrub beside writes: differing, repaired, undecided and unchecked bytes."""
-    start, query = documented("A *scrub* reads")
+    start, query = documented("### Scrub")
     daemon.raw(*start)
 
     def has_finished():
@@ -280,7 +280,7 @@ def documented_scrub_and_resync_of_two_children_work_beside_a_guest(t):
         damage(t, 1)
         with client_of(t, daemon) as client:
             check_equal(documented_scrub(daemon, client), [512, 0, 512, 0])
-            for name, arguments in documented("### Resync a whole child"):
+            for name, arguments in documented("### Overwrite one child"):
                 daemon.raw(name, arguments)
             wait_until_whole(daemon)
         check(image(t, "child0") == image(t, "child1") == NEW + bytes(MIB - 4096), "the children")

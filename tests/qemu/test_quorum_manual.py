@@ -1,0 +1,174 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""The commands of docs/quorum.md, as they stand there, with servers on 127.0.0.N in the place of 10.0.0.N."""
+
+import json
+import os
+import shlex
+import socket
+import subprocess
+from xml.etree import ElementTree
+
+from lib.cell import TOP
+from lib.harness import check, check_equal, test, wait_for
+from lib.qmp import Machine
+from lib.quorum_tool import HEADER, content, tool
+from lib.replication import free_port
+
+SIZE = 2 << 20
+OLD = b"o" * SIZE
+NEW = b"n" * 4096 + OLD[4096:]
+
+
+class Reader:
+    """Somebody who has followed the manual up to the VM's start. Use as a context."""
+
+    def __init__(self, t):
+        self.t, self.port, self.servers, self.vm = t, free_port(), {}, None
+        with open(os.path.join(TOP, "docs", "quorum.md"), encoding="utf-8") as page:
+            self.text = page.read().replace("10.0.0.", "127.0.0.").replace("/vm1 ", f":{self.port}/vm1 ").replace("/vm1\n", f":{self.port}/vm1\n")
+        self.text = self.text.replace("10809", str(self.port)).replace("/var/lib/libvirt/images/", "")
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        for number in list(self.servers):
+            self.kill_server(number)
+        if self.vm:
+            self.vm.kill()
+
+    def set_up(self):
+        for number in (1, 2, 3):
+            self.start_server(number)
+        with open(self.t.path("old"), "wb") as file:
+            file.write(OLD)
+        self.t.img("convert", "-f", "raw", "-O", "qcow2", "old", "vm1.qcow2")
+        self.run_tool("**2. On the VM's host**")
+
+    def block(self, title, language):
+        """The first block of that language behind the title."""
+        return self.text.split(title, 1)[1].split(f"```{language}\n", 1)[1].split("```", 1)[0]
+
+    def start_server(self, number):
+        with open(self.t.path(f"member{number}"), "ab") as file:
+            file.truncate(HEADER + 2 * SIZE)
+        line = self.block("**1. On each server**", "sh").split("ExecStart=")[1].split("\n")[0]
+        words = line.replace("127.0.0.1", f"127.0.0.{number}").replace("/srv/vm1.member", f"member{number}").split()
+        self.servers[number] = self.t.cell.start(*words, cwd=self.t.work, stderr=subprocess.DEVNULL)
+
+        def is_listening():
+            with socket.socket() as probe:
+                return probe.connect_ex((f"127.0.0.{number}", self.port)) == 0
+
+        wait_for(is_listening, 60, "qemu-nbd")
+
+    def kill_server(self, number):
+        self.servers[number].kill()
+        self.servers.pop(number).wait()
+
+    def run_tool(self, title, *more):
+        tool(self.t, *shlex.split(self.block(title, "sh"))[2:], *more)
+
+    def start_vm(self):
+        words = [word.get("value") for word in ElementTree.fromstring(self.block("**3. Define the VM**", "xml")).findall(".//{*}arg")]
+        # Only the distribution's emulator is sure to have the machine and its firmware.
+        machine = ["-M", "q35", "-S", "-global", "virtio-blk-device.share-rw=on"]
+        self.vm = Machine(self.t.cell, self.t.work, *(machine + words if self.t.cell.suite else words[:2]))
+
+    def write(self):
+        """Writes through the monitor, which shares the disk with the paused guest."""
+        for command in ("write -P 0x6e 0 4k", "flush"):
+            said = self.vm.io("q", command)
+            check("write failed" not in said and "Error" not in said, said)
+
+    def run_commands(self, title):
+        """Sends the commands of a block to the monitor; the last result."""
+        text = self.block(title, "json").strip()
+        while text:
+            command, end = json.JSONDecoder().raw_decode(text)
+            result, text = self.vm.raw(command["execute"], command["arguments"]), text[end:].strip()
+        return result
+
+    def wait_for_states(self, **wanted):
+        def states():
+            return {child["node-name"]: child["state"] for child in self.run_commands("### Monitor the members")}
+
+        wait_for(lambda: wanted.items() <= states().items(), 60, f"the states {wanted}")
+        return states()
+
+    def check_members(self, numbers, data):
+        check(all(content(self.t, f"member{number}")[HEADER:HEADER + SIZE] == data for number in numbers), "a member has other data")
+
+
+@test(core=True)
+def vm_survives_the_loss_of_a_disk_its_replacement_and_a_power_cut(t):
+    with Reader(t) as reader:
+        reader.set_up()
+        reader.start_vm()
+        reader.wait_for_states(a="in-sync", b="in-sync", c="in-sync")
+        reader.kill_server(2)
+        reader.write()
+        reader.start_server(4)
+        reader.run_commands("**While the VM runs**")
+        reader.wait_for_states(d="in-sync")
+        reader.run_commands("Wait until `d` is")
+        check_equal(reader.wait_for_states(), dict.fromkeys("acd", "in-sync"))
+        wait_for(lambda: "is whole again" in reader.vm.output(), 60, "the line in the log")
+        reader.vm.io("q", "write -P 0x6e 0 4k")
+        reader.vm.kill()
+        for number in (1, 3, 4):
+            reader.kill_server(number)
+            reader.start_server(number)
+        reader.text = reader.text.replace("127.0.0.2", "127.0.0.4")
+        reader.start_vm()
+        reader.wait_for_states(a="in-sync", b="in-sync", c="in-sync")
+        reader.check_members((1, 3, 4), NEW)
+        check(reader.vm.quit() == 0, reader.vm.output())
+        os.unlink(t.path("vm1.qcow2"))
+        reader.run_tool("### Back to a plain image")
+        t.img("convert", "-f", "qcow2", "-O", "raw", "vm1.qcow2", "exported")
+        check(content(t, "exported") == NEW, "the export")
+
+
+@test()
+def server_that_was_down_at_the_start_is_taken_back(t):
+    with Reader(t) as reader:
+        reader.set_up()
+        reader.kill_server(2)
+        reader.start_vm()
+        reader.write()
+        reader.start_server(2)
+        reader.run_commands("**If the server was down when the VM started**")
+        reader.wait_for_states(a="in-sync", b="in-sync", c="in-sync")
+        reader.check_members((1, 2, 3), NEW)
+
+
+@test()
+def member_is_replaced_while_the_vm_is_shut_down(t):
+    with Reader(t) as reader:
+        reader.set_up()
+        reader.kill_server(2)
+        reader.start_server(4)
+        reader.run_tool("**While the VM is shut down**, name")
+        reader.check_members((1, 3, 4), OLD)
+
+
+@test()
+def member_is_scrubbed_overwritten_resized_and_chosen(t):
+    with Reader(t) as reader:
+        reader.set_up()
+        with open(t.path("member3"), "r+b") as file:
+            file.seek(HEADER + SIZE - 1)
+            file.write(b"x")
+        reader.start_vm()
+        reader.run_commands("### Scrub")
+        wait_for(lambda: "512 bytes differ, 512 were repaired" in reader.vm.output(), 60, "the scrub")
+        reader.run_commands("### Overwrite one child")
+        wait_for(lambda: reader.run_commands("### Monitor the members")[1]["copied-bytes"] >= SIZE, 60, "the resync")
+        reader.wait_for_states(a="in-sync", b="in-sync", c="in-sync")
+        reader.vm.command("block_resize", node_name="q", size=2 * SIZE)
+        check(reader.vm.quit() == 0, reader.vm.output())
+        reader.run_tool("### The VM does not start", "--force")
+        reader.start_vm()
+        reader.wait_for_states(a="in-sync", b="in-sync", c="in-sync")
+        reader.check_members((1, 2, 3), OLD)
