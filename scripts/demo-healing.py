@@ -1,16 +1,16 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""A section of make demo: a server of a quorum dies beside a writing guest, comes back, and is resynced.
+"""A section of make demo: a server of a quorum dies beside a writing guest, QEMU is killed too, and the next start resyncs the server.
 
 usage: demo-healing.py PROGRAMS IMAGE     the folder with QEMU's programs, and a raw image of at least 101 MiB
 Works in the current folder, and leaves nothing there.
 """
 
 import contextlib
-import filecmp
+import hashlib
 import json
 import os
-import shutil
+import re
 import socket
 import subprocess
 import sys
@@ -18,7 +18,10 @@ import tempfile
 import time
 
 PROGRAMS, IMAGE = map(os.path.abspath, sys.argv[1:])
+TOOL = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "packaging", "tools", "quorum")
 NAMES = "abc"
+MEMBERS = [f"{name}.img" for name in NAMES]
+HEADER = 1 << 20
 
 
 def say(text):
@@ -50,13 +53,13 @@ def start_server(stack, name):
 
 
 def start_quorum(stack):
-    """The storage daemon with the quorum "q" and its export; a function that sends a command to its monitor."""
+    """The storage daemon with the quorum "q" and its export, and a function that sends a command to its monitor."""
     children = [{"driver": "nbd", "node-name": name, "server": {"type": "unix", "path": f"{name}.sock"}} for name in NAMES]
-    start(stack, "monitor", "qemu-storage-daemon",
-          "--blockdev", json.dumps({"driver": "quorum", "node-name": "q", "vote-threshold": 2, "children": children}),
-          "--nbd-server", "addr.type=unix,addr.path=guest", "--export", "nbd,id=e,node-name=q,writable=on",
-          "--chardev", "socket,id=m,path=monitor,server=on,wait=off", "--monitor", "chardev=m",
-          stderr=stack.enter_context(open("log", "wb")))
+    daemon = start(stack, "monitor", "qemu-storage-daemon",
+                   "--blockdev", json.dumps({"driver": "quorum", "node-name": "q", "vote-threshold": 2, "children": children}),
+                   "--nbd-server", "addr.type=unix,addr.path=guest", "--export", "nbd,id=e,node-name=q,writable=on",
+                   "--chardev", "socket,id=m,path=monitor,server=on,wait=off", "--monitor", "chardev=m",
+                   stderr=stack.enter_context(open("log", "wb")))
     connection = stack.enter_context(socket.socket(socket.AF_UNIX))
     wait_for(lambda: connection.connect_ex("monitor") == 0, "a connection to the monitor")
     lines = connection.makefile()
@@ -67,7 +70,7 @@ def start_quorum(stack):
         return next(message for message in map(json.loads, lines) if "event" not in message and "QMP" not in message)["return"]
 
     command("qmp_capabilities")
-    return command
+    return daemon, command
 
 
 def guest(*commands):
@@ -82,7 +85,7 @@ def show_log_line(part):
             return [line for line in log if part in line]
 
     wait_for(found, f"a line with '{part}'")
-    say("QEMU's log: " + found()[0].split(": ", 1)[1].strip())
+    say("QEMU's log: " + re.search("(warning|info): .*", found()[0])[0])
 
 
 def show_children(command):
@@ -92,26 +95,51 @@ def show_children(command):
     return children
 
 
+def show_tool(*arguments):
+    """Runs `qemu-block-rs quorum`, and shows its verdict."""
+    done = subprocess.run([sys.executable, "-B", TOOL, *arguments], env={**os.environ, "PATH": f"{PROGRAMS}:{os.environ['PATH']}"},
+                          capture_output=True, text=True, check=False)
+    # 3 stands for a degraded set.
+    if done.returncode not in (0, 3):
+        sys.exit(done.stderr)
+    say(f"qemu-block-rs quorum {arguments[0]}: {done.stdout.splitlines()[-1]}")
+
+
+def digest(member):
+    with open(member, "rb") as file:
+        file.seek(HEADER)
+        return hashlib.file_digest(file, "sha256").digest()
+
+
+def kill(process):
+    process.kill()
+    process.wait()
+
+
 def main(stack):
-    for name in NAMES:
-        shutil.copyfile(IMAGE, f"{name}.img")
+    show_tool("create", "--from", f"raw:{IMAGE}", *MEMBERS)
     servers = {name: start_server(stack, name) for name in NAMES}
-    command = start_quorum(stack)
+    daemon, command = start_quorum(stack)
     show_children(command)
-    servers["b"].kill()
-    servers["b"].wait()
+    kill(servers["b"])
     guest("write -P 0x68 100M 300k", "flush", "read -P 0x68 100M 300k")
     say("server b is killed; the guest writes 300 KiB and reads them back, without an error")
     show_log_line("is degraded")
     show_children(command)
+    kill(daemon)
+    say("QEMU is killed too, with SIGKILL")
+    show_tool("examine", *MEMBERS)
     start_server(stack, "b")
     begin = time.monotonic()
-    say("server b is started again")
+    _, command = start_quorum(stack)
+    say("server b and QEMU are started again, with the same command lines")
+    guest("read -P 0x68 100M 300k")
+    show_log_line("is degraded")
     show_log_line("is whole again")
     took, copied = time.monotonic() - begin, show_children(command)[1]["copied-bytes"]
-    if not all(filecmp.cmp("a.img", f"{name}.img", shallow=False) for name in NAMES[1:]):
-        sys.exit("the images differ")
-    say(f"after {took:.1f} s the three images are equal: {copied >> 10} KiB of {os.path.getsize(IMAGE) >> 20} MiB were copied")
+    if len(set(map(digest, MEMBERS))) != 1:
+        sys.exit("the members differ")
+    say(f"after {took:.1f} s the three members are equal: b got {copied >> 20} MiB of {os.path.getsize(IMAGE) >> 20} MiB")
 
 
 with tempfile.TemporaryDirectory(dir=os.getcwd()) as folder, contextlib.ExitStack() as running:

@@ -426,7 +426,7 @@ debian qemu-io -f raw -c 'write -P 0xa1 100M 1M' -c 'write -P 0xc3 120M 1M' expe
 on_debian stock qemu-img compare -f raw -F raw expected.img secondary.img
 result "the secondary's disk has the last checkpoint and its own guest's write, and not the primary's later one: $(< "$DEMO/output")"
 
-title "A quorum of three NBD servers: one dies, comes back, and is resynced"
+title "A quorum of three NBD servers: one dies, QEMU is killed, and the next start heals the quorum"
 debian "LD_PRELOAD=$loader" python3 "$QBR_TOP/scripts/demo-healing.py" /usr/bin disk.img || die "the quorum has not healed"
 
 mapfile -t servers < <(gluster pids && ceph pids)
