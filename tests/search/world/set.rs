@@ -30,6 +30,8 @@ type Headers = Option<(Label, [Option<Arc<Record>>; 2])>;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Superblocks {
     headers: [Headers; CHILDREN],
+    /// The event count of the last record that each disk has reported as stored.
+    stored: [u64; CHILDREN],
     /// `None` while no process has the node open.
     membership: Option<Arc<Membership>>,
     /// The last number that was used for a session or a member.
@@ -190,7 +192,7 @@ impl World<'_> {
             SetAction::Restore => {
                 let (child, disk, headers) = self.superblocks().backup.take()?;
                 // The limit of the manual: a copy can't be told from the member unless a superblock was written since.
-                require(events(&headers) < events(&self.superblocks().headers[child]))?;
+                require(events(&headers) < self.superblocks().stored[child])?;
                 self.exchange(child, disk, headers)?;
                 self.superblocks().restored |= 1 << child;
             }
@@ -284,7 +286,10 @@ impl World<'_> {
             }
             match miss {
                 Some(_) => self.fail(child, true),
-                None => stored.push(id(child)),
+                None => {
+                    self.superblocks().stored[child] = record.written.events;
+                    stored.push(id(child));
+                }
             }
         }
         if fault.is_some_and(|fault| fault.is_crash) {
@@ -372,15 +377,22 @@ impl World<'_> {
         Some(())
     }
 
-    /// The limit of the manual: an older copy is recognised only beside a member that has the newest superblock.
+    /// The limit of the manual: an older copy is recognised only if the others know of a superblock that was written since.
     fn can_recognise_copies(&mut self, children: &[usize]) -> bool {
-        let Superblocks { headers, restored, .. } = &*self.superblocks();
-        let newest = headers.iter().map(events).max().unwrap();
-        let copies = || children.iter().filter(|child| has(*restored, **child));
-        copies().all(|copy| {
-            children
-                .iter()
-                .any(|other| events(&headers[*other]) == newest && newest > events(&headers[*copy]) + 1)
+        let Superblocks { headers, restored, stored, .. } = &*self.superblocks();
+        let records = children
+            .iter()
+            .filter_map(|child| headers[*child].as_ref())
+            .flat_map(|(_, copies)| copies)
+            .flatten();
+        let Some(newest) = records.max_by_key(|record| record.written.events) else { return true };
+        let is_latest =
+            headers.iter().map(events).chain(*stored).all(|events| events <= newest.written.events);
+        children.iter().filter(|child| has(*restored, **child)).all(|copy| {
+            let (member, own) =
+                (headers[*copy].as_ref().map(|(label, _)| label.member), events(&headers[*copy]));
+            newest.entries.iter().any(|entry| Some(entry.member) == member && entry.events > own)
+                || (is_latest && newest.written.events > own + 1)
         })
     }
 
