@@ -382,6 +382,8 @@ def image_is_created_on_a_set_that_the_job_opens(t):
 
 @test()
 def set_in_an_iothread_opens_and_closes(t):
+    if t.cell.version < (8, 0):
+        raise Skip("QEMU 7.2 aborts when a quorum is opened on nodes of an iothread, with the C driver too")
     paths = raw_files(t, 2, HEADER + SIZE)
     act(t, [file_node(path) for path in paths], 1, "create", superblock_size=SIZE)
     with Daemon(t.cell, t.work, "--object", "iothread,id=io") as daemon:
