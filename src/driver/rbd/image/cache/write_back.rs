@@ -101,8 +101,11 @@ impl<'a> WriteBack<'a> {
     /// for the parent, too.
     fn next(&self, rq: &Request, context: &WriteContext, objects: &[u64]) -> Next {
         let dirty = self.cache.dirty();
-        let needs_copyup = |object: &u64| self.cache.objects().object_needs(context, *object).copies();
-        if context.journal.is_none() && objects.iter().any(needs_copyup) {
+        let needs_copyup = |object: &u64| {
+            let needs = self.cache.objects().object_needs(context, *object);
+            needs.copies() && !needs.journal
+        };
+        if objects.iter().any(needs_copyup) {
             let (copyups, plain): (Vec<u64>, Vec<u64>) = objects.iter().copied().partition(needs_copyup);
             for group in [dirty.ready(&plain), copyups] {
                 match dirty.next(rq, &group, self.last) {
