@@ -187,7 +187,12 @@ def interrupted_replacement_is_continued_and_leaves_no_process(t):
     wait_for(lambda: any(content(t, "d")[:512]), 60, "the label")
     process.kill()
     process.wait()
-    wait_for(lambda: not any(t.cell.run("qemu-img", "info", "-f", "raw", name, cwd=t.work).status for name in "acd"), 60, "the end of the locks")
+
+    def is_unused(name):
+        """Unlike a raw node, a quorum tolerates no other writer."""
+        return "Failed to get" not in t.cell.run("qemu-io", "-r", "-c", "length", "json:" + json.dumps(node_of([name], 1)), cwd=t.work).err
+
+    wait_for(lambda: all(map(is_unused, "acd")), 60, "the end of the locks")
     check("The set is healthy: 3 members" in tool(t, "replace", "--force", "--new", "d", "a", "c").out, "the set")
     check(disk_of(t, "d") == DATA, "the new member")
 

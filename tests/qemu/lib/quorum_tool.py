@@ -15,7 +15,8 @@ TOOL = os.path.join(TOP, "packaging", "tools", "quorum")
 def _environment(cell):
     if is_self():
         raise Skip("the C driver knows no superblocks")
-    return None if cell.suite else {"PATH": f"{cell.folder}:{os.environ['PATH']}"}
+    # A tool that is killed leaves its temporary directory. This name of the test's directory is short enough for sockets.
+    return {"TMPDIR": "/proc/self/cwd"} | ({} if cell.suite else {"PATH": f"{cell.folder}:{os.environ['PATH']}"})
 
 
 def start_tool(t, *arguments, **popen):
