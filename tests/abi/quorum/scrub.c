@@ -146,21 +146,24 @@ TEST(scrub_does_not_count_a_repair_that_fails)
 
 TEST(scrub_compares_again_what_a_write_has_overlapped)
 {
-    struct quorum_request *round;
+    QEMUIOVector *qiov = qiov_of_news(BYTES);
+    struct quorum_request *write;
     struct voters voters;
 
-    voters_open(&voters, 3, LENGTH, MAJORITY);
+    voters_open(&voters, 3, LENGTH, MAJORITY ",rewrite-corrupted=?on");
     disk_corrupt(voters.disk[1], 8 * BYTES);
+    disk_mode(voters.disk[2], QBR_CHILD_WRITE, DISK_WHEN_RELEASED);
+    write = quorum_start(loop_default(), (struct quorum_request) { .op = Q_WRITE, .bs = &voters.bs, .bytes = BYTES, .qiov = qiov });
+    disk_wait_held(voters.disk[2], QBR_CHILD_WRITE, 1);
     CHECK_TEXT(scrub(&voters, "check"), "");
-    disk_mode(voters.disk[2], QBR_CHILD_READ, DISK_WHEN_RELEASED);
-    round = quorum_start_round(loop_default(), &voters.bs);
-    disk_wait_held(voters.disk[2], QBR_CHILD_READ, 1);
-    CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
-    disk_release(voters.disk[2], QBR_CHILD_READ);
-    quorum_finish(round);
+    quorum_rounds(&voters.bs, 1);
+    CHECK_CONTAINS(report(&voters), "check 65536/65536 differing=0");
+    disk_release(voters.disk[2], QBR_CHILD_WRITE);
+    CHECK_INT(quorum_finish(write), 0);
     CHECK_CONTAINS(finish(&voters), "differing=512 repaired=0 undecided=0 unchecked=0");
     CHECK_TEXT(events_take(), "bad(read,disk1,-,64+1) ");
     end(&voters);
+    qiov_free(qiov);
 }
 
 TEST(scrub_ends_although_a_write_never_does)
