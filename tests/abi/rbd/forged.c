@@ -271,6 +271,14 @@ TEST(rbd_journal_with_endless_clients_is_refused)
     check_journal_is_refused("at least 65600 clients of the journal");
 }
 
+TEST(rbd_journal_of_an_image_without_the_lock_is_refused)
+{
+    journaled_image(16, 2);
+    ceph_set_features(IMAGE, ceph_image_features(IMAGE) & ~(uint64_t)CEPH_EXCLUSIVE_LOCK);
+    forger_start(16, 500);
+    check_journal_is_refused("the image lacks exclusive-lock");
+}
+
 TEST(rbd_journal_whose_next_tag_exists_is_refused)
 {
     journaled_image(16, 2);

@@ -191,6 +191,10 @@ impl Replay {
             self.state.header().readiness.set(Reason::NeedsReplay, false);
             return Ok(());
         }
+        // Ceph's tools make no such image. Without the lock nothing would tell a damaged journal from one that another client is changing.
+        if !guard.features.contains(Features::EXCLUSIVE_LOCK) {
+            return Err(JournalHeader::of(self.state.header())?.damaged("the image lacks exclusive-lock"));
+        }
         // An operation that was interrupted starts again, after the replay has completed it.
         self.state.advance_epoch();
         self.state.set_size_limit(None);
