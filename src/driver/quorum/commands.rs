@@ -123,6 +123,11 @@ fn retire(metadata: &Metadata, name: &str) -> Result<(), &'static str> {
     let missing = metadata.missing().into_iter().find(|missing| {
         missing.node == name || missing.member.is_some_and(|member| member.to_string() == name)
     });
+    // A mistaken name would cost a complete resync, and until then a copy.
+    let can_be_removed = |member: &Member| member.works() && check_removal(metadata, member.child).is_ok();
+    if missing.is_none() && attached.is_some_and(can_be_removed) {
+        return Err("that member works; remove it with x-blockdev-change first");
+    }
     let child = missing.map(|missing| missing.id).or(attached.map(|member| member.id));
     metadata.retire(child.ok_or("the set has no such member")?)
 }

@@ -626,6 +626,16 @@ TEST(copies_of_a_set_that_have_both_run_are_a_split_brain)
     finish(&voters);
 }
 
+TEST(member_that_works_is_not_given_up_before_its_removal)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    CHECK_CONTAINS(voters_resync(&voters, "lost:disk0"), "remove it with x-blockdev-change first");
+    CHECK_TEXT(states(&voters), IN_SYNC);
+    finish(&voters);
+}
+
 TEST(only_current_member_is_not_removed)
 {
     struct voters voters;
