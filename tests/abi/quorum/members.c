@@ -426,6 +426,25 @@ TEST(older_copy_is_resynced_at_the_open_after_a_close)
     finish(&voters);
 }
 
+TEST(copy_that_is_one_record_behind_gets_the_chunks_that_its_own_record_marks)
+{
+    struct voters voters;
+    struct image old;
+
+    create(&voters, 2, ONE);
+    write_durably(&voters, 0);
+    old = image_of(voters.disk[0]);
+    write_durably(&voters, BYTES);
+    heal(&voters);
+    crash(&voters);
+    restore(voters.disk[0], old);
+    OPEN(&voters, AB ONE);
+    CHECK(reads_news(&voters, BYTES));
+    heal(&voters);
+    CHECK_INT(quorum_query(&voters.bs)->copied_bytes, CHUNK);
+    finish(&voters);
+}
+
 TEST(older_copy_of_the_only_member_that_may_have_the_newest_data_stops_the_open)
 {
     struct voters voters;
