@@ -226,6 +226,22 @@ def last_survivor_of_three_is_chosen_and_gets_two_new_members(t):
 
 
 @test()
+def choice_among_two_of_four_members_can_be_opened(t):
+    """The two missing members could reach the vote-threshold by themselves, as when the new disk fails during a replacement."""
+    create(t, "a", "b", "c")
+    tool(t, "add", "--new", "d", "a", "b", "c")
+    examine(t, "a", "b", status=4)
+    done = tool(t, "choose", "a", "b")
+    first, _ = examine(t, "a", "b", status=3)["missing"]
+    check("Replace or remove the missing members" in done.out, done)
+    tool(t, "remove", "--old", first, "a", "b")
+    tool(t, "replace", "--new", "e", "a", "b")
+    guest(t, "abe", 2, "write -P 0x6e 0 4k")
+    examine(t, "a", "b", "e")
+    check(disk_of(t, "b") == disk_of(t, "e") == NEW + DATA[4096:], "the members")
+
+
+@test()
 def keys_appear_in_no_message(t):
     key = "AQBzZWNyZXRzZWNyZXRzZWNyZXQxMg=="
     names = (f"rbd:pool/image:conf=/nowhere:key={key}", f"https://user:{key}@127.0.0.1:1/disk")
