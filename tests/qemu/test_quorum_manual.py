@@ -109,10 +109,11 @@ def vm_survives_the_loss_of_a_disk_its_replacement_and_a_power_cut(t):
         reader.kill_server(2)
         reader.write()
         reader.start_server(4)
+        old = reader.run_commands("### Monitor the members")[1]["member"]
+        reader.text = reader.text.replace("lost:UUID", f"lost:{old}")
         reader.run_commands("**While the VM runs**")
-        reader.wait_for_states(d="in-sync")
-        reader.run_commands("Wait until `d` is")
-        check_equal(reader.wait_for_states(), dict.fromkeys("acd", "in-sync"))
+        reader.run_commands("Remove the old member:")
+        check_equal(reader.wait_for_states(d="in-sync"), dict.fromkeys("acd", "in-sync"))
         wait_for(lambda: "is whole again" in reader.vm.output(), 60, "the line in the log")
         reader.vm.io("q", "write -P 0x6e 0 4k")
         reader.vm.kill()
@@ -141,6 +142,22 @@ def server_that_was_down_at_the_start_is_taken_back(t):
         reader.run_commands("**If the server was down when the VM started**")
         reader.wait_for_states(a="in-sync", b="in-sync", c="in-sync")
         reader.check_members((1, 2, 3), NEW)
+
+
+@test()
+def empty_disk_that_the_vm_has_started_with_becomes_the_member(t):
+    with Reader(t) as reader:
+        reader.set_up()
+        reader.kill_server(2)
+        os.unlink(t.path("member2"))
+        reader.start_server(2)
+        reader.start_vm()
+        reader.wait_for_states(b="foreign")
+        old, = [child["member"] for child in reader.run_commands("### Monitor the members") if child["state"] == "missing"]
+        for value in ("new:b", f"lost:{old}"):
+            reader.vm.raw("qom-set", {"path": "/quorum/q", "property": "resync", "value": value})
+        check_equal(reader.wait_for_states(b="in-sync"), dict.fromkeys("abc", "in-sync"))
+        reader.check_members((1, 2, 3), OLD)
 
 
 @test()
