@@ -187,6 +187,6 @@ impl Image {
 
     /// Whether the connection can serve further nodes: this client is not blocklisted, and the next owner of the lock need not blocklist it.
     pub(crate) fn is_usable(&self) -> bool {
-        self.state.header().check_not_blocklisted().is_ok() && !self.objects.sender().has_lost_track()
+        self.state.header().check_not_blocklisted().is_ok() && !self.state.timed_out().has_lost_track()
     }
 }

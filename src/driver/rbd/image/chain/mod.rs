@@ -5,9 +5,9 @@
 //!
 //! This layer reads the parents' headers, but never the image's own. A read returns [`Sources`], which the refresh layer validates.
 
+mod caches;
 mod existence;
 mod extent;
-mod immutable;
 mod migration;
 mod parent;
 mod read;
@@ -38,8 +38,8 @@ use crate::driver::rbd::format::striping::ObjectRange;
 use crate::host::{spawn_blocking, Buffer, Mutex, Pool, Request};
 use crate::iov::{ReadMemory, Span};
 use crate::range::ByteRange;
+use caches::{ReadCaches, Source};
 use existence::ExistenceCache;
-use immutable::{ImmutableCaches, Source};
 use read::{Context, Existence, Outcome, OwnObjects, Reader};
 use unlocked_map::UnlockedMap;
 use walk::Part;
@@ -57,7 +57,7 @@ pub(super) struct Chain {
     crypto: Arc<ChainCrypto>,
     existence: ExistenceCache,
     unlocked_map: UnlockedMap,
-    caches: ImmutableCaches,
+    caches: ReadCaches,
     /// Bounce buffers of reads. A request takes them last: while it has one it only waits for the cluster.
     buffers: Pool<Buffer>,
 }
@@ -98,7 +98,7 @@ impl OwnObjects for Own<'_> {
 impl Chain {
     pub(super) fn new(state: Arc<ImageState>, ancestry: Ancestry, crypto: Arc<ChainCrypto>) -> Self {
         Self {
-            caches: ImmutableCaches::new(state.header().text()),
+            caches: ReadCaches::new(state.header().text()),
             state,
             has_parents: AtomicBool::new(ancestry.parents.is_some()),
             parents: Mutex::new(ancestry.parents),

@@ -9,8 +9,8 @@
 
 use std::ops::Range;
 
+use super::caches::{ReadCaches, Source};
 use super::extent::{Extent, Extents};
-use super::immutable::{ImmutableCaches, Source};
 use super::parent::Parents;
 use super::walk::{Part, Walk};
 use crate::backend::rados::Operation;
@@ -84,7 +84,7 @@ enum Target {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Context<'a> {
     pub(super) config: &'a Config,
-    pub(super) caches: &'a ImmutableCaches,
+    pub(super) caches: &'a ReadCaches,
     /// False for a copyup.
     pub(super) is_guests: bool,
 }

@@ -151,7 +151,7 @@ impl Discard<'_> {
         let Some(map) = self.context.map.as_ref().filter(|map| !map.is_absent(object)) else { return Ok(()) };
         let check = async |is_being_written: bool| {
             let is_missing = !is_being_written && state.data().exists(rq, object).await == Ok(false);
-            if !is_missing || self.objects.sender().has_timed_out_on(object) {
+            if !is_missing || state.timed_out().has(object) {
                 return Err(Errno::EEXIST.into());
             }
             if self.objects.chain().has_parent_data(object) {

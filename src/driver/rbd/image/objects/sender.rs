@@ -7,7 +7,6 @@
 //! or a snapshot is made, this client sends a read to each such object that is ordered with writes. An OSD executes the operations of one client
 //! on one object in order, so after its answer no older change is on its way.
 
-use std::collections::BTreeSet;
 use std::ffi::CStr;
 use std::sync::Arc;
 
@@ -20,22 +19,18 @@ use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::image::state::{ImageState, WhenFull, WriteContext};
 use crate::driver::rbd::restart::Changed;
 use crate::errno::Errno;
-use crate::host::{Mutex, Request};
-
-/// How many objects with a timeout are remembered. With more the lock is never released: the next owner has to blocklist this client.
-const MAX_TIMED_OUT: usize = 65_536;
+use crate::host::Request;
 
 /// The only code that changes data objects.
 #[derive(Debug)]
 pub(crate) struct Sender {
     state: Arc<ImageState>,
-    timed_out: Arc<TimedOut>,
     hints: Hints,
 }
 
 impl Sender {
     pub(super) fn new(state: Arc<ImageState>) -> Self {
-        Self { hints: Hints::new(state.object_count()), state, timed_out: Arc::default() }
+        Self { hints: Hints::new(state.object_count()), state }
     }
 
     fn hint(&self, mutation: &Mutation<'_>) -> Option<AllocHint> {
@@ -101,7 +96,7 @@ impl Sender {
 
     /// Turns what the library has returned for an object into a result, and remembers a timeout.
     pub(super) fn finish(&self, object: u64, ret: i64) -> Result<(), Errno> {
-        self.timed_out.record(object, Errno::check(ret).map(drop))
+        self.state.timed_out().record(object, Errno::check(ret).map(drop))
     }
 
     /// Starts one operation, and waits for its result, which is the inner one.
@@ -131,7 +126,7 @@ impl Sender {
         mutation: Mutation<'_>,
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Result<bool, Errno> {
-        let (object, timed_out) = (mutation.range.object, Arc::clone(&self.timed_out));
+        let (object, timed_out) = (mutation.range.object, Arc::clone(self.state.timed_out()));
         let (allowed, hint) = (mutation.allowed_states(), self.hint(&mutation));
         let op = mutation.into_op(self.state.data(), hint)?;
         let in_flight = context.map.as_ref().map(|map| map.begin_one(object));
@@ -153,75 +148,27 @@ impl Sender {
     /// The cluster's.
     pub(crate) fn roll_back(&self, pool: &PoolHandle, object: u64, snapshot: u64) -> Result<(), Errno> {
         let name = self.state.data().identity.names.name(object);
-        self.timed_out.record(object, pool.roll_back(name.as_c_str(), snapshot))
-    }
-
-    /// Whether an OSD may still execute an operation that has timed out.
-    pub(crate) fn has_timed_out(&self) -> bool {
-        !self.timed_out.0.lock().is_empty()
-    }
-
-    /// Whether an OSD may still execute an operation on this object that has timed out.
-    pub(super) fn has_timed_out_on(&self, object: u64) -> bool {
-        self.has_lost_track() || self.timed_out.0.lock().contains(&object)
-    }
-
-    /// Whether too many operations have timed out to remember them. This is final.
-    pub(crate) fn has_lost_track(&self) -> bool {
-        self.timed_out.0.lock().len() >= MAX_TIMED_OUT
+        self.state.timed_out().record(object, pool.roll_back(name.as_c_str(), snapshot))
     }
 
     /// Waits until no operation that has timed out is on its way. The caller has the exclusive guard.
     ///
     /// # Errors
-    /// `ETIMEDOUT` if the OSDs don't answer, or after [`Sender::has_lost_track`]; the cluster's.
+    /// `ETIMEDOUT` if the OSDs don't answer, or if too many operations have timed out; the cluster's.
     pub(crate) async fn wait_for_timed_out(&self, rq: &Request) -> Result<(), Errno> {
-        if self.has_lost_track() {
+        if self.state.timed_out().has_lost_track() {
             return Err(Errno::from_code(libc::ETIMEDOUT));
         }
-        let (data, objects) = (self.state.data(), self.timed_out.0.lock().clone());
+        let (data, objects) = (self.state.data(), self.state.timed_out().objects());
         let start =
             |object: &u64| data.pool.exists_in_order(rq, data.identity.names.name(*object).as_c_str());
         let completed = |object: &u64, ret| match Errno::check(ret) {
             Err(errno) if errno != Errno::ENOENT => Err(self.state.header().check(errno)),
             _ => {
-                self.timed_out.0.lock().remove(object);
+                self.state.timed_out().remove(*object);
                 Ok(())
             }
         };
         for_each(rq, objects.into_iter(), start, completed).await
-    }
-}
-
-/// The objects with an operation that has timed out.
-#[derive(Debug, Default)]
-struct TimedOut(Mutex<BTreeSet<u64>>);
-
-impl TimedOut {
-    /// Remembers the object if `result` is a timeout, and returns `result`.
-    fn record(&self, object: u64, result: Result<(), Errno>) -> Result<(), Errno> {
-        if result.is_err_and(|errno| errno.code() == libc::ETIMEDOUT) {
-            let mut objects = self.0.lock();
-            if objects.len() < MAX_TIMED_OUT {
-                objects.insert(object);
-            }
-        }
-        result
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_timeouts_are_remembered_and_only_up_to_the_limit() {
-        let (timed_out, timeout) = (TimedOut::default(), Err(Errno::from_code(libc::ETIMEDOUT)));
-        assert_eq!(timed_out.record(0, Err(Errno::EIO)), Err(Errno::EIO));
-        assert!(timed_out.0.lock().is_empty());
-        for object in 0..=u64::try_from(MAX_TIMED_OUT).unwrap() {
-            assert_eq!(timed_out.record(object, timeout), timeout);
-        }
-        assert_eq!(timed_out.0.lock().len(), MAX_TIMED_OUT);
     }
 }

@@ -4,6 +4,7 @@
 //! The lowest layer: what all others need to know of the open image. No I/O.
 
 mod context;
+mod timed_out;
 
 pub(crate) use context::{ContextLock, ExclusiveGuard, Purpose, SharedGuard, WhenFull, WriteContext};
 
@@ -22,6 +23,7 @@ use crate::driver::rbd::refusal::Access;
 use crate::driver::rbd::requests::Requests;
 use crate::errno::Errno;
 use crate::host::{qemu, Mutex, ReadGuard, Request, RwLock, WriteGuard};
+use timed_out::TimedOut;
 
 /// The handles of an open image, and its header as it was last read; librbd's `ImageCtx`.
 #[derive(Debug)]
@@ -32,6 +34,7 @@ pub(crate) struct ImageState {
     /// A background job shares this gate while it has a guard.
     background: RwLock<()>,
     requests: Requests,
+    timed_out: Arc<TimedOut>,
     /// The raw size in bytes.
     size: AtomicI64,
     /// The raw size that a running shrink will leave; else `i64::MAX`.
@@ -63,6 +66,7 @@ impl ImageState {
             context: ContextLock::new(context),
             background: RwLock::new(()),
             requests: Requests::default(),
+            timed_out: Arc::default(),
             size: AtomicI64::new(size),
             size_limit: AtomicI64::new(i64::MAX),
             epoch: AtomicU64::new(0),
@@ -165,6 +169,10 @@ impl ImageState {
 
     pub(crate) fn requests(&self) -> &Requests {
         &self.requests
+    }
+
+    pub(crate) fn timed_out(&self) -> &Arc<TimedOut> {
+        &self.timed_out
     }
 
     pub(crate) fn settings(&self) -> &Settings {

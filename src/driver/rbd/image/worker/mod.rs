@@ -144,7 +144,7 @@ impl Image {
         owner.lock.set_wanted(false);
         let (done, released) = channel();
         owner.jobs.inactivate(done);
-        if self.cache.is_clean() && !self.objects.sender().has_timed_out() {
+        if self.cache.is_clean() && !self.state.timed_out().has_any() {
             INACTIVATIONS.recv(&released).unwrap_or_default();
         } else {
             // The result depends on the worker, so the node gets the full timeout.
@@ -160,7 +160,7 @@ impl Image {
             self.cache.report("can't be written now, so the node stays active");
             return Err(Errno::EIO.into());
         }
-        if owner.lock.state() != Lock::Disabled || !self.objects.sender().has_timed_out() {
+        if owner.lock.state() != Lock::Disabled || !self.state.timed_out().has_any() {
             return Ok(());
         }
         qemu::report_error(&format!(

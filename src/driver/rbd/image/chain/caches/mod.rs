@@ -24,12 +24,12 @@ use read_ahead::ReadAhead;
 
 /// The caches of one open image.
 #[derive(Debug)]
-pub(super) struct ImmutableCaches {
+pub(super) struct ReadCaches {
     parent_cache: ParentCache,
     read_ahead: ReadAhead,
 }
 
-impl ImmutableCaches {
+impl ReadCaches {
     /// Empty caches. `name` is the image's, for messages.
     pub(super) fn new(name: String) -> Self {
         Self { parent_cache: ParentCache::new(name), read_ahead: ReadAhead::default() }
