@@ -7,6 +7,7 @@
 //! connecting, looking up a pool, watching and rolling back, exist in the library only as blocking calls; their docstrings say so.
 
 mod cluster;
+mod holes;
 mod io;
 mod op;
 mod pending;

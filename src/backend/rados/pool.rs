@@ -11,6 +11,7 @@ use std::ptr::{self, NonNull};
 use std::sync::Arc;
 
 use super::cluster::Cluster;
+use super::holes::Holes;
 use crate::errno::Errno;
 use crate::sys::rados::{
     rados_ioctx_create, rados_ioctx_create2, rados_ioctx_destroy, rados_ioctx_get_id,
@@ -23,6 +24,7 @@ use crate::sys::rados::{
 pub struct PoolHandle {
     context: Arc<IoContext>,
     namespace: CString,
+    pub(super) holes: Arc<Holes>,
 }
 
 /// The library's handle. The completion of a read uses it, and has no reference of its own: it has to outlive its operations.
@@ -69,6 +71,7 @@ impl PoolHandle {
         let raw = NonNull::new(raw).ok_or(Errno::ENOMEM)?;
         // INVARIANT: the library has just created the handle.
         Ok(Self {
+            holes: Arc::default(),
             context: Arc::new(IoContext { raw, cluster: Arc::clone(cluster) }),
             namespace: CString::default(),
         })

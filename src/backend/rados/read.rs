@@ -8,6 +8,7 @@ use std::ptr::NonNull;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::Arc;
 
+use super::holes::Holes;
 use super::io::Operation;
 use super::op::{ReadOp, Replica};
 use super::pending::Effect;
@@ -24,8 +25,8 @@ use crate::sys::rados::{
 pub struct ReadMode {
     /// Which OSD gets the read.
     pub replica: Replica,
-    /// Whether holes stay on the OSD, if librados and the OSD's store can do that. The memory gets zeroes for them; but a hole at the end
-    /// of the range counts as the end of the object.
+    /// Whether holes stay on the OSD, if librados and the OSD's store can do that, and reads of this handle have found holes lately. The
+    /// memory gets zeroes for them; but a hole at the end of the range may count as the end of the object.
     pub is_sparse: bool,
 }
 
@@ -39,16 +40,23 @@ struct SparseRead(NonNull<qbr_sparse_read>);
 unsafe impl Send for SparseRead {}
 
 impl SparseRead {
-    /// `None` if the mode is not sparse, or librados has no sparse reads.
-    fn new(mode: ReadMode) -> Option<Self> {
+    /// `None` if the read is not to be sparse, or librados has no sparse reads.
+    fn new(mode: ReadMode, holes: &Holes) -> Option<Self> {
         // SAFETY: no precondition.
-        mode.is_sparse.then(|| unsafe { qbr_sparse_read_new() }).and_then(NonNull::new).map(Self)
+        (mode.is_sparse && holes.should_look())
+            .then(|| unsafe { qbr_sparse_read_new() })
+            .and_then(NonNull::new)
+            .map(Self)
     }
 
     /// Copies the result of a read from `offset` on that has succeeded. Returns the number of bytes.
-    fn copy(&self, offset: u64, to: Span<'_>) -> Result<usize, Errno> {
-        // SAFETY: both pointers are valid, and the function keeps to the length.
-        let ret = unsafe { qbr_sparse_read_copy(self.0.as_ptr(), offset, to.as_ptr().cast(), to.length()) };
+    fn copy(&self, offset: u64, to: Span<'_>, holes: &Holes) -> Result<usize, Errno> {
+        let (mut received, length) = (0, to.length());
+        // SAFETY: all pointers are valid, and the function keeps to the length.
+        let ret = unsafe {
+            qbr_sparse_read_copy(self.0.as_ptr(), offset, to.as_ptr().cast(), length, &raw mut received)
+        };
+        holes.record(length, received);
         usize::try_from(Errno::check(ret)?).map_err(|_| Errno::EIO)
     }
 }
@@ -70,7 +78,7 @@ impl PoolHandle {
         to: Span<'_>,
         offset: u64,
     ) -> Operation {
-        let sparse = SparseRead::new(mode);
+        let sparse = SparseRead::new(mode, &self.holes);
         if sparse.is_none() && mode.replica == Replica::Primary || to.length() == 0 {
             return self.read(rq, object, to, offset);
         }
@@ -108,7 +116,9 @@ impl PoolHandle {
             );
         };
         // SAFETY: as above.
-        unsafe { self.submit_read(mode.replica, SparseRead::new(mode), object, to, offset, ended) }
+        unsafe {
+            self.submit_read(mode.replica, SparseRead::new(mode, &self.holes), object, to, offset, ended)
+        }
     }
 
     /// Submits a read that calls `ended` with the number of bytes. After an error `ended` is dropped without a call.
@@ -127,9 +137,10 @@ impl PoolHandle {
         if let Some(sparse) = sparse {
             // SAFETY: the caller's promise.
             let (read, to) = (sparse.0.as_ptr(), unsafe { to.detach() });
-            let (length, flags) = (to.span().length(), replica.flags());
-            let ended =
-                move |result: Result<(), Errno>| ended(result.and_then(|()| sparse.copy(offset, to.span())));
+            let (length, flags, holes) = (to.span().length(), replica.flags(), Arc::clone(&self.holes));
+            let ended = move |result: Result<(), Errno>| {
+                ended(result.and_then(|()| sparse.copy(offset, to.span(), &holes)))
+            };
             // SAFETY: the handle is valid, the name is copied, and `ended` keeps the read until the library has called back.
             return self.submit_detached(object, Effect::Read, ended, move |io, object, completion| unsafe {
                 qbr_sparse_read_submit(read, io, completion, object, offset, length, flags)

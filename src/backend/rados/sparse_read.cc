@@ -50,11 +50,12 @@ try {
     return -ENOMEM;
 }
 
-int64_t qbr_sparse_read_copy(qbr_sparse_read *read, uint64_t offset, char *to, size_t length)
+int64_t qbr_sparse_read_copy(qbr_sparse_read *read, uint64_t offset, char *to, size_t length, size_t *received)
 try {
     auto from = read->data.cbegin();
     uint64_t filled = 0;
 
+    *received = read->data.length();
     for (auto [start, bytes] : read->extents) {
         if (!bytes) {
             continue;

@@ -17,6 +17,34 @@ TEST(rbd_reads_are_sparse_from_the_threshold_on)
     rbd_close(&bs);
 }
 
+TEST(rbd_reads_of_full_objects_are_seldom_sparse_until_one_finds_a_hole)
+{
+    static const char zeroes[OBJECT];
+    BlockDriverState bs = { 0 };
+    unsigned i, before;
+
+    rbd_node(&bs);
+    fill_image();
+    ceph_put(ceph_data(IMAGE, 1), zeroes, OBJECT);
+    for (i = 0; i < 32; i++) {
+        check_image(&bs, 0, OBJECT, 0);
+    }
+    before = ceph_sparse_reads();
+    for (i = 0; i < 20; i++) {
+        check_image(&bs, 0, OBJECT, 0);
+    }
+    CHECK_INT(ceph_sparse_reads() - before, 4);
+    for (i = 0; i < 5; i++) {
+        check_hole(&bs, OBJECT, OBJECT);
+    }
+    before = ceph_sparse_reads();
+    for (i = 0; i < 20; i++) {
+        check_image(&bs, 0, OBJECT, 0);
+    }
+    CHECK_INT(ceph_sparse_reads() - before, 20);
+    rbd_close(&bs);
+}
+
 TEST(rbd_threshold_of_sparse_reads_is_a_setting)
 {
     BlockDriverState bs = { 0 };

@@ -476,7 +476,7 @@ int qbr_sparse_read_submit(struct qbr_sparse_read *read, rados_ioctx_t io, rados
     return submit(CEPH_READ, io, completion, op, object);
 }
 
-int64_t qbr_sparse_read_copy(struct qbr_sparse_read *read, uint64_t offset, char *to, size_t length)
+int64_t qbr_sparse_read_copy(struct qbr_sparse_read *read, uint64_t offset, char *to, size_t length, size_t *received)
 {
     static const char zeroes[4096];
 
@@ -486,6 +486,7 @@ int64_t qbr_sparse_read_copy(struct qbr_sparse_read *read, uint64_t offset, char
         read->length -= sizeof(zeroes);
     }
     memcpy(to, read->data, read->length);
+    *received = read->length;
     return read->length;
 }
 

@@ -1,0 +1,50 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Whether sparse reads pay. No I/O.
+//!
+//! A sparse read of an object without holes saves nothing, and costs more than a plain read. So after many such reads only some are sparse, until
+//! one of these finds a hole.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+/// What the sparse reads of one pool handle have found. Only a hint: both kinds of read give the same bytes.
+#[derive(Debug, Default)]
+pub(super) struct Holes {
+    /// The reads that could have been sparse since the last one with holes.
+    reads: AtomicU32,
+}
+
+impl Holes {
+    /// Counts a read that may be sparse, and says whether it should be. The reads that miss the next holes are at most an eighth of those that
+    /// had none. The periods are primes, as layouts on a disk repeat at powers of two.
+    pub(super) fn should_look(&self) -> bool {
+        match self.reads.fetch_add(1, Ordering::Relaxed) {
+            0..32 => true,
+            reads @ 32..128 => reads % 5 == 0,
+            reads => reads % 17 == 0,
+        }
+    }
+
+    /// Records that a sparse read of `length` bytes has received `received` of them. Smaller holes than an eighth save less than they cost.
+    pub(super) fn record(&self, length: usize, received: usize) {
+        if length.saturating_sub(received) > length / 8 {
+            self.reads.store(0, Ordering::Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_without_holes_are_seldom_sparse_until_one_has_holes() {
+        let holes = Holes::default();
+        let sparse =
+            |count| (0..count).filter(|_| holes.should_look()).inspect(|_| holes.record(4096, 4000)).count();
+        assert_eq!((sparse(32), sparse(96), sparse(1700)), (32, 19, 100));
+        holes.record(4096, 2048);
+        assert_eq!(sparse(32), 32);
+    }
+}
