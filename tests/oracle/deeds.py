@@ -13,7 +13,8 @@ SIZES = {16: (2 * MIB, 8 * MIB), 22: (16 * MIB, 48 * MIB), 25: (80 * MIB, 200 * 
 UNITS = {16: ((4 * KIB, 3), (16 * KIB, 4), (32 * KIB, 2)), 22: ((64 * KIB, 3), (1 * MIB, 4), (4 * MIB, 2)),
          25: ((512 * KIB, 2), (4 * MIB, 3), (16 * MIB, 2))}
 WEIGHTS = {"read": 27, "write": 32, "zeroes": 12, "discard": 8, "flush": 2, "batch": 7, "truncate": 3, "status": 2, "again": 1.2,
-           "reopen": 0.8, "invalidate": 0.5, "create": 0.9, "delete": 0.6, "goto": 0.5, "snapshot": 1.5, "wrong": 0.5, "info": 0.5}
+           "reopen": 0.8, "invalidate": 0.5, "create": 0.9, "delete": 0.6, "goto": 0.5, "snapshot": 1.5, "wrong": 0.5, "info": 0.5,
+           "scan": 2}
 
 
 @dataclass(frozen=True)
@@ -56,7 +57,7 @@ class Step:
 
     def __str__(self):
         if self.parts:
-            return "batch of " + ", ".join(map(str, self.parts))
+            return f"{self.kind} of " + ", ".join(map(str, self.parts))
         text = self.kind
         if self.kind in ("read", "write", "zeroes", "discard", "status", "snapshot"):
             text += f" {self.offset}+{self.length}"
@@ -168,6 +169,21 @@ class Deeds:
                 step.flags &= ~hands.NO_FALLBACK
         return step
 
+    def scan(self, size):
+        """Sequential reads, which a driver may read ahead, and between them changes just behind and just ahead of the reader."""
+        random, parts = self.random, []
+        offset = random.choice(self.places) % size // 4096 * 4096
+        length = random.choice((4, 16, 128)) * KIB
+        for _ in range(random.randrange(4, 20)):
+            parts.append(Step("read", offset, min(length, size - offset), flags=hands.pieces(1)))
+            offset = offset + length if offset + length < size else 0
+            if random.random() < 0.4:
+                part = self.request(random.choices(("write", "zeroes", "discard"), (3, 1, 1))[0], size, False)
+                start = max(0, offset + random.randrange(-2 * length, 4 * length)) // self.sector * self.sector
+                part.offset = min(start, (size - part.length) // self.sector * self.sector)
+                parts += [part, Step("read", part.offset, min(length, part.length), flags=hands.pieces(1))]
+        return Step("scan", parts=parts)
+
     def new_size(self, size):
         random, big = self.random, self.layout.object_size
         near = size + random.choice((-1, 1)) * random.randrange(1, 2 * big)
@@ -204,6 +220,8 @@ class Deeds:
                     parts.append(part)
                     taken += [(start, end)] if part.ranges else []
             return Step("batch", parts=parts)
+        if kind == "scan" and size:
+            return self.scan(size)
         if kind == "truncate":
             return Step(kind, length=self.new_size(size), flags=random.choice((0, 0, hands.ZERO_NEW)))
         if kind == "create" and len(snapshots) < 6:

@@ -238,6 +238,10 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
         if self.model.size != before:
             self._lengths()
 
+    def _scan(self, step):
+        for part in step.parts:
+            self._io(part)
+
     def _may_hang(self, parts):
         """librbd's resize, with which the C driver blocks its event loop, now and then waits for zeroes in flight that wait for it."""
         return any(part.kind == "zeroes" for part in parts) and any(

@@ -123,7 +123,7 @@ def settings_of_the_monitors_win_over_the_tuning_of_the_driver(t):
     for name, value in wanted.items():
         ceph.command("config set", who=f"client.{user}", name=name, value=str(value))
     # The path of a socket has to be short.
-    conf = ceph.with_settings(t.path("conf"), keyring=t.path("keyring"), admin_socket="/proc/self/cwd/asok")
+    conf = ceph.with_settings(t.path("conf"), keyring=t.path("keyring"), admin_socket="/proc/self/cwd/asok", rbd_readahead_max_bytes=0)
     make(t)
     with Served(t, cell=far_away(t, 0.05), user=user, conf=conf, cache={"direct": True}) as guest:
         shown = json.loads(t.stock.run("ceph", "--admin-daemon", "asok", "config", "show", cwd=t.work).out)

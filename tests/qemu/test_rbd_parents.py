@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""What reads of parents cost: read-ahead, Ceph's parent cache and its failures, sparse reads, deep chains."""
+"""What reads cost, mostly those of parents: read-ahead, Ceph's parent cache and its failures, sparse reads, deep chains."""
 
 import contextlib
 import os
@@ -272,3 +272,19 @@ def busy_guest_keeps_its_data_while_its_cached_parents_are_flattened_and_removed
             guest.go_on()
     check(not guest.errors, guest.errors)
     compare(guest.content(), plain(t).export(spec(t)), "librbd")
+
+
+@test(core=True)
+def owner_of_the_lock_reads_its_own_data_ahead_and_sees_what_librbd_writes(t):
+    round_trip, content = 0.02, some_bytes(SIZE)
+    plain(t).load(spec(t, "a"), content, "--object-size", "1M", "--image-feature", "layering,exclusive-lock,object-map")
+    with Served(t, cell=far_away(t, round_trip)) as guest:
+        guest.write(SIZE - BLOCK, content[-BLOCK:])
+        found = []
+        trips = seconds_of(lambda: found.extend(guest.read(offset, 4 * BLOCK) for offset in range(0, 4 * MIB, 4 * BLOCK))) / round_trip
+        compare(content[:4 * MIB], b"".join(found), "the image")
+        check(trips < len(found) / 4, f"{len(found)} reads take {trips:.0f} round trips")
+        io(t, url(t), f"write -q -P 1 {MIB} {BLOCK}", cell=c_cell(t))
+        check(guest.read(MIB, BLOCK) == b"\1" * BLOCK, "the write of librbd is not read")
+        guest.write(MIB + BLOCK, b"\2" * BLOCK)
+        check(guest.read(MIB, 2 * BLOCK) == b"\1" * BLOCK + b"\2" * BLOCK, "a block from before the write of librbd is read")

@@ -9,6 +9,9 @@
  *
  * Some images have a journal, whose mirror has to equal them in the end. Some images, and some parents, are the target of a live migration.
  * Readers stay open on snapshots and on their clones meanwhile; those of clones from before 'prepare' until after 'commit' or 'abort'.
+ *
+ * The trials "rbd_scan" are about the read-ahead of the image's own data: a guest owns the lock most of the time, and reads sequentially just
+ * behind and ahead of its own changes, while the second client writes there now and then.
  */
 
 #include <pthread.h>
@@ -94,6 +97,9 @@ static pthread_mutex_t tracking = PTHREAD_MUTEX_INITIALIZER;
 static atomic_bool trial_over;
 static bool has_parent_cache;
 static bool has_journal;
+/* The guests scan; the sector that they read next. */
+static bool scans;
+static atomic_uint cursor;
 /* The image needs the source of its migration; the source is still there. Only the thread of the trial changes these. */
 static bool is_migrating, has_source;
 /* The migration flattens the image. */
@@ -354,6 +360,51 @@ static void write_all_over(struct node *node)
         forget(node, &tracked);
     }
     gate_leave(&node->gate);
+}
+
+/* One request of a scan: the next read, or a read or a change near it. In a coroutine. */
+static void scan(struct node *node)
+{
+    unsigned kind = chaos_below(16), count = 1 + chaos_below(8), reach = chaos_one_in(2) ? 16 : 4 * object_sectors;
+    bool is_framed = chaos_one_in(2);
+    struct tracked tracked;
+    unsigned sector;
+
+    gate_enter(&node->gate);
+    if (node->sectors) {
+        sector = kind < 8 ? atomic_fetch_add(&cursor, count) : cursor + chaos_below(2 * reach) - reach;
+        sector %= node->sectors;
+        if (kind >= 12 && (whole_objects || chaos_one_in(4))) {
+            sector -= sector % object_sectors;
+            count = object_sectors * (whole_objects ? 1 : stripe_count);
+        }
+        count = count < node->sectors - sector ? count : node->sectors - sector;
+        track(node, &tracked, sector, count);
+        /* Some changes lie between two reads of their own sectors. */
+        if (kind < 12 || is_framed) {
+            read_sectors(node, sector, count);
+        }
+        if (kind == 12 || kind == 13) {
+            write_sectors(node, sector, count, ++last_value);
+        } else if (kind > 13) {
+            zero_sectors(node, sector, count);
+        }
+        if (kind >= 12 && is_framed) {
+            read_sectors(node, sector, count);
+        }
+        forget(node, &tracked);
+    }
+    gate_leave(&node->gate);
+}
+
+static void many_scans(void *opaque)
+{
+    while (!trial_over) {
+        /* The second client leaves the lock to the first one for a while. */
+        usleep(opaque != nodes ? 2000 : chaos_below(200));
+        (chaos_one_in(10) ? request : scan)(opaque);
+        co_next_turn();
+    }
 }
 
 static void one_request(void *opaque)
@@ -876,7 +927,8 @@ static void *trouble(void *opaque)
 {
     (void)opaque;
     while (!trial_over) {
-        usleep(chaos_below(3000));
+        /* Each notification ends the read-ahead. */
+        usleep(chaos_below(scans ? 30000 : 3000));
         if (has_journal) {
             ceph_mirror_play(chaos_below(100));
         }
@@ -952,7 +1004,7 @@ static void make_image(bool migrates)
     unsigned order = 12 + chaos_below(3);
     bool is_clone;
 
-    features = CEPH_LAYERING | kinds[chaos_below(4)] | (chaos_one_in(2) ? CEPH_DEEP_FLATTEN : 0);
+    features = CEPH_LAYERING | kinds[scans ? 1 + chaos_below(3) : chaos_below(4)] | (chaos_one_in(2) ? CEPH_DEEP_FLATTEN : 0);
     stripe_count = chaos_one_in(3) ? 2 + chaos_below(2) : 1;
     object_sectors = (1 << order) / SECTOR;
     /* Some have more objects than one request has in flight. */
@@ -1094,7 +1146,7 @@ static void check_all(void)
     qiov_free(qiov);
 }
 
-CHAOS(rbd)
+static void trial(void)
 {
     static void (*const changes[])(void) = { resize, create_snapshot, create_snapshot, goto_snapshot, delete_snapshot, reopen, migrate, ask_size,
                                                operator_snapshot, operator_shrink, operator_flatten };
@@ -1133,7 +1185,7 @@ CHAOS(rbd)
     ceph_configure("rbd_atime_update_interval", "60");
     ceph_configure("rbd_mtime_update_interval", "60");
     ceph_configure("rbd_clone_copy_on_read", chaos_one_in(3) ? "true" : "false");
-    ceph_configure("rbd_readahead_max_bytes", chaos_one_in(4) ? "0" : chaos_one_in(2) ? "8192" : "524288");
+    ceph_configure("rbd_readahead_max_bytes", !scans && chaos_one_in(4) ? "0" : chaos_one_in(2) ? "8192" : "524288");
     has_parent_cache = chaos_one_in(2);
     if (has_parent_cache) {
         daemon_start(DAEMON_WARM);
@@ -1163,7 +1215,9 @@ CHAOS(rbd)
     rarity = next_rarity;
     for (i = 0; i < clients; i++) {
         for (j = 0; j < WORKERS; j++) {
-            workers[i][j] = co_start(loops[(i + j) % LOOPS], many_requests, &nodes[i]);
+            /* The second client of a scan sleeps, and has an event loop of its own for that. */
+            workers[i][j] = scans ? co_start(loops[clients > 1 ? i : j % LOOPS], many_scans, &nodes[i])
+                                  : co_start(loops[(i + j) % LOOPS], many_requests, &nodes[i]);
         }
     }
     CHECK(!has_operator || !pthread_create(&operator, NULL, maintain, NULL));
@@ -1171,8 +1225,12 @@ CHAOS(rbd)
     CHECK(!pthread_create(&troublemaker, NULL, trouble, NULL));
     for (i = 0; i < steps; i++) {
         begin_step();
-        usleep(chaos_below(3000));
-        changes[chaos_below(sizeof(changes) / sizeof(changes[0]))]();
+        usleep(chaos_below(scans ? 20000 : 3000));
+        if (scans && chaos_one_in(4)) {
+            (snapshot_count ? goto_snapshot : create_snapshot)();
+        } else {
+            changes[chaos_below(sizeof(changes) / sizeof(changes[0]))]();
+        }
         if (has_source && chaos_one_in(4)) {
             operator_migrate();
         }
@@ -1232,4 +1290,15 @@ CHAOS(rbd)
     }
     messages_forget();
     secrets_forget();
+}
+
+CHAOS(rbd)
+{
+    trial();
+}
+
+CHAOS(rbd_scan)
+{
+    scans = true;
+    trial();
 }

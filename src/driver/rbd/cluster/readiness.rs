@@ -3,11 +3,11 @@
 
 //! Whether writes of an image may go out, in one atomic word.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A reason why no write may go out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(u32)]
+#[repr(u64)]
 pub(crate) enum Reason {
     /// The cluster has blocklisted this client, which is final. Owner: the header handle.
     Blocklisted = 1,
@@ -22,36 +22,49 @@ pub(crate) enum Reason {
     NeedsReplay = 16,
 }
 
-/// All reasons that hold now.
+/// The bits of the word that stand for reasons.
+const REASONS: u64 = 0xff;
+
+/// All reasons that hold now, and above them how often one was set.
 #[derive(Debug, Default)]
-pub(crate) struct Readiness(AtomicU32);
+pub(crate) struct Readiness(AtomicU64);
 
 impl Readiness {
+    fn reasons(&self) -> u64 {
+        self.0.load(Ordering::Acquire) & REASONS
+    }
+
+    /// Identifies the time since a reason last held; `None` while one holds. A later period has a larger number.
+    pub(crate) fn period(&self) -> Option<u64> {
+        Some(self.0.load(Ordering::Acquire)).filter(|word| word & REASONS == 0)
+    }
+
     /// Whether no reason holds.
     pub(crate) fn is_ready(&self) -> bool {
-        self.0.load(Ordering::Acquire) == 0
+        self.reasons() == 0
     }
 
     /// Whether no reason holds except `reason`.
     pub(crate) fn is_ready_but_for(&self, reason: Reason) -> bool {
-        self.0.load(Ordering::Acquire) & !(reason as u32) == 0
+        self.reasons() & !(reason as u64) == 0
     }
 
     /// Whether no reason holds except some of `reasons`.
     pub(crate) fn is_ready_but_for_any(&self, reasons: impl Iterator<Item = Reason>) -> bool {
-        reasons.fold(self.0.load(Ordering::Acquire), |rest, reason| rest & !(reason as u32)) == 0
+        reasons.fold(self.reasons(), |rest, reason| rest & !(reason as u64)) == 0
     }
 
     /// Whether a reason holds.
     pub(crate) fn has(&self, reason: Reason) -> bool {
-        self.0.load(Ordering::Acquire) & reason as u32 != 0
+        self.reasons() & reason as u64 != 0
     }
 
     /// Sets or clears a reason. Returns whether it held before.
     pub(crate) fn set(&self, reason: Reason, holds: bool) -> bool {
-        let bit = reason as u32;
+        let bit = reason as u64;
         let before = if holds {
-            self.0.fetch_or(bit, Ordering::AcqRel)
+            let set = |word: u64| Some((word | bit).wrapping_add(REASONS + 1));
+            self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, set).unwrap_or_else(|word| word)
         } else {
             self.0.fetch_and(!bit, Ordering::AcqRel)
         };
@@ -73,5 +86,17 @@ mod tests {
         assert!(!readiness.set(Reason::NotLocked, true));
         assert!(readiness.set(Reason::WatchLost, false));
         assert!(readiness.has(Reason::NotLocked) && !readiness.has(Reason::WatchLost));
+    }
+
+    #[test]
+    fn every_reason_ends_the_period() {
+        let readiness = Readiness::default();
+        let first = readiness.period().unwrap();
+        readiness.set(Reason::NeedsRefresh, false);
+        assert_eq!(readiness.period(), Some(first));
+        readiness.set(Reason::NeedsRefresh, true);
+        assert_eq!(readiness.period(), None);
+        readiness.set(Reason::NeedsRefresh, false);
+        assert!(readiness.period() > Some(first));
     }
 }

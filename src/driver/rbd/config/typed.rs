@@ -37,8 +37,10 @@ pub(crate) struct Config {
     pub(crate) compression_hint: Option<Compression>,
     /// How data is read.
     pub(crate) read_policy: ReadPolicy,
-    /// The longest read of a snapshot that reads ahead, in bytes; 0 for none.
+    /// The longest read that reads ahead, in bytes; 0 for none.
     pub(crate) read_ahead_bytes: u64,
+    /// Whether the owner of the exclusive lock reads the image's own data ahead, and not only snapshots.
+    pub(crate) reads_own_data_ahead: bool,
     /// The socket of the host's parent cache, if that is switched on.
     pub(crate) parent_cache: Option<Arc<Path>>,
     /// How often the time of the last read is stored at most; zero for never.
@@ -113,8 +115,9 @@ pub(super) struct Circumstances {
 impl Config {
     /// Looks up all settings, also those that only give a warning.
     pub(super) fn new(resolver: &mut Resolver<'_>, circumstances: Circumstances) -> Self {
+        let is_cache_allowed = is_cache_allowed(resolver, circumstances.is_cached);
         let config = Self {
-            cache: CacheConfig::new(resolver, circumstances.is_cached),
+            cache: CacheConfig::new(resolver, is_cache_allowed),
             qos: Qos::new(resolver),
             journal: JournalConfig {
                 commit_age: resolver.get(c"rbd_journal_commit_age", seconds, Duration::from_secs(5)),
@@ -129,6 +132,7 @@ impl Config {
             compression_hint: resolver.get(c"rbd_compression_hint", one_of(&COMPRESSION_HINTS), None),
             read_policy: ReadPolicy::new(resolver, circumstances.has_replica_reads),
             read_ahead_bytes: resolver.get(c"rbd_readahead_max_bytes", size, 512 << 10),
+            reads_own_data_ahead: is_cache_allowed,
             parent_cache: parent_cache(resolver),
             atime_update_interval: Duration::from_secs(resolver.get(c"rbd_atime_update_interval", uint, 60)),
             mtime_update_interval: Duration::from_secs(resolver.get(c"rbd_mtime_update_interval", uint, 60)),
@@ -191,8 +195,7 @@ impl ReadPolicy {
 }
 
 impl CacheConfig {
-    fn new(resolver: &mut Resolver<'_>, is_cached: Option<bool>) -> Self {
-        let is_allowed = is_cache_allowed(resolver, is_cached);
+    fn new(resolver: &mut Resolver<'_>, is_allowed: bool) -> Self {
         let policies = [("writethrough", false), ("writeback", true), ("writearound", true)];
         let is_write_back = resolver.get(c"rbd_cache_policy", one_of(&policies), true);
         let max_dirty = resolver.get_at_most(c"rbd_cache_max_dirty", size, 24 << 20, 1 << 30);

@@ -5,13 +5,20 @@
 //!
 //! Requests get their tokens in the order in which they ask. The bucket needs no queue for that: it counts the tokens that were ever demanded
 //! and granted, and a request keeps the count at which its own are granted.
+//!
+//! The bucket also knows the *spare* tokens: what the limit has allowed, less what the cluster was asked for. Only they pay for the read-ahead.
 
 use std::time::{Duration, Instant};
 
-use crate::driver::rbd::config::Limit;
+use crate::driver::rbd::config::{Limit, Unit};
 
 /// Tokens are counted in these parts, so that a rate per second is a whole number of parts per nanosecond.
 const PARTS: u128 = 1_000_000_000;
+
+/// The most spare tokens of a limit of bytes: by how much the read-ahead can exceed the limit.
+const MAX_SPARE_BYTES: u64 = 8 << 20;
+/// The same for a limit of requests.
+const MAX_SPARE_REQUESTS: u64 = 32;
 
 /// The place of a request in a bucket. The default is a place that has been granted.
 #[derive(Debug, Clone, Copy, Default)]
@@ -28,6 +35,8 @@ pub(super) struct Bucket {
     available: u128,
     demanded: u128,
     granted: u128,
+    /// The most spare tokens, less those that there are. More than the most during a burst.
+    spent: u128,
 }
 
 impl Bucket {
@@ -37,12 +46,13 @@ impl Bucket {
             let nanoseconds = now.saturating_duration_since(at).as_nanos();
             self.reserve = self.reserve.saturating_add(nanoseconds.saturating_mul(old.rate.into()));
             self.available = self.available.saturating_add(nanoseconds.saturating_mul(old.burst.into()));
+            self.spent = self.spent.saturating_sub(nanoseconds.saturating_mul(old.rate.into()));
             capacity(&old)
         });
         self.limit = limit.map(|limit| (limit, now));
         self.grant();
         let Some(limit) = limit else {
-            (self.granted, self.available) = (self.demanded, 0);
+            (self.granted, self.available, self.spent) = (self.demanded, 0, 0);
             return;
         };
         let capacity = capacity(&limit);
@@ -53,8 +63,30 @@ impl Bucket {
     /// Demands tokens, behind all that were demanded before.
     pub(super) fn demand(&mut self, tokens: u64) -> Ticket {
         self.demanded = self.demanded.saturating_add(parts(tokens));
+        self.spend(tokens);
         self.grant();
         Ticket(self.demanded)
+    }
+
+    /// Whether so many tokens are spare.
+    pub(super) fn has_spare(&self, tokens: u64) -> bool {
+        self.limit.is_none_or(|(limit, _)| {
+            let most = match limit.unit {
+                Unit::Bytes => MAX_SPARE_BYTES,
+                Unit::Requests => MAX_SPARE_REQUESTS,
+            };
+            self.spent.saturating_add(parts(tokens)) <= parts(most)
+        })
+    }
+
+    /// Takes spare tokens, as the cluster is asked for something. No request waits longer for that.
+    pub(super) fn spend(&mut self, tokens: u64) {
+        self.spent = self.spent.saturating_add(parts(tokens));
+    }
+
+    /// Makes the tokens of a request spare again, as the cluster was not asked.
+    pub(super) fn refund(&mut self, tokens: u64) {
+        self.spent = self.spent.saturating_sub(parts(tokens));
     }
 
     /// Grants a ticket, and all before it, without tokens.
@@ -91,7 +123,7 @@ fn capacity(limit: &Limit) -> u128 {
 #[expect(clippy::arithmetic_side_effects, reason = "an overflow fails the test")]
 mod tests {
     use super::*;
-    use crate::driver::rbd::config::{Direction, Unit};
+    use crate::driver::rbd::config::Direction;
     use proptest::prelude::*;
 
     const SECOND: Duration = Duration::from_secs(1);

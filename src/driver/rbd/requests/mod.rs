@@ -14,7 +14,7 @@ pub(crate) use stalls::{Cause, StallLog};
 
 use std::time::{Duration, Instant};
 
-use super::config::{Limit, Settings};
+use super::config::{Limit, Qos, Settings};
 use crate::errno::Errno;
 use crate::host::qemu::Bs;
 use crate::host::{InFlight, InFlightEntry, Request};
@@ -54,6 +54,18 @@ impl Requests {
         self.throttle.wait(rq, io, || settings.config().qos, || node.is_draining(), waits_for).await?;
         tracked.update(|io| io.limit = None);
         Ok(())
+    }
+
+    /// Whether the limits allow the read-ahead to fetch `bytes`. It only gets what the guest leaves of them. Does not wait.
+    pub(crate) fn admit_fetch(&self, qos: &Qos, bytes: u64) -> bool {
+        !qos.is_limited || self.throttle.admit_fetch(qos, bytes)
+    }
+
+    /// Records that the read-ahead has served a read of `bytes`, which leaves more of the limits for fetches.
+    pub(crate) fn refund_read(&self, qos: &Qos, bytes: u64) {
+        if qos.is_limited {
+            self.throttle.refund_read(qos, bytes);
+        }
     }
 
     pub(crate) fn timestamps(&self) -> &Timestamps {

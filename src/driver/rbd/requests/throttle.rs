@@ -13,6 +13,7 @@ use super::io::{Io, Kind};
 use crate::driver::rbd::config::{Direction, Limit, Qos, Unit, LIMITS};
 use crate::errno::Errno;
 use crate::host::{Mutex, Request};
+use crate::range::ByteRange;
 
 /// How often a waiting request looks for a drain and for new limits. QEMU tells a node of no drain that begins above it.
 const CHECK: Duration = Duration::from_millis(50);
@@ -52,6 +53,24 @@ impl Throttle {
         }
     }
 
+    /// Takes the spare tokens for a read of `bytes` that no request has asked for. False if a limit has too few.
+    pub(super) fn admit_fetch(&self, qos: &Qos, bytes: u64) -> bool {
+        let (mut buckets, now, costs) = (self.0.lock(), Instant::now(), read_costs(qos, bytes));
+        buckets.iter_mut().zip(qos.limits).for_each(|(bucket, limit)| bucket.advance(limit, now));
+        let is_admitted =
+            buckets.iter().zip(costs).all(|(bucket, cost)| cost.is_none_or(|cost| bucket.has_spare(cost)));
+        if is_admitted {
+            buckets.iter_mut().zip(costs).for_each(|(bucket, cost)| bucket.spend(cost.unwrap_or(0)));
+        }
+        is_admitted
+    }
+
+    /// Records that a read of `bytes` has not asked the cluster.
+    pub(super) fn refund_read(&self, qos: &Qos, bytes: u64) {
+        let costs = read_costs(qos, bytes);
+        self.0.lock().iter_mut().zip(costs).for_each(|(bucket, cost)| bucket.refund(cost.unwrap_or(0)));
+    }
+
     /// When a request has to check again, and the limit that delays it most; `None` if it may go on. The first call takes the tickets.
     fn check(&self, qos: &Qos, io: Io, tickets: &mut Option<[Ticket; LIMITS]>) -> Option<(Instant, Limit)> {
         let (mut buckets, now) = (self.0.lock(), Instant::now());
@@ -69,6 +88,12 @@ impl Throttle {
         let (time, limit) = waits.max_by_key(|(time, _)| *time)?;
         Some((now.checked_add(time.min(CHECK))?, limit))
     }
+}
+
+/// The [`cost`] of a read of `bytes`, for each limit.
+fn read_costs(qos: &Qos, bytes: u64) -> [Option<u64>; LIMITS] {
+    let io = Io::new(Kind::Read, ByteRange::between(0, i64::try_from(bytes).unwrap_or(i64::MAX)));
+    qos.limits.map(|limit| cost(qos, &limit?, io))
 }
 
 /// How many tokens of a limit a request needs; `None` if the limit does not apply to it.

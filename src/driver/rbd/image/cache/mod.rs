@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The write cache: writes that are acknowledged before they are durable. It keeps nothing for reads.
+//! The write cache: writes that are acknowledged before they are durable. It keeps nothing for reads; the read-ahead lies below it.
 //!
 //! [`Cache::write`] decides how a write is acknowledged:
 //!

@@ -16,6 +16,7 @@ mod status;
 mod unlocked_map;
 mod walk;
 
+pub(crate) use caches::ReadAhead;
 pub(crate) use migration::MigrationTarget;
 pub(crate) use parent::{parent_error, Parent, ParentLink, Parents};
 pub(crate) use read::{read_raw, read_start};
@@ -38,7 +39,7 @@ use crate::driver::rbd::format::striping::ObjectRange;
 use crate::host::{spawn_blocking, Buffer, Mutex, Pool, Request};
 use crate::iov::{ReadMemory, Span};
 use crate::range::ByteRange;
-use caches::{ReadCaches, Source};
+use caches::{ReadCaches, Source, View};
 use existence::ExistenceCache;
 use read::{Context, Existence, Outcome, OwnObjects, Reader};
 use unlocked_map::UnlockedMap;
@@ -201,11 +202,12 @@ impl Chain {
             if self.has_parents.load(Ordering::Acquire) { self.ancestry() } else { Ancestry::default() };
         let mut own = Own { chain: self, may_predict: true, has_unconfirmed_hole: false };
         let (data, part) = (self.state.data(), Part { depth: 0, range, at: 0 });
+        let tenure = if config.reads_own_data_ahead { self.state.tenure() } else { None };
+        let view = View { state: &self.state, config, tenure };
         // Nearly every read is one operation that brings all bytes. So a reader is only set up after that first round.
         let is_plain = |first: &ObjectRange| {
             first.is_all_of(range)
                 && data.crypto.is_none()
-                && !Source::new(&ancestry.walk(data), 0, config).is_cached(first.length)
                 && own.existence(first.object) == Existence::Possible
                 && ancestry.migration().is_none()
         };
@@ -213,19 +215,18 @@ impl Chain {
         if let Some((object, span)) =
             data.layout().objects(range).next().filter(is_plain).zip(memory.span(0, range.len()))
         {
-            let mode = config.read_policy.mode(
-                ancestry.walk(data).origin(0),
-                object.length,
-                data.layout().object_size(),
-            );
-            let ret = ret_of(data.read(rq, mode, &object, span).await);
+            let source = Source::new(&ancestry.walk(data), 0, view);
+            let ret = match source.is_cached(object.length) {
+                true => self.caches.read(rq, source, &object, span, true).await,
+                false => ret_of(data.read(rq, source.mode(object.length), &object, span).await),
+            };
             if ret == range.bytes() {
                 own.found(object.object, true);
                 return Ok(Sources::default());
             }
             first = Some((object, ret));
         }
-        let context = Context { config, caches: &self.caches, is_guests: true };
+        let context = Context { view, caches: &self.caches, is_guests: true };
         let outcome = loop {
             let mut reader = Reader::new(ancestry.walk(data), memory, own, Some(context));
             match first.take() {
@@ -261,7 +262,8 @@ impl Chain {
         is_raw: bool,
     ) -> Result<Vec<Range<usize>>, Error> {
         let config = self.state.config();
-        let context = Context { config: &config, caches: &self.caches, is_guests: false };
+        let view = View { state: &self.state, config: &config, tenure: None };
+        let context = Context { view, caches: &self.caches, is_guests: false };
         let walk = ancestry.walk(self.state.data());
         let mut reader = Reader::new(
             if is_raw { walk.raw() } else { walk },
@@ -281,14 +283,8 @@ impl Chain {
         Ok(outcome.holes.unwrap_or_default())
     }
 
-    /// Frees the memory of the read-ahead if the node is idle. The worker calls this each second.
-    pub(super) fn free_if_idle(&self) {
-        self.caches.free_if_idle();
-    }
-
-    /// Waits for the operations of the read-ahead, which no request waits for. For a close.
-    pub(super) async fn wait_for_read_ahead(&self, rq: &Request) {
-        self.caches.wait_for_fetches(rq).await;
+    pub(super) fn read_ahead(&self) -> &Arc<ReadAhead> {
+        self.caches.read_ahead()
     }
 
     /// Checks what a read has got from the parents, by the rules of [`parent`]. Returns whether it has got anything.

@@ -5,17 +5,17 @@
 //!
 //! A [`Reader`] cuts the parts of its walk into extents of objects, and reads a window of them at a time. Where an object is known to be missing
 //! the walk descends at once, so objects of different images are read side by side. Where an object turns out to be missing, it descends for the
-//! next window. Objects of snapshots are read through the caches, side by side with the window's own operations.
+//! next window. Objects that a cache may have are read through the caches, side by side with the window's own operations.
 
 use std::ops::Range;
 
-use super::caches::{ReadCaches, Source};
+use super::caches::{ReadCaches, Source, View};
 use super::extent::{Extent, Extents};
 use super::parent::Parents;
 use super::walk::{Part, Walk};
 use crate::backend::rados::Operation;
 use crate::driver::rbd::cluster::window::{Window, WINDOW};
-use crate::driver::rbd::config::{Config, ReadPolicy};
+use crate::driver::rbd::config::ReadPolicy;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::restart::Restart;
@@ -83,7 +83,7 @@ enum Target {
 /// The open image that a read belongs to.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Context<'a> {
-    pub(super) config: &'a Config,
+    pub(super) view: View<'a>,
     pub(super) caches: &'a ReadCaches,
     /// False for a copyup.
     pub(super) is_guests: bool,
@@ -225,7 +225,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     }
 
     fn source(&self, context: Context<'a>, task: &Task) -> Source<'a> {
-        Source::new(&self.walk, task.extent.part.depth, context.config)
+        Source::new(&self.walk, task.extent.part.depth, context.view)
     }
 
     /// Runs the cached tasks of a round, and returns their results. A round that reads a grandparent also checks the parents' headers if that
@@ -311,7 +311,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     fn start(&self, rq: &Request, task: &Task, lent: Option<&Lent<'_>>) -> Result<Operation, Errno> {
         let depth = task.extent.part.depth;
         let (data, stored) = (self.walk.data(depth), self.stored_range(&task.extent));
-        let policy = self.context.map_or(ReadPolicy::default(), |context| context.config.read_policy);
+        let policy = self.context.map_or(ReadPolicy::default(), |context| context.view.config.read_policy);
         let mode = policy.mode(self.walk.origin(depth), stored.length, data.layout().object_size());
         if let Target::Nothing = task.target {
             return data.stat_at(rq, mode.replica, stored.object);

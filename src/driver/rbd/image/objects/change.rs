@@ -18,6 +18,9 @@ use crate::errno::Errno;
 use crate::iov::Span;
 use crate::range::{as_len, as_u64};
 
+/// The [footprint](Change::footprint) of a change of any bytes.
+pub(super) const WHOLE_OBJECT: Range<u64> = 0..u64::MAX;
+
 /// A change of a range of an object.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Change<'a> {
@@ -50,6 +53,26 @@ impl Change<'_> {
             Self::Extents([extents]) | Self::Stored([extents]) => extents.range().unwrap_or_default(),
             Self::Extents(_) | Self::Stored(_) => 0..0,
             _ => as_len(range.offset)..as_len(range.offset.saturating_add(range.length)),
+        }
+    }
+
+    /// A range of the object outside of which the change leaves all bytes as they are.
+    pub(super) fn footprint(self, range: &ObjectRange) -> Range<u64> {
+        match self {
+            Self::Write(_) | Self::Discard | Self::Zero => {
+                range.offset..range.offset.saturating_add(range.length)
+            }
+            Self::Extents(generations) | Self::Stored(generations) => generations
+                .iter()
+                .flat_map(|extents| extents.iter())
+                .map(|(offset, bytes)| offset..offset.saturating_add(as_u64(bytes.len())))
+                .reduce(|one, other| one.start.min(other.start)..one.end.max(other.end))
+                .unwrap_or_default(),
+            Self::Version { .. }
+            | Self::CreateAndTruncate
+            | Self::Remove
+            | Self::Sparsify { .. }
+            | Self::Trim => WHOLE_OBJECT,
         }
     }
 
@@ -170,6 +193,14 @@ pub(super) struct Mutation<'a> {
 }
 
 impl Mutation<'_> {
+    /// See [`Change::footprint`].
+    pub(super) fn footprint(&self) -> Range<u64> {
+        match (&self.condition, self.change) {
+            (Condition::Create(_), _) | (_, None) => WHOLE_OBJECT,
+            (_, Some(change)) => change.footprint(&self.range),
+        }
+    }
+
     /// Which states in the object map allow the operation.
     pub(super) fn allowed_states(&self) -> &'static [State] {
         match self.change {

@@ -3,7 +3,7 @@
 
 //! Freeing ranges of objects: for discards, for writes of zeroes, and for a shrink. Source: RBD format document, section 16.
 
-use super::change::{changes, Change, Condition, Mutation};
+use super::change::{changes, Change, Condition, Mutation, WHOLE_OBJECT};
 use super::copyup::one;
 use super::request::{runs, Objects, Options, WhenMissing};
 use crate::driver::rbd::cluster::window::{for_each, WINDOW};
@@ -116,7 +116,7 @@ impl Discard<'_> {
             let mutation = Mutation { range, condition: Condition::None, change: Some(Change::Remove) };
             sender.start(rq, context, context.pool(WhenFull::Try), mutation)
         };
-        let completed = |object: &u64, ret| match sender.finish(*object, ret) {
+        let completed = |object: &u64, ret| match sender.finish(*object, || WHOLE_OBJECT, ret) {
             Err(errno) if errno != Errno::ENOENT => Err(errno.into()),
             _ => Ok(()),
         };

@@ -7,7 +7,7 @@ use std::iter;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::change::{Change, Changes, Condition, Mutation};
+use super::change::{Change, Changes, Condition, Mutation, WHOLE_OBJECT};
 use super::copyup::{Copyup, Miss};
 use super::needs::{Likelihood, Needs};
 use super::sender::Sender;
@@ -98,7 +98,7 @@ pub(crate) struct Objects {
 
 impl Objects {
     pub(crate) fn new(state: Arc<ImageState>, chain: Arc<Chain>) -> Self {
-        let sender = Arc::new(Sender::new(Arc::clone(&state)));
+        let sender = Arc::new(Sender::new(Arc::clone(&state), Arc::clone(chain.read_ahead())));
         let copyup = Copyup::new(Arc::clone(&state), Arc::clone(&chain), Arc::clone(&sender));
         Self { state, chain, sender, copyup }
     }
@@ -295,9 +295,11 @@ impl<C: Changes> Steps<'_, C> {
     }
 
     /// Handles what the library has returned. False if the object needs a copyup.
-    fn finish(&self, (range, _): &Item, is_guarded: bool, ret: i64) -> Result<bool, Error> {
+    fn finish(&self, (range, at): &Item, is_guarded: bool, ret: i64) -> Result<bool, Error> {
         let (Objects { chain, sender, .. }, object) = (self.objects, range.object);
-        let result = match (sender.finish(object, ret), self.options.when_missing) {
+        let footprint =
+            || self.changes.change(range, *at).map_or(WHOLE_OBJECT, |change| change.footprint(range));
+        let result = match (sender.finish(object, footprint, ret), self.options.when_missing) {
             (Err(errno), _) if errno == Errno::ENOENT && is_guarded => {
                 chain.set_exists(object, false);
                 return Ok(false);

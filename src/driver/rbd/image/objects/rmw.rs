@@ -64,7 +64,11 @@ pub(super) async fn write_sector(
 async fn read(rq: &Request, objects: &Objects, sector: ByteRange, buffer: &mut Buffer) -> Result<(), Error> {
     let lent = buffer.lend();
     // From the primary OSD, whose version the write asserts.
-    let config = Config { read_policy: ReadPolicy::default(), ..Config::clone(&objects.state().config()) };
+    let config = Config {
+        read_policy: ReadPolicy::default(),
+        reads_own_data_ahead: false,
+        ..Config::clone(&objects.state().config())
+    };
     let read = match lent.span(0, sector.len()) {
         Some(span) => objects.chain().read(rq, sector, ReadMemory::Buffer(span), &config).await,
         None => Err(Errno::EINVAL.into()),

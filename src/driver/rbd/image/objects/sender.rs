@@ -1,22 +1,24 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Submits the operations that change data objects, and remembers those that have timed out.
+//! Submits the operations that change data objects, tells the read-ahead of their end, and remembers those that have timed out.
 //!
 //! With `rados_osd_op_timeout` librados gives an operation up, but an OSD may still execute it later. So before another client gets the lock,
 //! or a snapshot is made, this client sends a read to each such object that is ordered with writes. An OSD executes the operations of one client
 //! on one object in order, so after its answer no older change is on its way.
 
 use std::ffi::CStr;
+use std::ops::Range;
 use std::sync::Arc;
 
-use super::change::{Change, Condition, Mutation};
+use super::change::{Change, Condition, Mutation, WHOLE_OBJECT};
 use super::hints::Hints;
 use crate::backend::rados::{AllocHint, Operation, PoolHandle};
 use crate::driver::rbd::cluster::window::for_each;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::object_map::State;
-use crate::driver::rbd::image::state::{ImageState, WhenFull, WriteContext};
+use crate::driver::rbd::image::chain::ReadAhead;
+use crate::driver::rbd::image::state::{ImageState, TimedOut, WhenFull, WriteContext};
 use crate::driver::rbd::restart::Changed;
 use crate::errno::Errno;
 use crate::host::Request;
@@ -26,11 +28,35 @@ use crate::host::Request;
 pub(crate) struct Sender {
     state: Arc<ImageState>,
     hints: Hints,
+    listeners: Arc<Listeners>,
+}
+
+/// Who has to learn of the end of each operation. Holds no connection, so a thread of the library may drop it.
+#[derive(Debug)]
+struct Listeners {
+    timed_out: Arc<TimedOut>,
+    read_ahead: Arc<ReadAhead>,
+}
+
+impl Listeners {
+    /// Records the end of an operation, and returns its result. An operation that has failed may have been executed all the same.
+    fn ended(
+        &self,
+        object: u64,
+        footprint: impl FnOnce() -> Range<u64>,
+        result: Result<(), Errno>,
+    ) -> Result<(), Errno> {
+        // In this order: no fetch may begin between the two.
+        let result = self.timed_out.record(object, result);
+        self.read_ahead.invalidate(object, footprint);
+        result
+    }
 }
 
 impl Sender {
-    pub(super) fn new(state: Arc<ImageState>) -> Self {
-        Self { hints: Hints::new(state.object_count()), state }
+    pub(super) fn new(state: Arc<ImageState>, read_ahead: Arc<ReadAhead>) -> Self {
+        let listeners = Arc::new(Listeners { timed_out: Arc::clone(state.timed_out()), read_ahead });
+        Self { hints: Hints::new(state.object_count()), state, listeners }
     }
 
     fn hint(&self, mutation: &Mutation<'_>) -> Option<AllocHint> {
@@ -94,9 +120,14 @@ impl Sender {
         }?)
     }
 
-    /// Turns what the library has returned for an object into a result, and remembers a timeout.
-    pub(super) fn finish(&self, object: u64, ret: i64) -> Result<(), Errno> {
-        self.state.timed_out().record(object, Errno::check(ret).map(drop))
+    /// Ends an operation of [`Sender::start`], and turns what the library has returned into a result. See [`Change::footprint`].
+    pub(super) fn finish(
+        &self,
+        object: u64,
+        footprint: impl FnOnce() -> Range<u64>,
+        ret: i64,
+    ) -> Result<(), Errno> {
+        self.listeners.ended(object, footprint, Errno::check(ret).map(drop))
     }
 
     /// Starts one operation, and waits for its result, which is the inner one.
@@ -110,9 +141,9 @@ impl Sender {
         pool: &PoolHandle,
         mutation: Mutation<'_>,
     ) -> Result<Result<(), Errno>, Error> {
-        let object = mutation.range.object;
+        let (object, footprint) = (mutation.range.object, mutation.footprint());
         let ret = self.start(rq, context, pool, mutation)?.await?;
-        Ok(self.finish(object, ret))
+        Ok(self.finish(object, || footprint, ret))
     }
 
     /// Starts an operation that no request waits for. A thread of the library calls `ended`, which must not block. False if the object map does
@@ -126,12 +157,13 @@ impl Sender {
         mutation: Mutation<'_>,
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Result<bool, Errno> {
-        let (object, timed_out) = (mutation.range.object, Arc::clone(self.state.timed_out()));
+        let (object, footprint, listeners) =
+            (mutation.range.object, mutation.footprint(), Arc::clone(&self.listeners));
         let (allowed, hint) = (mutation.allowed_states(), self.hint(&mutation));
         let op = mutation.into_op(self.state.data(), hint)?;
         let in_flight = context.map.as_ref().map(|map| map.begin_one(object));
         let ended = move |result| {
-            let result = timed_out.record(object, result);
+            let result = listeners.ended(object, || footprint, result);
             // A request that `ended` wakes must not find the write in flight any more.
             drop(in_flight);
             ended(result);
@@ -148,7 +180,7 @@ impl Sender {
     /// The cluster's.
     pub(crate) fn roll_back(&self, pool: &PoolHandle, object: u64, snapshot: u64) -> Result<(), Errno> {
         let name = self.state.data().identity.names.name(object);
-        self.state.timed_out().record(object, pool.roll_back(name.as_c_str(), snapshot))
+        self.listeners.ended(object, || WHOLE_OBJECT, pool.roll_back(name.as_c_str(), snapshot))
     }
 
     /// Waits until no operation that has timed out is on its way. The caller has the exclusive guard.

@@ -7,6 +7,7 @@ mod context;
 mod timed_out;
 
 pub(crate) use context::{ContextLock, ExclusiveGuard, Purpose, SharedGuard, WhenFull, WriteContext};
+pub(crate) use timed_out::TimedOut;
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::Arc;
@@ -23,7 +24,6 @@ use crate::driver::rbd::refusal::Access;
 use crate::driver::rbd::requests::Requests;
 use crate::errno::Errno;
 use crate::host::{qemu, Mutex, ReadGuard, Request, RwLock, WriteGuard};
-use timed_out::TimedOut;
 
 /// The handles of an open image, and its header as it was last read; librbd's `ImageCtx`.
 #[derive(Debug)]
@@ -225,6 +225,11 @@ impl ImageState {
     pub(crate) fn is_lock_owner(&self) -> bool {
         let readiness = &self.header().readiness;
         !readiness.has(Reason::NotLocked) && !readiness.has(Reason::WatchLost)
+    }
+
+    /// See [`ManagedLock::tenure`](crate::driver::rbd::owner::lock::ManagedLock::tenure).
+    pub(crate) fn tenure(&self) -> Option<u64> {
+        self.owner.lock.tenure(&self.header().readiness)
     }
 
     /// Whether the watch works, so that other clients' notifications arrive.

@@ -51,7 +51,7 @@ impl Worker {
                 self.background.wait();
                 drop(gate);
                 drop(unwind::catch(|| self.image.remove_queued_orphans()));
-                drop(block_on(async |rq| self.image.chain.wait_for_read_ahead(rq).await));
+                drop(block_on(async |rq| self.image.chain.read_ahead().wait_for_fetches(rq).await));
                 drop(self);
                 drop(closing);
                 return;
@@ -120,7 +120,7 @@ impl Worker {
     fn poll(&self) {
         let (state, queue) = (&self.image.state, &self.image.state.owner().jobs);
         queue.add_after(Job::Poll, POLL);
-        self.image.chain.free_if_idle();
+        self.image.chain.read_ahead().free_if_idle();
         if state.settings().poll() {
             queue.add(Job::ReadPoolSettings);
         }

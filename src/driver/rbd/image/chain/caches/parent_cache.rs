@@ -131,7 +131,7 @@ impl ParentCache {
         range: &ObjectRange,
         to: Span<'_>,
     ) -> Option<i64> {
-        let socket = source.config.parent_cache.as_ref().filter(|_| source.parent.is_some())?;
+        let socket = source.config.parent_cache.as_ref()?;
         let id = source.final_object(range.object)?;
         let route = self.state.lock().route(id);
         let file = match route {

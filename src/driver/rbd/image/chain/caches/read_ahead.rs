@@ -1,18 +1,25 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Read-ahead: a small read of a snapshot fetches the whole block around it, and a stream fetches the next blocks. [`Table`] has the rules.
+//! Read-ahead: a small read fetches the whole block around it, and a stream fetches the next blocks. [`Table`] has the rules.
 //!
 //! A fetch belongs to no request, so several requests can wait for it, and none has to.
+//!
+//! Blocks of the image's own data are right because of three rules:
+//!
+//! - They belong to one [tenure](crate::driver::rbd::image::state::ImageState::tenure), in which only this client changes objects.
+//! - When a change has ended, and before anybody learns of that, [`ReadAhead::invalidate`] marks its bytes as stale in all blocks, also in those
+//!   that are being fetched. A block is in the table before its fetch is sent. So a fetch that is not marked has begun after the change.
+//! - An object is not fetched while an OSD may still execute a change of it that has timed out.
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::Arc;
-use std::{iter, mem, thread};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, MutexGuard};
+use std::{iter, thread};
 
 use super::block::Block;
-use super::source::{ObjectId, Source};
-use super::table::{Key, Table};
+use super::source::{Object, Source};
+use super::table::{Found, Grid, Key, Table};
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::errno::Errno;
 use crate::host::{Buffer, Mutex, Request};
@@ -28,8 +35,10 @@ const IDLE_CALLS: u32 = 5;
 
 /// The read-ahead of a node.
 #[derive(Debug, Default)]
-pub(super) struct ReadAhead {
+pub(crate) struct ReadAhead {
     table: Mutex<Table>,
+    /// Whether the table may have blocks of the image's own data, which spares other writes the mutex. Changed under the mutex.
+    has_own_data: AtomicBool,
     /// Calls of [`ReadAhead::free_if_idle`] since the last read.
     idle_calls: AtomicU32,
 }
@@ -45,6 +54,24 @@ struct Piece {
 }
 
 impl ReadAhead {
+    /// The table, without the blocks of earlier tenures. `None` if the tenure of the read is over.
+    fn table(&self, source: Source<'_>) -> Option<MutexGuard<'_, Table>> {
+        let mut table = self.table.lock();
+        let Some(tenure) = source.tenure else { return Some(table) };
+        if !self.has_own_data.load(Ordering::Relaxed) {
+            self.has_own_data.store(true, Ordering::SeqCst);
+        }
+        table.enter(tenure, grid(source)).then_some(table)
+    }
+
+    /// Records that a change of the image's object has ended, with any result. `changed` gives its bytes. Any thread; does not wait.
+    pub(crate) fn invalidate(&self, object: u64, changed: impl FnOnce() -> Range<u64>) {
+        if self.has_own_data.load(Ordering::SeqCst) {
+            let changed = changed();
+            self.table.lock().invalidate(object, &changed);
+        }
+    }
+
     /// Reads a range of an object through its blocks. Returns the number of bytes, or `-ENOENT`; `None` if the caller has to ask the cluster.
     pub(super) async fn read(
         &self,
@@ -76,6 +103,7 @@ impl ReadAhead {
             }
             at = at.saturating_add(length);
         }
+        source.state.requests().refund_read(&source.config.qos, range.length);
         self.run_ahead(source, pieces.last()?.key, ahead);
         i64::try_from(end).ok()
     }
@@ -83,20 +111,12 @@ impl ReadAhead {
     /// Records a read, and starts the fetches that it needs. Returns its pieces, and how many blocks are to be fetched ahead of it. `None` if
     /// a block is missing and not worth a fetch.
     fn start(&self, source: Source<'_>, range: &ObjectRange) -> Option<(Vec<Piece>, u64)> {
-        let object = source.final_object(range.object)?;
-        let end = range.offset.saturating_add(range.length);
-        let parts = || {
-            let keys = iter::successors(Some(block_at(source, object, range.offset)), |key| {
-                (key.end() < end).then(|| block_at(source, object, key.end()))
-            });
-            keys.map(|key| {
-                (key, range.offset.saturating_sub(key.offset)..end.saturating_sub(key.offset).min(key.size))
-            })
-        };
-        let (mut table, mut is_served, mut ahead) = (self.table.lock(), true, 0);
+        let (object, end) = (source.object(range.object)?, range.offset.saturating_add(range.length));
+        let parts = || grid(source).parts(object, range.offset..end);
+        let (mut table, mut is_served, mut ahead) = (self.table(source)?, true, 0);
         for (key, range) in parts() {
-            let advice = table.record(key, previous(source, key), &range)?;
-            is_served &= advice.is_worthwhile || table.get(key).is_some();
+            let advice = table.record(key, || previous(source, key), &range)?;
+            is_served &= advice.is_served;
             ahead = advice.ahead;
         }
         if !is_served {
@@ -104,29 +124,32 @@ impl ReadAhead {
         }
         drop(table);
         let pieces = parts().map(|(key, range)| {
-            self.get_or_fetch(source, key).map(|(block, is_own_fetch)| Piece {
-                key,
-                range,
-                block,
-                is_own_fetch,
-            })
+            let (block, is_own_fetch) = self.get_or_fetch(source, key, &range)?;
+            Some(Piece { key, range, block, is_own_fetch })
         });
         Some((pieces.collect::<Option<_>>()?, ahead))
     }
 
-    /// Starts the fetches of the `count` blocks behind `key`, as far as the snapshot has final data.
+    /// Starts the fetches of the `count` blocks behind `key`, as far as they may be read ahead.
     fn run_ahead(&self, source: Source<'_>, key: Key, count: u64) {
         let keys = iter::successors(Some(key), |key| next(source, *key)).skip(1).take(as_len(count));
         for key in keys {
-            self.get_or_fetch(source, key);
+            self.get_or_fetch(source, key, &(0..0));
         }
     }
 
-    /// The block, and whether this call has started its fetch. `None` without room or memory.
-    fn get_or_fetch(&self, source: Source<'_>, key: Key) -> Option<(Arc<Block>, bool)> {
-        let mut table = self.table.lock();
-        if let Some(block) = table.get(key) {
-            return Some((block, false));
+    /// The block, and whether this call has started its fetch. `None` if `range` of the block is stale, or it can't be fetched.
+    fn get_or_fetch(&self, source: Source<'_>, key: Key, range: &Range<u64>) -> Option<(Arc<Block>, bool)> {
+        let mut table = self.table(source)?;
+        match table.find(key, range) {
+            Found::Block(block) => return Some((block, false)),
+            Found::Stale => return None,
+            Found::Nothing => {}
+        }
+        // Under the mutex: a change that times out from here on finds the block.
+        let may_change = matches!(key.object, Object::Own(number) if source.state.timed_out().has(number));
+        if may_change || !source.state.requests().admit_fetch(&source.config.qos, key.size) {
+            return None;
         }
         let (block, buffer) = table.add(key)?;
         drop(table);
@@ -135,20 +158,21 @@ impl ReadAhead {
     }
 
     /// Frees the blocks if nothing was read for some calls. The worker calls this each second.
-    pub(super) fn free_if_idle(&self) {
+    pub(crate) fn free_if_idle(&self) {
         if self.idle_calls.load(Ordering::Relaxed) > IDLE_CALLS {
             return;
         }
         let mut table = self.table.lock();
         if table.in_flight().is_none() && self.idle_calls.fetch_add(1, Ordering::Relaxed) == IDLE_CALLS {
-            let old = mem::take(&mut *table);
+            let old = table.take_blocks();
+            self.has_own_data.store(false, Ordering::SeqCst);
             drop(table);
             drop(old);
         }
     }
 
     /// Waits until no fetch is in flight: the connection must outlive its operations. No read may be in flight.
-    pub(super) async fn wait_for_fetches(&self, rq: &Request) {
+    pub(crate) async fn wait_for_fetches(&self, rq: &Request) {
         loop {
             let Some(block) = self.table.lock().in_flight() else { return };
             if block.bytes(rq).await.is_err() {
@@ -158,42 +182,36 @@ impl ReadAhead {
     }
 }
 
-/// The block with the byte `offset` of an object. Blocks have three quarters of `rbd_readahead_max_bytes`: with its default, smaller ones
-/// cost a boot more operations than they save bytes, and larger ones more bytes than they save operations.
-fn block_at(source: Source<'_>, object: ObjectId, offset: u64) -> Key {
+/// How objects are cut into blocks. Blocks have three quarters of `rbd_readahead_max_bytes`: with its default, smaller ones cost a boot more
+/// operations than they save bytes, and larger ones more bytes than they save operations.
+fn grid(source: Source<'_>) -> Grid {
     let pages = (source.config.read_ahead_bytes / 4).saturating_mul(3).clamp(PAGE, MAX_BLOCK) / PAGE;
-    let size = pages.saturating_mul(PAGE);
-    let offset = offset.saturating_sub(offset.checked_rem(size).unwrap_or(0));
-    Key { object, offset, size: size.min(source.data.layout().object_size().saturating_sub(offset)) }
+    Grid { block_size: pages.saturating_mul(PAGE), object_size: source.data.layout().object_size() }
 }
 
 /// The block that a stream reads before `key`. With striping each object of a set has a stream of its own.
 fn previous(source: Source<'_>, key: Key) -> Option<Key> {
     let (layout, mut object, mut end) = (source.data.layout(), key.object, key.offset);
     if end == 0 {
-        object = source.final_object(object.number.checked_sub(layout.stripe_count())?)?;
+        object = source.object(object.number().checked_sub(layout.stripe_count())?)?;
         end = layout.object_size();
     }
-    Some(block_at(source, object, end.checked_sub(1)?))
+    Some(grid(source).block_at(object, end.checked_sub(1)?))
 }
 
-/// The block that a stream reads after `key`; `None` if the snapshot is known to have no data there, or the data is not final.
+/// The block that a stream reads after `key`; `None` if the image is known to have no data there, or the object may not be read ahead.
 fn next(source: Source<'_>, key: Key) -> Option<Key> {
     let (layout, mut object, mut offset) = (source.data.layout(), key.object, key.end());
     if offset >= layout.object_size() {
-        object = source.final_object(object.number.checked_add(layout.stripe_count())?)?;
+        object = source.object(object.number().checked_add(layout.stripe_count())?)?;
         offset = 0;
     }
-    let has_data = source.parent.is_none_or(|parent| {
-        !parent.is_absent(object.number)
-            && offset < layout.object_length(object.number, parent.size().unsigned_abs())
-    });
-    has_data.then(|| block_at(source, object, offset))
+    source.may_have_data(object.number(), offset).then(|| grid(source).block_at(object, offset))
 }
 
 /// Starts to read a block into `buffer`.
 fn fetch(source: Source<'_>, key: Key, block: &Arc<Block>, buffer: Buffer) {
-    let (range, fetched) = (ObjectRange::of(key.object.number, key.offset, key.size), Arc::clone(block));
+    let (range, fetched) = (ObjectRange::of(key.object.number(), key.offset, key.size), Arc::clone(block));
     let submitted = source
         .data
         .read_detached(source.mode(key.size), &range, buffer, move |result| fetched.complete(result));

@@ -9,18 +9,32 @@ use crate::driver::rbd::data::DataObjects;
 use crate::driver::rbd::image::chain::migration::MigrationTarget;
 use crate::driver::rbd::image::chain::parent::Parent;
 use crate::driver::rbd::image::chain::walk::Walk;
+use crate::driver::rbd::image::state::ImageState;
 
-/// A snapshot that is read: a parent, or the open snapshot.
+/// The open image as one read sees it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct View<'a> {
+    pub(crate) state: &'a ImageState,
+    pub(crate) config: &'a Config,
+    /// The [tenure](ImageState::tenure) in which the read has begun, if it may use blocks of the image's own data.
+    pub(crate) tenure: Option<u64>,
+}
+
+/// An image in the chain that is read.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Source<'a> {
     pub(super) data: &'a DataObjects,
     pub(super) parent: Option<&'a Parent>,
+    pub(super) state: &'a ImageState,
     pub(super) config: &'a Config,
-    /// Set while the snapshot needs the source of a migration.
+    /// See [`View::tenure`]; `None` for all but the open image.
+    pub(super) tenure: Option<u64>,
+    origin: Origin,
+    /// Set while the image needs the source of a migration.
     target: Option<&'a MigrationTarget>,
 }
 
-/// The key of an object in the caches, from [`Source::final_object`]. The ids of snapshots are unique in their data pool.
+/// The key of a snapshot's object in the caches, from [`Source::final_object`]. The ids of snapshots are unique in their data pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct ObjectId {
     pub(super) pool: i64,
@@ -28,29 +42,81 @@ pub(super) struct ObjectId {
     pub(super) number: u64,
 }
 
+/// An object that may be read ahead, from [`Source::object`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Object {
+    /// Its bytes never change.
+    Final(ObjectId),
+    /// The open image's object with this number. Only this client changes it during a tenure.
+    Own(u64),
+}
+
+impl Object {
+    pub(super) fn number(self) -> u64 {
+        match self {
+            Self::Final(ObjectId { number, .. }) | Self::Own(number) => number,
+        }
+    }
+}
+
 impl<'a> Source<'a> {
     /// The image at a depth of a walk.
-    pub(crate) fn new(walk: &Walk<'a>, depth: usize, config: &'a Config) -> Self {
-        Self { data: walk.data(depth), parent: walk.parent(depth), config, target: walk.migration(depth) }
+    pub(crate) fn new(walk: &Walk<'a>, depth: usize, View { state, config, tenure }: View<'a>) -> Self {
+        let origin = walk.origin(depth);
+        let tenure = tenure.filter(|_| origin == Origin::Head);
+        Self {
+            data: walk.data(depth),
+            parent: walk.parent(depth),
+            state,
+            config,
+            tenure,
+            origin,
+            target: walk.migration(depth),
+        }
     }
 
-    /// Whether a cache may serve a read of `length` bytes. False for an image that is no snapshot.
+    /// Whether a cache may serve a read of `length` bytes.
     pub(crate) fn is_cached(&self, length: u64) -> bool {
-        self.data.snapshot.is_some()
-            && (length <= self.config.read_ahead_bytes
-                || self.parent.is_some() && self.config.parent_cache.is_some())
+        let is_short = length <= self.config.read_ahead_bytes;
+        match self.data.snapshot {
+            Some(_) => is_short || self.parent.is_some() && self.config.parent_cache.is_some(),
+            None => is_short && self.tenure.is_some(),
+        }
     }
 
     /// The key of an object whose bytes are final: they can't change any more, if the object exists. Only a deep copy changes an existing
     /// object of a snapshot. A cache needs the key before it fetches, so it never gets bytes that are not final.
     pub(super) fn final_object(&self, number: u64) -> Option<ObjectId> {
         let snapshot = self.data.snapshot?;
-        let may_change = self.target.is_some_and(|target| target.may_be_incomplete(number));
-        (!may_change).then(|| ObjectId { pool: self.data.pool.id(), snapshot, number })
+        self.is_complete(number).then(|| ObjectId { pool: self.data.pool.id(), snapshot, number })
     }
 
-    pub(super) fn mode(&self, length: u64) -> ReadMode {
-        let origin = if self.parent.is_some() { Origin::Parent } else { Origin::Snapshot };
-        self.config.read_policy.mode(origin, length, self.data.layout().object_size())
+    /// The key of an object that is final, or that only this client can change.
+    pub(super) fn object(&self, number: u64) -> Option<Object> {
+        match self.tenure {
+            Some(_) => self.is_complete(number).then_some(Object::Own(number)),
+            None => self.final_object(number).map(Object::Final),
+        }
+    }
+
+    fn is_complete(&self, number: u64) -> bool {
+        self.target.is_none_or(|target| !target.may_be_incomplete(number))
+    }
+
+    /// Whether an object may have data from `offset` on. Only a hint.
+    pub(super) fn may_have_data(&self, number: u64, offset: u64) -> bool {
+        let is_within = |size: i64| offset < self.data.layout().object_length(number, size.unsigned_abs());
+        match self.parent {
+            Some(parent) => !parent.is_absent(number) && is_within(parent.size()),
+            None => {
+                is_within(self.state.size())
+                    && self.state.context().peek(|context| context.is_absent(number)) != Some(true)
+            }
+        }
+    }
+
+    /// How `length` bytes of an object are read.
+    pub(crate) fn mode(&self, length: u64) -> ReadMode {
+        self.config.read_policy.mode(self.origin, length, self.data.layout().object_size())
     }
 }

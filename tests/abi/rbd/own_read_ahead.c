@@ -1,0 +1,510 @@
+/* SPDX-License-Identifier: GPL-2.0-or-later */
+/* Copyright (c) 2026 The qemu-block-rs authors */
+/* Read-ahead of the image's own data, while the node owns the exclusive lock. */
+
+#include "map.h"
+#include "operator.h"
+
+#define LOCKED (CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK)
+/* An object has two such blocks, and a shorter one. */
+#define BLOCK 24576
+#define PAGE 4096
+#define LAST (OBJECTS - 1)
+/* The position of the bytes that a test writes. */
+#define NEW 777
+
+static void make_image(void)
+{
+    ceph_configure("rbd_readahead_max_bytes", "32768");
+    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, LOCKED);
+    fill_image();
+}
+
+static int64_t flush(BlockDriverState *bs)
+{
+    return rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = bs });
+}
+
+/* Opens a node, and has it acquire the lock with a write that changes no byte. */
+static void open_owner(BlockDriverState *bs, int flags)
+{
+    unsigned notifications = ceph_count(CEPH_NOTIFY);
+
+    rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR | flags);
+    CHECK_INT(write_object(bs, LAST), 0);
+    CHECK_INT(flush(bs), 0);
+    ceph_wait_for(CEPH_NOTIFY, notifications + 1);
+    ceph_log_clear();
+}
+
+static unsigned reads(unsigned object)
+{
+    char line[100];
+
+    snprintf(line, sizeof(line), "read %s ", ceph_data(IMAGE, object));
+    return ceph_log_count(line);
+}
+
+/* Whether two reads in the second block of an object take fewer than two operations. */
+static bool reads_ahead(BlockDriverState *bs, unsigned object)
+{
+    unsigned before = reads(object);
+    int64_t offset = object * OBJECT + BLOCK;
+
+    check_image(bs, offset + PAGE, 512, offset + PAGE);
+    check_image(bs, offset, 512, offset);
+    return reads(object) - before < 2;
+}
+
+/* The same for an owner that has read object 1 ahead. */
+static void open_with_block(BlockDriverState *bs, int flags)
+{
+    open_owner(bs, flags);
+    CHECK(reads_ahead(bs, 1));
+}
+
+static int64_t write_new(BlockDriverState *bs, int64_t offset, size_t bytes)
+{
+    QEMUIOVector *qiov = qiov_bytes(bytes, NEW);
+    int64_t ret = rbd_write(bs, offset, qiov);
+
+    qiov_free(qiov);
+    return ret;
+}
+
+/* Another client overwrites the block that open_with_block() has read. */
+static void change_behind_its_back(void)
+{
+    fill_objects(IMAGE, 1, 2, NEW);
+}
+
+static void check_sees_that_change(BlockDriverState *bs)
+{
+    check_image(bs, OBJECT + BLOCK, 512, OBJECT + BLOCK + NEW);
+}
+
+/* --- When it reads ahead ----------------------------------------------------------------------------------------------------- */
+
+TEST(rbd_owner_reads_its_own_data_ahead_in_every_cache_mode)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    for (int flags = 0; flags <= QBR_O_NOCACHE; flags += QBR_O_NOCACHE) {
+        open_with_block(&bs, flags);
+        CHECK_INT(reads(1), 1);
+        CHECK_INT(ceph_log_count(" 24576+24576"), 1);
+        rbd_close(&bs);
+    }
+}
+
+TEST(rbd_sequential_reads_of_own_data_run_ahead_only_into_objects_that_exist)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(3 * OBJECT, 0);
+    int64_t offset;
+
+    ceph_configure("rbd_readahead_max_bytes", "32768");
+    mapped_node(&bs);
+    CHECK_INT(rbd_write(&bs, 0, qiov), 0);
+    for (offset = 0; offset < OBJECT; offset += PAGE) {
+        check_image(&bs, offset, PAGE, offset);
+    }
+    WAIT_UNTIL(reads(1));
+    for (; offset < 3 * OBJECT; offset += PAGE) {
+        check_image(&bs, offset, PAGE, offset);
+    }
+    rbd_close(&bs);
+    CHECK_INT(reads(2), 3);
+    CHECK_INT(reads(3), 0);
+    qiov_free(qiov);
+}
+
+TEST(rbd_node_without_the_lock_reads_nothing_ahead_and_does_not_acquire_it)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK(!reads_ahead(&bs, 1));
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_writer_of_an_image_without_an_exclusive_lock_reads_nothing_ahead)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    open_with_block(&bs, QBR_O_NOCACHE);
+    ceph_set_features(IMAGE, CEPH_LAYERING);
+    rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &bs });
+    CHECK_INT(write_object(&bs, LAST), 0);
+    CHECK(!reads_ahead(&bs, 1));
+    rbd_close(&bs);
+}
+
+TEST(rbd_read_ahead_of_own_data_is_switched_off_by_either_setting)
+{
+    static const char *const settings[][2] = { { "rbd_cache", "false" }, { "rbd_readahead_max_bytes", "0" } };
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    for (unsigned i = 0; i < 2; i++) {
+        ceph_image_setting(IMAGE, settings[i][0], settings[i][1]);
+        open_owner(&bs, QBR_O_NOCACHE);
+        CHECK(!reads_ahead(&bs, 1));
+        rbd_close(&bs);
+        ceph_image_setting(IMAGE, settings[i][0], NULL);
+    }
+}
+
+/* --- Its own changes --------------------------------------------------------------------------------------------------------- */
+
+TEST(rbd_write_replaces_only_its_pages_of_what_was_read_ahead)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    open_with_block(&bs, QBR_O_NOCACHE);
+    CHECK_INT(write_new(&bs, OBJECT + BLOCK + PAGE - 1, 2), 0);
+    check_image(&bs, OBJECT + BLOCK + 2 * PAGE, PAGE, OBJECT + BLOCK + 2 * PAGE);
+    CHECK_INT(reads(1), 1);
+    check_image(&bs, OBJECT + BLOCK + PAGE - 1, 1, NEW);
+    check_image(&bs, OBJECT + BLOCK + PAGE, 1, NEW + 1);
+    rbd_close(&bs);
+}
+
+TEST(rbd_write_back_replaces_what_was_read_ahead)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    open_with_block(&bs, 0);
+    CHECK_INT(write_new(&bs, OBJECT + BLOCK, 512), 0);
+    CHECK_INT(write_new(&bs, OBJECT + BLOCK + 3 * PAGE, 512), 0);
+    check_image(&bs, OBJECT + BLOCK, 512, NEW);
+    CHECK_INT(flush(&bs), 0);
+    check_image(&bs, OBJECT + BLOCK, 512, NEW);
+    check_image(&bs, OBJECT + BLOCK + 3 * PAGE, 512, NEW);
+    rbd_close(&bs);
+}
+
+TEST(rbd_write_around_replaces_what_was_read_ahead)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    open_with_block(&bs, 0);
+    CHECK_INT(write_new(&bs, OBJECT, OBJECT), 0);
+    check_image(&bs, OBJECT + BLOCK, 512, NEW + BLOCK);
+    /* All of the block was stale, so it is fetched again. */
+    check_image(&bs, OBJECT + BLOCK + PAGE, 512, NEW + BLOCK + PAGE);
+    CHECK_INT(reads(1), 2);
+    rbd_close(&bs);
+}
+
+TEST(rbd_journaled_write_replaces_what_was_read_ahead)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    ceph_journal(IMAGE, 16, 2);
+    open_with_block(&bs, QBR_O_NOCACHE);
+    CHECK_INT(write_new(&bs, OBJECT + BLOCK, 512), 0);
+    check_image(&bs, OBJECT + BLOCK, 512, NEW);
+    rbd_close(&bs);
+}
+
+TEST(rbd_zeroes_and_discards_replace_what_was_read_ahead)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    open_with_block(&bs, QBR_O_NOCACHE);
+    CHECK(reads_ahead(&bs, 2) && reads_ahead(&bs, 3));
+    CHECK_INT(rbd_zero(&bs, OBJECT + BLOCK, 512, 0), 0);
+    check_hole(&bs, OBJECT + BLOCK, 512);
+    /* A truncation, and a removal. */
+    CHECK_INT(rbd_discard(&bs, 2 * OBJECT + PAGE, 2 * OBJECT - PAGE), 0);
+    check_hole(&bs, 2 * OBJECT + BLOCK, 512);
+    check_hole(&bs, 3 * OBJECT + BLOCK, 512);
+    rbd_close(&bs);
+}
+
+TEST(rbd_shrink_drops_what_was_read_ahead_also_for_another_client)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    open_with_block(&bs, QBR_O_NOCACHE);
+    CHECK(reads_ahead(&bs, 2));
+    CHECK_INT(rbd_truncate(&bs, 2 * OBJECT), 0);
+    CHECK_INT(order_run(order_resize(OBJECT + PAGE, true)), 0);
+    CHECK_INT(rbd_truncate(&bs, OBJECTS * OBJECT), 0);
+    check_hole(&bs, OBJECT + BLOCK, 512);
+    check_hole(&bs, 2 * OBJECT + BLOCK, 512);
+    rbd_close(&bs);
+}
+
+TEST(rbd_rollback_replaces_what_was_read_ahead)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    open_owner(&bs, QBR_O_NOCACHE);
+    CHECK_INT(rbd_snapshot(&bs, "one"), 0);
+    CHECK_INT(write_new(&bs, OBJECT, 512), 0);
+    check_image(&bs, OBJECT, 512, NEW);
+    CHECK_INT(rbd.snapshot_goto(&bs, "one"), 0);
+    check_image(&bs, OBJECT, 512, OBJECT);
+    rbd_close(&bs);
+}
+
+/* The first of the two operations of the copyup creates the object with the parent's data. */
+TEST(rbd_copyup_replaces_what_was_read_ahead_between_its_operations)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(512, NEW);
+    struct rbd_request *write;
+
+    ceph_configure("rbd_readahead_max_bytes", "32768");
+    ceph_image("parent", OBJECTS * OBJECT, ORDER, CEPH_LAYERING);
+    fill_objects("parent", 0, OBJECTS, 0);
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, LOCKED);
+    ceph_set_parent(IMAGE, "parent", ceph_snapshot("parent", "gold"), OBJECTS * OBJECT);
+    ceph_snapshot(IMAGE, "one");
+    open_owner(&bs, QBR_O_NOCACHE);
+    ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
+    write = rbd_start_write(&bs, OBJECT + BLOCK, qiov);
+    for (ceph_wait_for_held(1); !ceph_bytes(ceph_data(IMAGE, 1), &(size_t) { 0 }); ceph_wait_for_held(1)) {
+        CHECK(ceph_release(0));
+    }
+    CHECK(reads_ahead(&bs, 1));
+    ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(write), 0);
+    check_image(&bs, OBJECT + BLOCK, 512, NEW);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
+TEST(rbd_read_after_a_write_does_not_use_the_fetch_that_was_in_flight)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(512);
+    struct rbd_request *read;
+
+    make_image();
+    open_owner(&bs, QBR_O_NOCACHE);
+    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .offset = OBJECT, .bytes = 512, .qiov = qiov });
+    ceph_wait_for_held(1);
+    ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
+    CHECK_INT(write_new(&bs, OBJECT + PAGE, 512), 0);
+    check_image(&bs, OBJECT + PAGE, 512, NEW);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(read), 0);
+    check_bytes(qiov, 0, 512, OBJECT);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
+TEST(rbd_block_that_was_fetched_during_a_write_is_replaced_at_its_end)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(512, NEW);
+    struct rbd_request *write;
+
+    make_image();
+    open_owner(&bs, QBR_O_NOCACHE);
+    ceph_mode(CEPH_WRITE, CEPH_WHEN_RELEASED);
+    write = rbd_start_write(&bs, OBJECT + BLOCK, qiov);
+    ceph_wait_for_held(1);
+    CHECK(reads_ahead(&bs, 1));
+    ceph_release_all();
+    CHECK_INT(rbd_finish(write), 0);
+    check_image(&bs, OBJECT + BLOCK, 512, NEW);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
+TEST(rbd_object_is_not_read_ahead_while_a_write_that_has_timed_out_may_arrive)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    open_owner(&bs, QBR_O_NOCACHE);
+    ceph_delay_object(ceph_data(IMAGE, 1), CEPH_WRITE, 0, 1, ETIMEDOUT);
+    CHECK_INT(write_new(&bs, OBJECT + BLOCK, 512), -ETIMEDOUT);
+    check_image(&bs, OBJECT + BLOCK, 512, OBJECT + BLOCK);
+    ceph_do_delayed();
+    check_image(&bs, OBJECT + BLOCK, 512, NEW);
+    CHECK(reads_ahead(&bs, 2));
+    rbd_close(&bs);
+}
+
+/* --- The end of a tenure ----------------------------------------------------------------------------------------------------- */
+
+TEST(rbd_what_was_read_ahead_is_dropped_when_another_client_gets_the_lock)
+{
+    BlockDriverState bs = { 0 }, other = { .name = "other" };
+
+    make_image();
+    open_with_block(&bs, QBR_O_NOCACHE);
+    CHECK(reads_ahead(&bs, 2));
+    open_owner(&other, QBR_O_NOCACHE);
+    CHECK_INT(write_new(&other, OBJECT + BLOCK, 512), 0);
+    CHECK_INT(write_new(&other, 2 * OBJECT + BLOCK, 512), 0);
+    check_image(&bs, OBJECT + BLOCK, 512, NEW);
+    /* Nor does it come back with the lock. */
+    CHECK_INT(write_object(&bs, LAST), 0);
+    check_image(&bs, 2 * OBJECT + BLOCK, 512, NEW);
+    CHECK(reads_ahead(&bs, 3));
+    rbd.close(&other);
+    rbd_close(&bs);
+}
+
+TEST(rbd_what_was_read_ahead_is_dropped_when_the_node_becomes_inactive)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    open_with_block(&bs, QBR_O_NOCACHE);
+    CHECK_INT(rbd.inactivate(&bs), 0);
+    change_behind_its_back();
+    check_sees_that_change(&bs);
+    rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &bs });
+    CHECK_INT(write_object(&bs, LAST), 0);
+    check_sees_that_change(&bs);
+    rbd_close(&bs);
+}
+
+TEST(rbd_nothing_is_read_ahead_from_a_lost_watch_until_the_lock_is_confirmed)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    open_with_block(&bs, QBR_O_NOCACHE);
+    ceph_close_gate(CEPH_WATCH);
+    CHECK_INT(ceph_break_watches(ceph_header(IMAGE), ENOTCONN), 1);
+    change_behind_its_back();
+    check_sees_that_change(&bs);
+    /* The new watch works and the header is read, but the cluster has not said whose the lock is. */
+    ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
+    ceph_open_gate(CEPH_WATCH);
+    ceph_wait_for_held(1);
+    rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &bs });
+    CHECK(!reads_ahead(&bs, 2));
+    ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
+    ceph_release_all();
+    WAIT_UNTIL(reads_ahead(&bs, 2));
+    check_sees_that_change(&bs);
+    rbd_close(&bs);
+}
+
+TEST(rbd_blocklisted_client_serves_nothing_that_it_has_read_ahead)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(512);
+
+    make_image();
+    open_with_block(&bs, QBR_O_NOCACHE);
+    ceph_block(ceph_last_client());
+    CHECK_INT(rbd_read(&bs, 2 * OBJECT, qiov), -ESHUTDOWN);
+    CHECK_INT(rbd_read(&bs, OBJECT + BLOCK, qiov), -ESHUTDOWN);
+    rbd_close(&bs);
+    messages_forget();
+    qiov_free(qiov);
+}
+
+/* --- What it costs ----------------------------------------------------------------------------------------------------------- */
+
+/* The bytes that the reads in the log have asked for. */
+static uint64_t bytes_read(void)
+{
+    unsigned long long length, sum = 0;
+
+    for (const char *line = ceph_log(); (line = strstr(line, "read rbd_data.")); line++) {
+        CHECK_INT(sscanf(strchr(line, '+'), "+%llu", &length), 1);
+        sum += length;
+    }
+    return sum;
+}
+
+/* An owner with Ceph's default for the read-ahead, of an image of 1 GiB whose objects of 4 MiB exist, and have one byte each. */
+static void open_large(BlockDriverState *bs)
+{
+    ceph_configure("rbd_readahead_max_bytes", "524288");
+    ceph_image(IMAGE, 1 << 30, 22, LOCKED);
+    for (unsigned i = 0; i < 256; i++) {
+        ceph_put(ceph_data(IMAGE, i), "", 1);
+    }
+    open_owner(bs, QBR_O_NOCACHE);
+}
+
+TEST(rbd_random_reads_of_own_data_soon_fetch_nothing)
+{
+    BlockDriverState bs = { 0 };
+    uint64_t page = 1 << 10;
+
+    open_large(&bs);
+    for (unsigned i = 0; i < 300; i++) {
+        if (i == 100) {
+            ceph_log_clear();
+        }
+        page = (page + 162013) % (1 << 18);
+        check_hole(&bs, page < 1 << 10 ? 1 << 22 : page * PAGE, PAGE);
+    }
+    CHECK_INT(bytes_read(), 200 * PAGE);
+    rbd_close(&bs);
+}
+
+TEST(rbd_guest_that_reads_what_it_has_just_written_fetches_each_block_about_once)
+{
+    BlockDriverState bs = { 0 };
+
+    open_large(&bs);
+    for (int64_t offset = 4 << 20; offset < 6 << 20; offset += 4 * PAGE) {
+        CHECK_INT(write_new(&bs, offset, 4 * PAGE), 0);
+        check_image(&bs, offset, 4 * PAGE, NEW);
+    }
+    CHECK(bytes_read() <= 5 << 20);
+    rbd_close(&bs);
+}
+
+/* Reads that touch only both ends of each block count as a stream, and would fetch 48 times their bytes. */
+TEST(rbd_read_ahead_stays_within_a_limit_of_bytes_and_a_window)
+{
+    const int64_t block = 384 << 10, limit = 2 << 20;
+    BlockDriverState bs = { 0 };
+    double began = test_now();
+
+    ceph_pool_setting("rbd_qos_read_bps_limit", "2097152");
+    open_large(&bs);
+    for (int64_t object = 4 << 20; object < 64 << 20; object += 4 << 20) {
+        for (int64_t start = 0; start < 4 << 20; start += block) {
+            check_hole(&bs, object + start, PAGE);
+            check_hole(&bs, object + (start + block < 4 << 20 ? start + block : 4 << 20) - PAGE, PAGE);
+        }
+    }
+    rbd_close(&bs);
+    CHECK(bytes_read() > 4 << 20);
+    /* The guest may use the tokens of one second later on. */
+    CHECK(bytes_read() <= (8 << 20) + limit * (test_now() - began + 1));
+}
+
+TEST(rbd_sequential_reads_at_a_limit_of_requests_are_read_ahead)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    ceph_configure("rbd_qos_iops_limit", "1000");
+    open_owner(&bs, QBR_O_NOCACHE);
+    for (int64_t offset = 0; offset < LAST * OBJECT; offset += PAGE) {
+        check_image(&bs, offset, PAGE, offset);
+    }
+    CHECK_INT(reads(LAST - 1), 3);
+    rbd_close(&bs);
+}
