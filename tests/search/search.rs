@@ -58,14 +58,14 @@ const SEARCHES: [(usize, usize, usize, bool, [usize; 2]); 9] = [
 
 /// The searches of children with superblocks: children, threshold, and then as above. One action may write several records.
 const SET_SEARCHES: [(usize, usize, usize, usize, bool, [usize; 2]); 9] = [
-    (2, 1, 1, 0, false, [3, 5]),
-    (2, 1, 2, 1, false, [2, 4]),
-    (2, 2, 1, 0, false, [3, 5]),
+    (2, 1, 1, 0, false, [3, 4]),
+    (2, 1, 2, 1, false, [2, 3]),
+    (2, 2, 1, 0, false, [3, 4]),
     (3, 1, 1, 0, false, [2, 3]),
-    (3, 2, 1, 0, false, [2, 4]),
+    (3, 2, 1, 0, false, [2, 3]),
     (3, 2, 2, 1, false, [2, 3]),
-    (2, 1, 1, 0, true, [3, 5]),
-    (2, 1, 2, 0, true, [2, 4]),
+    (2, 1, 1, 0, true, [3, 4]),
+    (2, 1, 2, 0, true, [2, 3]),
     (3, 2, 1, 0, true, [2, 3]),
 ];
 
