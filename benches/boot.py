@@ -50,6 +50,39 @@ def idle_seconds():
         return int(stat.readline().split()[4]) / os.sysconf("SC_CLK_TCK") / os.cpu_count()
 
 
+def read_counters(cluster):
+    """Reads, and their bytes, of all OSDs so far."""
+    osds = json.loads(cluster.mon_command(json.dumps({"prefix": "osd ls", "format": "json"}), b"")[1])
+    dump = json.dumps({"prefix": "perf dump", "logger": "osd", "format": "json"})
+    found = [json.loads(cluster.osd_command(osd, dump, b"")[1])["osd"] for osd in osds]
+    return [sum(counters[name] for counters in found) for name in ("op_r", "op_r_out_bytes")]
+
+
+def commands_of(some):
+    """What qemu-io is told to do for some requests."""
+    return [f"{'read' if kind == 'r' else 'write'} -q {offset} {length}" for kind, offset, length in some]
+
+
+def qemu_io(image, cache, settings, commands, is_ours):
+    """A client that runs commands on an image, with the round trip. The command `length` marks a place in its output."""
+    settings = [f"conf={os.environ['QBR_BENCH_CONF']}", "rbd_cache_writethrough_until_flush=false", *settings]
+    env = {"LD_PRELOAD": os.environ["QBR_BENCH_LATENCY"], "LATENCY_US": str(ROUND_TRIP_US)}
+    env |= {"QEMU_MODULE_DIR": os.environ["QBR_BENCH_MODULES"]} if is_ours else {}
+    words = [word for command in commands for word in ("-c", command)]
+    return Client([*os.environ["QBR_BENCH_FIRST"].split(), "qemu-io", "-f", "raw", "-t", cache, *words,
+                   ":".join([f"rbd:{os.environ['QBR_BENCH_POOL']}/{image}", *settings])], env)
+
+
+def make_boot_disk(pool, name):
+    """An image with data in each object that the guest reads."""
+    rbd.RBD().create(pool, name, SIZE)
+    read = {number for kind, offset, length in requests() if kind == "r"
+            for number in range(offset // OBJECT_SIZE, (offset + length - 1) // OBJECT_SIZE + 1)}
+    with rbd.Image(pool, name) as image:
+        for number in read:
+            image.write(os.urandom(OBJECT_SIZE), number * OBJECT_SIZE)
+
+
 class Boot:
     """The template, its clones and the parent cache. QBR_BENCH_* in the environment say where things are."""
 
@@ -60,12 +93,7 @@ class Boot:
 
     def make_templates(self, count):
         """The template has data in each object that the guest reads. Each further one is an unchanged clone of the one before."""
-        rbd.RBD().create(self._pool, "template1", SIZE)
-        read = {number for kind, offset, length in self._requests if kind == "r"
-                for number in range(offset // OBJECT_SIZE, (offset + length - 1) // OBJECT_SIZE + 1)}
-        with rbd.Image(self._pool, "template1") as image:
-            for number in read:
-                image.write(os.urandom(OBJECT_SIZE), number * OBJECT_SIZE)
+        make_boot_disk(self._pool, "template1")
         for depth in range(1, count + 1):
             if depth > 1:
                 self._clone(depth - 1, f"template{depth}")
@@ -74,13 +102,6 @@ class Boot:
 
     def _clone(self, depth, name):
         rbd.RBD().clone(self._pool, f"template{depth}", "gold", self._pool, name)
-
-    def _counters(self):
-        """Reads, and their bytes, of all OSDs so far."""
-        osds = json.loads(self._cluster.mon_command(json.dumps({"prefix": "osd ls", "format": "json"}), b"")[1])
-        dump = json.dumps({"prefix": "perf dump", "logger": "osd", "format": "json"})
-        found = [json.loads(self._cluster.osd_command(osd, dump, b"")[1])["osd"] for osd in osds]
-        return [sum(counters[name] for counters in found) for name in ("op_r", "op_r_out_bytes")]
 
     @contextlib.contextmanager
     def parent_cache(self):
@@ -102,15 +123,8 @@ class Boot:
 
     def _replay(self, subject, name, cache):
         """The seconds that one clone takes, without its open, and the part of them in which the machine's processors were busy."""
-        settings = [f"conf={self._conf}", "rbd_cache_writethrough_until_flush=false"]
-        settings += ["rbd_parent_cache_enabled=true", f"immutable_object_cache_sock={SOCKET}"] if subject in ("cold", "warm") else []
-        commands = [f"{'read' if kind == 'r' else 'write'} -q {offset} {length}" for kind, offset, length in self._requests]
-        words = [word for command in ("length", *commands, "flush", "length") for word in ("-c", command)]
-        env = {"LD_PRELOAD": os.environ["QBR_BENCH_LATENCY"], "LATENCY_US": str(ROUND_TRIP_US)}
-        env |= {} if subject == "c" else {"QEMU_MODULE_DIR": os.environ["QBR_BENCH_MODULES"]}
-        argv = [*os.environ["QBR_BENCH_FIRST"].split(), "qemu-io", "-f", "raw", "-t", cache, *words,
-                ":".join([f"rbd:{self._pool.name}/{name}", *settings])]
-        with Client(argv, env) as client:
+        settings = ["rbd_parent_cache_enabled=true", f"immutable_object_cache_sock={SOCKET}"] if subject in ("cold", "warm") else []
+        with qemu_io(name, cache, settings, ["length", *commands_of(self._requests), "flush", "length"], subject != "c") as client:
             client.wait_for("GiB")
             begin, idle = time.monotonic(), idle_seconds()
             client.wait_for("GiB")
@@ -123,10 +137,10 @@ class Boot:
         names = [f"machine{number}" for number in range(clones)]
         for name in names:
             self._clone(parents, name)
-        before = self._counters()
+        before = read_counters(self._cluster)
         with ThreadPoolExecutor(clones) as threads:
             seconds, busy = zip(*threads.map(lambda name: self._replay(subject, name, cache), names))
-        reads, size = (after - first for first, after in zip(before, self._counters()))
+        reads, size = (after - first for first, after in zip(before, read_counters(self._cluster)))
         for name in names:
             rbd.RBD().remove(self._pool, name)
         return {"seconds": sum(seconds) / clones, "reads": reads / clones, "mib": size / clones / 2**20, "busy": sum(busy) / clones}

@@ -86,6 +86,7 @@ class Rbd:
         """All kinds of requests to an image; some to clones, encrypted images, and through a server; and a virtual machine."""
         # With direct I/O librbd has no cache.
         yield from matrix(IMAGE_SIZE, DRIVERS, limits=("bare", "null"))
+        yield Workload("read-4m-seq-qd8-none", "read", OBJECT_SIZE, OBJECT_SIZE, 8, "none", DRIVERS)
         few = {"orders": ("random",), "depths": (1, 32), "caches": ("none",)}
         far = {"depths": few["depths"], "round_trip_us": ROUND_TRIP_US}
         yield from matrix(IMAGE_SIZE, DRIVERS, "rtt-", **far)

@@ -9,6 +9,7 @@
 # three copies on disk. BENCH_ONLY also has groups:
 #   rtt      the matrix, and reads from a parent, with a round trip of 1 ms
 #   boot     the first boot of a guest on fresh clones, with and without the parent cache: benches/boot.py
+#   own      sequential and random reads and a boot on a disk's own data, with a round trip of 1 ms, beside a tuned librbd: benches/own.py
 #   clone    reads from the parent, and first writes to objects of 4 MiB, which copy them
 #   copied   cached writes to a clone that has all its objects
 #   wide     writes to 1500 objects in turn, of an image with the default features: first ones, later ones, and without a flush
@@ -82,4 +83,5 @@ measure() {
 
 step "measuring rbd: ${BENCH_ROUNDS:-5} rounds (a full one takes about five minutes)"
 measure run.py rbd --seconds "${BENCH_SECONDS:-0.5}"
+measure own.py
 measure boot.py

@@ -1,0 +1,124 @@
+#!/usr/bin/env python3
+# SPDX-License-Identifier: GPL-2.0-or-later
+# Copyright (c) 2026 The qemu-block-rs authors
+"""Reads of a disk's own data, after a write has acquired the exclusive lock: one request at a time, with a round trip of 1 ms.
+
+    own.py --out FOLDER [--rounds N] [--only PATTERN]
+
+Called by scripts/bench/rbd.sh. Writes own.json and own.txt. Operations and bytes are the OSDs' counters of reads.
+"""
+
+import argparse
+import json
+import os
+import random
+import re
+import sys
+
+import boot
+from boot import OBJECT_SIZE, commands_of, qemu_io, rados, rbd, read_counters
+from client import ClientError, Reading
+from run import say, turned
+from stats import middle, ratio_text, ratios, table
+
+# Name: description, whether it is our driver, settings.
+SUBJECTS = {
+    "c": ("C driver", False, ()),
+    "tuned": ("C driver, tuned", False, ("rbd_cache_policy=writeback", "rbd_readahead_disable_after_bytes=0", "rbd_readahead_max_bytes=4M")),
+    "off": ("qemu-block-rs without read-ahead", True, ("rbd_readahead_max_bytes=0",)),
+    "rust": ("qemu-block-rs", True, ()),
+}
+FULL, BOOT = "own-full", "own-boot"
+FULL_SIZE = 512 << 20
+# How long the client pauses while the counters are read, in milliseconds.
+PAUSE = 200
+
+
+def scattered(writes):
+    """Random requests of 4 KiB, of which a part are writes."""
+    chance = random.Random(1)
+    return [("w" if chance.random() < writes else "r", chance.randrange(FULL_SIZE // 4096) * 4096, 4096) for _ in range(1300)]
+
+
+def cells():
+    """Name; image, cache mode, subjects, the requests that are not measured, and those that are."""
+    sequential = [("r", offset, 128 << 10) for offset in range(0, 256 << 20, 128 << 10)]
+    for cache in ("writeback", "none"):
+        # With `none` librbd has no cache, and so no read-ahead to tune.
+        subjects = ("c", "tuned", "rust") if cache == "writeback" else ("c", "rust")
+        yield f"own-seq-128k-{cache}", (FULL, cache, subjects, [], sequential)
+        yield f"own-boot-{cache}", (BOOT, cache, subjects, [], boot.requests())
+        for name, requests in {"random": scattered(0), "mixed": scattered(0.3)}.items():
+            yield f"own-{name}-4k-{cache}", (FULL, cache, (*subjects, "off"), requests[:300], requests[300:])
+
+
+def make_images(pool):
+    rbd.RBD().create(pool, FULL, FULL_SIZE)
+    with rbd.Image(pool, FULL) as image:
+        for offset in range(0, FULL_SIZE, OBJECT_SIZE):
+            image.write(os.urandom(OBJECT_SIZE), offset)
+    boot.make_boot_disk(pool, BOOT)
+    # The disk has booted before, so the first run finds the same objects as all others.
+    with rbd.Image(pool, BOOT) as image:
+        for kind, offset, length in boot.requests():
+            if kind == "w":
+                image.write(os.urandom(length), offset)
+
+
+def measure(cluster, subject, image, cache, first, requests):
+    """One sample."""
+    _, is_ours, settings = SUBJECTS[subject]
+    pause = ["length", f"sleep {PAUSE}"]
+    commands = ["write -q 0 4096", *commands_of(first), "flush", *pause, "length", *commands_of(requests), "flush", *pause]
+    with qemu_io(image, cache, settings, commands, is_ours) as client:
+        client.wait_for("iB")
+        counters = read_counters(cluster)
+        client.wait_for("iB")
+        before = Reading.of(client.pid)
+        client.wait_for("iB")
+        after = Reading.of(client.pid)
+        reads, size = (now - then for then, now in zip(counters, read_counters(cluster)))
+        client.wait()
+    return {"seconds": after.wall - before.wall, "cpu": after.cpu - before.cpu, "reads": reads, "mib": size / 2**20}
+
+
+def rows(results):
+    for name, samples in results.items():
+        for subject in samples:
+            forms = {"seconds": "{:.2f}", "cpu": "{:.2f}", "reads": "{:.0f}", "mib": "{:.1f}"}
+            figures = [form.format(middle(samples, subject, field)) for field, form in forms.items()]
+            yield [name, *figures, ratio_text(ratios(samples, "c", subject, "seconds")), SUBJECTS[subject][0]]
+
+
+def main():
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--out", required=True)
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--only", default="")
+    args = parser.parse_args()
+
+    wanted = {name: cell for name, cell in cells() if re.search(args.only, f"{name}-")}
+    if not wanted:
+        return
+    results = {name: {subject: [] for subject in subjects} for name, (_, _, subjects, _, _) in wanted.items()}
+    with rados.Rados(conffile=os.environ["QBR_BENCH_CONF"]) as cluster, cluster.open_ioctx(os.environ["QBR_BENCH_POOL"]) as pool:
+        make_images(pool)
+        for number in range(args.rounds):
+            say(f"own data: round {number + 1} of {args.rounds}")
+            for name, (image, cache, subjects, first, requests) in wanted.items():
+                for subject in turned(subjects, number):
+                    results[name][subject].append(measure(cluster, subject, image, cache, first, requests))
+        for image in (FULL, BOOT):
+            rbd.RBD().remove(pool, image)
+    text = "\n".join(table(["own data", "seconds", "CPU seconds", "reads", "MiB", "speed/c", ""], rows(results))) + "\n"
+    for name, content in (("json", json.dumps(results, indent=1)), ("txt", text)):
+        with open(os.path.join(args.out, f"own.{name}"), "w", encoding="utf-8") as out:
+            out.write(content)
+    print(text, end="")
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except ClientError as failure:
+        sys.exit(f"error: {failure}")
