@@ -1,11 +1,13 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """The exclusive lock: who dies with it, who answers, who doesn't; and that no two clients ever write at the same time."""
 
+import os
+import signal
 import time
 
 from lib.harness import LONG_PAUSE, check, check_latency, test, wait_for
-from lib.nbd import Client
-from lib.rbd import exported, node
+from lib.nbd import READ, Client
+from lib.rbd import Served, c_cell, exported, io, make, node, url
 from lib.rbd_lock import BLOCK, ESHUTDOWN, WATCH, Scene
 
 # The most that a takeover may take beyond the time that the cluster keeps a watch.
@@ -176,6 +178,23 @@ def ours_that_hangs_is_shut_out_and_says_so(t):
             check(word in ours.daemon.output().lower(), f"{word!r} is not in the message: {ours.daemon.output()}")
         t.note(ours.daemon.output().strip())
         check(ours.own(exported(t, ceph=scene.ceph)) == before, "writes of the one that hung have arrived after all")
+
+
+@test()
+def ours_that_hangs_serves_nothing_that_it_has_read_ahead_before(t):
+    make(t, wanted=("layering", "exclusive-lock"))
+    with Served(t, cache={"direct": True}) as guest:
+        guest.write(0, b"\1" * BLOCK)
+        guest.read(0, BLOCK)
+        os.kill(guest.daemon.pid, signal.SIGSTOP)
+        try:
+            # This ends when the watch has expired, and librbd has broken the lock.
+            io(t, url(t), f"write -q -P 2 0 {BLOCK}", cell=c_cell(t))
+            guest.submit(READ, 0, BLOCK)
+        finally:
+            os.kill(guest.daemon.pid, signal.SIGCONT)
+        _, code, data = guest.receive()
+        check(code == ESHUTDOWN or data == b"\2" * BLOCK, f"NBD error {code}, data {data[:4]}")
 
 
 @test()

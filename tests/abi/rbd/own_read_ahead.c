@@ -2,6 +2,8 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /* Read-ahead of the image's own data, while the node owns the exclusive lock. */
 
+#include <unistd.h>
+
 #include "map.h"
 #include "operator.h"
 
@@ -419,7 +421,41 @@ TEST(rbd_blocklisted_client_serves_nothing_that_it_has_read_ahead)
     qiov_free(qiov);
 }
 
+/* Nobody tells a client that is cut off that its lock is broken. The reads keep the node from being idle. */
+TEST(rbd_what_was_read_ahead_expires_before_the_watch_does)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(512);
+    double began;
+
+    make_image();
+    open_with_block(&bs, QBR_O_NOCACHE);
+    began = test_now();
+    change_behind_its_back();
+    while (test_now() < began + 10) {
+        CHECK_INT(rbd_read(&bs, OBJECT + BLOCK, qiov), 0);
+        usleep(100000);
+    }
+    check_sees_that_change(&bs);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
 /* --- What it costs ----------------------------------------------------------------------------------------------------------- */
+
+TEST(rbd_read_whose_fetch_times_out_does_not_wait_for_a_second_timeout)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(512);
+
+    make_image();
+    open_owner(&bs, QBR_O_NOCACHE);
+    ceph_fail_object(ceph_data(IMAGE, 1), CEPH_READ_OP, 0, 1, ETIMEDOUT);
+    CHECK_INT(rbd_read(&bs, OBJECT, qiov), -ETIMEDOUT);
+    check_image(&bs, OBJECT, 512, OBJECT);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
 
 /* The bytes that the reads in the log have asked for. */
 static uint64_t bytes_read(void)

@@ -7,7 +7,8 @@
 //!
 //! Blocks of the image's own data are right because of three rules:
 //!
-//! - They belong to one [tenure](crate::driver::rbd::image::state::ImageState::tenure), in which only this client changes objects.
+//! - They belong to one [tenure](crate::driver::rbd::image::state::ImageState::tenure), in which only this client changes objects. As a
+//!   client may miss the end of its tenure, they also [expire](Table::expire).
 //! - When a change has ended, and before anybody learns of that, [`ReadAhead::invalidate`] marks its bytes as stale in all blocks, also in those
 //!   that are being fetched. A block is in the table before its fetch is sent. So a fetch that is not marked has begun after the change.
 //! - An object is not fetched while an OSD may still execute a change of it that has timed out.
@@ -15,6 +16,7 @@
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, MutexGuard};
+use std::time::Instant;
 use std::{iter, thread};
 
 use super::block::Block;
@@ -93,6 +95,10 @@ impl ReadAhead {
                 Err(errno) if errno == Errno::ENOENT && piece.is_own_fetch => {
                     return Some(errno.to_ret().into())
                 }
+                // A second attempt would double the user's timeout.
+                Err(errno) if errno.code() == libc::ETIMEDOUT && piece.is_own_fetch => {
+                    return Some(errno.to_ret().into())
+                }
                 // The error may concern only bytes that the guest does not read.
                 Err(_) => return None,
             };
@@ -114,6 +120,9 @@ impl ReadAhead {
         let (object, end) = (source.object(range.object)?, range.offset.saturating_add(range.length));
         let parts = || grid(source).parts(object, range.offset..end);
         let (mut table, mut is_served, mut ahead) = (self.table(source)?, true, 0);
+        if source.tenure.is_some() {
+            table.expire(Instant::now());
+        }
         for (key, range) in parts() {
             let advice = table.record(key, || previous(source, key), &range)?;
             is_served &= advice.is_served;
