@@ -3,14 +3,13 @@
 
 //! The operator's commands: which children may be added and removed, and the values of the property `resync`. Main loop.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use super::error::Error;
 use super::ledger::{ChildId, Event, Ranges};
 use super::metadata::{Metadata, Role};
 use super::mirror::{Member, Mirror};
 use crate::host::graph::Child;
 use crate::host::qemu::Bs;
+use crate::host::Mutex;
 
 /// What one command leaves for the next.
 #[derive(Debug, Default)]
@@ -31,10 +30,10 @@ impl Commands {
         let (bytes, wanted) =
             (node.known_length(), mirror.whole().end().saturating_add(mirror.data_offset()));
         // A member that was away during a resize grows when it is identified.
-        if bytes < wanted && (!mirror.has_superblocks() || self.blank_node().is_some()) {
+        if bytes < wanted && (!mirror.has_superblocks() || self.blank_node.lock().is_some()) {
             return Err(Error::TooShort { node: node.name(), bytes, wanted });
         }
-        let other = self.blank_node().clone().filter(|blank| *blank != node.name());
+        let other = self.blank_node.lock().clone().filter(|blank| *blank != node.name());
         if let Some(blank) = other {
             return Err(Error::OtherNodeAnnounced { node: node.name(), blank });
         }
@@ -43,7 +42,7 @@ impl Commands {
 
     /// Whether the operator has announced the child that was just added as blank.
     pub(super) fn take_is_blank(&self) -> bool {
-        self.blank_node().take().is_some()
+        self.blank_node.lock().take().is_some()
     }
 
     /// Carries out a value of the property `resync`. `CHILD` is the name of a child, or of its node.
@@ -75,7 +74,7 @@ impl Commands {
             return Err("the set has its most members; give one up with 'lost:' first");
         }
         match child {
-            None => *self.blank_node() = (!node.is_empty()).then(|| node.to_owned()),
+            None => *self.blank_node.lock() = (!node.is_empty()).then(|| node.to_owned()),
             Some(member) if !mirror.has_superblocks() || member.works() => return Err("that node is a child already"),
             Some(member) if metadata.is_needed(member) => {
                 return Err("the member in that place has data that no other has; if it is lost for good, give it up with 'lost:' first")
@@ -83,10 +82,6 @@ impl Commands {
             Some(member) => metadata.request_join(member.id),
         }
         Ok(())
-    }
-
-    fn blank_node(&self) -> MutexGuard<'_, Option<String>> {
-        self.blank_node.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,13 +3,12 @@
 
 //! What the operator sees of the children: their states, and messages when these change. Main loop.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use super::ledger::{ChildId, Event, Health};
 use super::metadata::{Metadata, Missing, Role};
 use super::mirror::{Member, Mirror};
 use crate::host::graph::ChildReport;
 use crate::host::qemu::{report_info, report_warning};
+use crate::host::Mutex;
 use crate::range::ByteRange;
 
 /// What the messages so far have said.
@@ -136,7 +135,7 @@ pub(super) fn warn_of_stale_children(mirror: &Mirror) {
 impl Report {
     /// Whether [`Report::announce_changes`] has something to say about a child.
     pub(super) fn has_news(&self, metadata: &Metadata) -> bool {
-        let said = self.lock();
+        let said = self.0.lock();
         metadata.mirror().members().iter().any(|member| {
             if said.children.contains(&member.id) {
                 is_in_sync(metadata, member)
@@ -158,7 +157,7 @@ impl Report {
         } else {
             ("has all writes since the open again", "have all writes since the open")
         };
-        let mut said = self.lock();
+        let mut said = self.0.lock();
         for Missing { id, node, .. } in missing.iter().filter(|missing| missing.name.is_empty()) {
             if !said.missing.contains(id) {
                 said.missing.push(*id);
@@ -197,7 +196,7 @@ impl Report {
     /// Warns once when ranges of the node, `whole`, have no source, and names the command that decides.
     fn announce_unknown(&self, mirror: &Mirror, whole: ByteRange) {
         let bytes = mirror.ledger().unknown(whole).bytes_within(whole);
-        if std::mem::replace(&mut self.lock().has_unknown, bytes > 0) || bytes == 0 {
+        if std::mem::replace(&mut self.0.lock().has_unknown, bytes > 0) || bytes == 0 {
             return;
         }
         let (name, safe) = (mirror.bs().name(), mirror.ledger().with_flushed_data());
@@ -216,7 +215,7 @@ impl Report {
 
     /// Tells of the removal of a child that is not in sync. That of a healthy child is as quiet as with the C driver.
     pub(super) fn announce_removal(&self, metadata: &Metadata, member: &Member) {
-        self.lock().children.retain(|child| *child != member.id);
+        self.0.lock().children.retain(|child| *child != member.id);
         if problem(metadata, member).is_some() {
             let name = metadata.mirror().bs().name();
             report_info(&format!(
@@ -228,7 +227,7 @@ impl Report {
 
     /// Warns once of a child that reconnects without failing a request.
     pub(super) fn warn_of_reconnects(&self, mirror: &Mirror, member: &Member) {
-        let mut said = self.lock();
+        let mut said = self.0.lock();
         if member.child.hides_reconnects()
             && !member.child.is_replication()
             && !said.reconnecting.contains(&member.id)
@@ -241,9 +240,5 @@ impl Report {
                 member.label()
             ));
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Said> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -9,10 +9,9 @@
 //! A resync consists of such repairs. Without `rewrite-corrupted`, writes are tracked only during a resync, and only counted else.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::errno::Errno;
-use crate::host::{Request, Signal};
+use crate::host::{Mutex, Request, Signal};
 use crate::range::ByteRange;
 
 /// Set in [`Repairs::untracked`] while new writes are tracked.
@@ -95,7 +94,7 @@ impl Repairs {
 
     /// Registers a read.
     pub(crate) fn begin_read(&self, range: ByteRange) -> Tracked<'_> {
-        let mut requests = self.lock();
+        let mut requests = self.requests.lock();
         let overlapped = requests.overlapping(range).any(|active| matches!(active.kind, Kind::Write));
         self.track(&mut requests, range, Kind::Read { overlapped })
     }
@@ -108,7 +107,7 @@ impl Repairs {
         loop {
             let mut tracked = None;
             let repaired = rq.submit(|token| {
-                let mut requests = self.lock();
+                let mut requests = self.requests.lock();
                 let signal = token.signal();
                 if let Some(waiting) = requests.overlapping(range).find_map(Active::waiting) {
                     waiting.push(signal);
@@ -129,10 +128,6 @@ impl Repairs {
                 return Ok(tracked);
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Requests> {
-        self.requests.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn track(&self, requests: &mut Requests, range: ByteRange, kind: Kind) -> Tracked<'_> {
@@ -171,7 +166,7 @@ pub(crate) struct Tracked<'a> {
 impl Tracked<'_> {
     /// Turns a read into a repair. Returns false if a write has overlapped the read, as the repair could bring old data back.
     pub(crate) fn begin_repair(&self) -> bool {
-        let mut requests = self.repairs.lock();
+        let mut requests = self.repairs.requests.lock();
         let Some(active) = requests.active.iter_mut().find(|active| active.id == self.id) else {
             return false;
         };
@@ -185,7 +180,7 @@ impl Tracked<'_> {
 
 impl Drop for Tracked<'_> {
     fn drop(&mut self) {
-        let mut requests = self.repairs.lock();
+        let mut requests = self.repairs.requests.lock();
         let index = requests.active.iter().position(|active| active.id == self.id);
         let ended = index.map(|index| requests.active.swap_remove(index));
         drop(requests);
@@ -265,8 +260,9 @@ mod tests {
                     began.store(true, Ordering::Release);
                 })
             });
-            let is_waiting =
-                || repairs.lock().active.iter_mut().any(|a| a.waiting().is_some_and(|w| !w.is_empty()));
+            let is_waiting = || {
+                repairs.requests.lock().active.iter_mut().any(|a| a.waiting().is_some_and(|w| !w.is_empty()))
+            };
             while !is_waiting() {
                 thread::yield_now();
             }
@@ -275,6 +271,6 @@ mod tests {
             writer.join().unwrap().unwrap();
         });
         assert!(began.load(Ordering::Acquire));
-        assert!(repairs.lock().active.is_empty());
+        assert!(repairs.requests.lock().active.is_empty());
     }
 }

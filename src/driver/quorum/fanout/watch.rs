@@ -4,13 +4,12 @@
 //! The timer that looks for silent children, and the operations that requests have left to them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::driver::quorum::ledger::ChildId;
 use crate::errno::Errno;
 use crate::host::graph::{Abandoned, NodeHold, QuorumNode, Watchlist};
-use crate::host::{Request, Signal};
+use crate::host::{Mutex, Request, Signal};
 
 /// The interval of the timer. It runs only while requests wait for children, or abandoned operations are in flight. Timeouts count
 /// ticks instead of time, so they don't expire while the process is suspended.
@@ -53,7 +52,7 @@ impl Watch {
     /// `ENOMEM`.
     pub(super) async fn next_tick(&self, rq: &Request, node: &QuorumNode) -> Result<(), Errno> {
         let tick = rq.submit(|token| {
-            self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(token.signal());
+            self.idle.lock().push(token.signal());
             self.schedule(node);
             Ok(())
         });
@@ -63,7 +62,7 @@ impl Watch {
     /// Keeps abandoned operations until they end. Only in the request that has abandoned them.
     pub(super) fn adopt(&self, node: &QuorumNode, operations: Abandoned, overdue: Vec<(usize, ChildId)>) {
         let orphan = Orphan { operations, overdue, _hold: node.hold() };
-        self.lock().push(orphan);
+        self.orphans.lock().push(orphan);
         self.schedule(node);
     }
 
@@ -74,9 +73,9 @@ impl Watch {
         // A request that falls asleep after this either is woken below, or schedules the next tick.
         self.is_scheduled.store(false, Ordering::SeqCst);
         // The drop wakes them, after `answered`.
-        let _idle = std::mem::take(&mut *self.idle.lock().unwrap_or_else(PoisonError::into_inner));
+        let _idle = std::mem::take(&mut *self.idle.lock());
         let has_woken = self.waiting.interrupt_all();
-        let mut orphans = self.lock();
+        let mut orphans = self.orphans.lock();
         let had_orphans = !orphans.is_empty();
         orphans.retain_mut(|orphan| {
             // Look at the whole first: an operation may end at any time.
@@ -92,9 +91,5 @@ impl Watch {
             self.schedule(node);
         }
         has_woken || had_orphans
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Orphan>> {
-        self.orphans.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -4,7 +4,6 @@
 //! Keeps the superblocks of an open node up to date.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::header;
@@ -16,7 +15,7 @@ use crate::driver::quorum::superblock::{Foreign, Membership, Standing, Uuid, DAT
 use crate::errno::Errno;
 use crate::host::graph::{Job, NewLength, Op, QuorumEvent};
 use crate::host::qemu::report_warning;
-use crate::host::{random, Request, RwLock};
+use crate::host::{random, Mutex, Request, RwLock};
 use crate::range::ByteRange;
 
 /// A chunk loses its mark after one to two of these intervals without a write.
@@ -201,7 +200,7 @@ impl Metadata {
         let (bytes, targets) = update.ok_or(Errno::EINVAL)?;
         let stored = header::write_record(rq, &self.fanout, &bytes, &targets).await?;
         let is_committed = self.with_set(|set| set.end_update(&stored)) == Some(true);
-        let was_stuck = std::mem::replace(&mut self.lock().is_stuck, !is_committed);
+        let was_stuck = std::mem::replace(&mut self.state.lock().is_stuck, !is_committed);
         if is_committed {
             return Ok(());
         }
@@ -217,15 +216,11 @@ impl Metadata {
     }
 
     pub(super) fn with_set<T>(&self, change: impl FnOnce(&mut Membership) -> T) -> Option<T> {
-        self.lock().set.as_mut().map(change)
+        self.state.lock().set.as_mut().map(change)
     }
 
     fn ask<T>(&self, question: impl FnOnce(&Membership, &Ledger) -> T) -> Option<T> {
         self.with_set(|set| question(set, &self.mirror().ledger()))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -238,7 +233,7 @@ impl Metadata {
 
     /// Takes over the membership of a new session, or for plain children none. `load` gets the old membership.
     pub(super) fn load(&self, load: impl FnOnce(Option<Membership>, &mut Ledger) -> Option<Membership>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.set = self.mirror().edit(|ledger| load(state.set.take(), ledger));
     }
 
@@ -259,7 +254,7 @@ impl Metadata {
             return;
         }
         let is_due = {
-            let since = &mut self.lock().since_sweep;
+            let since = &mut self.state.lock().since_sweep;
             *since = Some(since.saturating_add(elapsed)).filter(|since| *since < SWEEP).unwrap_or_default();
             since.is_zero() && !elapsed.is_zero()
         };
@@ -330,7 +325,7 @@ impl Metadata {
             member.set_guarded(false);
             return Ok(true);
         }
-        if self.lock().roster.note_header(member.id, Some(Foreign::OtherSet)) {
+        if self.state.lock().roster.note_header(member.id, Some(Foreign::OtherSet)) {
             report_warning(&format!(
                 "quorum node '{}': {} has a superblock, and is not used, as the other children have none; they may be blank disks, so \
                  stop the VM, and check the children with 'qemu-block-rs quorum examine'",
@@ -351,13 +346,13 @@ impl Metadata {
             .map(|candidate| self.with_set(|set| mirror.edit(|ledger| set.identify(&candidate, ledger))));
         // The operator's word was for the disk of that time. The member itself may be back, or the others may have failed since.
         let is_foreign = matches!(standing, Ok(Some(Standing::Foreign(_))));
-        if is_foreign && self.lock().roster.is_joining(child) && !self.is_needed(member) {
+        if is_foreign && self.state.lock().roster.is_joining(child) && !self.is_needed(member) {
             let joined = self.join(rq, member).await;
-            self.lock().roster.note_header(child, None);
+            self.state.lock().roster.note_header(child, None);
             return joined.map(|()| true);
         }
         if standing.is_ok() && !is_foreign {
-            self.lock().roster.set_joining(child, false);
+            self.state.lock().roster.set_joining(child, false);
         }
         self.note_standing(member, standing.ok().flatten());
         Ok(matches!(standing?, Some(Standing::Member | Standing::Older)))
@@ -366,7 +361,7 @@ impl Metadata {
     /// Records what a child's header has shown; `None` if it could not be read. Warns of a disk that is not what it should be.
     pub(super) fn note_standing(&self, member: &Member, standing: Option<Standing>) {
         let reason = if let Some(Standing::Foreign(reason)) = standing { Some(reason) } else { None };
-        let is_news = self.lock().roster.note_header(member.id, reason);
+        let is_news = self.state.lock().roster.note_header(member.id, reason);
         let (name, label) = (self.mirror().bs().name(), member.label());
         if let Some(reason) = reason.filter(|_| is_news) {
             self.mirror().apply(Event::Failed {
@@ -416,7 +411,7 @@ impl Metadata {
         self.fit(member)?;
         header::write_label(rq, &self.fanout, member.id, label).await?;
         self.with_set(|set| self.mirror().edit(|ledger| set.join(member.id, label.member, ledger)));
-        self.lock().roster.set_joining(member.id, false);
+        self.state.lock().roster.set_joining(member.id, false);
         Ok(())
     }
 
@@ -424,7 +419,7 @@ impl Metadata {
     pub(crate) fn note_addition(&self, member: &Member) {
         let (mirror, child) = (self.mirror(), member.id);
         member.set_guarded(true);
-        self.lock().roster.note_addition(child);
+        self.state.lock().roster.note_addition(child);
         mirror.apply(Event::Added { child, origin: Origin::Blank, whole: mirror.whole() });
         mirror.apply(Event::Failed { child, errno: Errno::EAGAIN, has_lost_cache: false });
     }
@@ -432,7 +427,8 @@ impl Metadata {
     /// Records the removal of a child from a set. A member stays in the set, and is missing.
     pub(crate) fn note_removal(&self, member: &Member) {
         let is_member = self.with_set(|set| set.member_of(member.id)).flatten().is_some();
-        self.lock()
+        self.state
+            .lock()
             .roster
             .note_removal(member.id, is_member.then(|| (member.child.name(), member.child.node_name())));
         self.mirror().apply(Event::Removed(member.id));
@@ -448,7 +444,7 @@ impl Metadata {
 
     /// Has the resync overwrite a child that doesn't work, and make it a new member, unless it turns out to be a member.
     pub(crate) fn request_join(&self, child: ChildId) {
-        self.lock().roster.set_joining(child, true);
+        self.state.lock().roster.set_joining(child, true);
         self.mirror().wake_resync();
     }
 
@@ -478,13 +474,13 @@ impl Metadata {
     }
 
     pub(crate) fn role(&self, child: ChildId) -> Role {
-        let state = self.lock();
+        let state = self.state.lock();
         state.set.as_ref().map_or(Role::Plain, |set| state.roster.role(child, set))
     }
 
     /// The members, or the plain children, that the node waits for.
     pub(crate) fn missing(&self) -> Vec<Missing> {
-        let (state, mirror) = (self.lock(), self.mirror());
+        let (state, mirror) = (self.state.lock(), self.mirror());
         let Some(set) = &state.set else {
             let vacancies = mirror.vacancies().into_iter();
             return vacancies

@@ -4,12 +4,12 @@
 //! One attached child: its handle, its role, and what requests need to know of it without the ledger's mutex.
 
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::driver::quorum::ledger::{ChildId, Health, Ledger, Ranges};
 use crate::errno::Errno;
 use crate::host::graph::Child;
+use crate::host::Mutex;
 use crate::range::ByteRange;
 
 /// How many failed reads of a child are remembered. A child that is unreachable fails all reads.
@@ -42,6 +42,7 @@ pub(crate) struct Member {
     is_secondary: AtomicBool,
     /// The last answer of [`Child::is_remote`], which is too slow to ask in each request.
     is_remote: AtomicBool,
+    /// No other lock is taken while this one is held.
     history: Mutex<History>,
 }
 
@@ -154,11 +155,11 @@ impl Member {
 
     /// Ends the child's NBD connection. Returns whether it had one, and this is the first time. Main loop.
     pub(crate) fn yank(&self) -> bool {
-        self.child.yank() && !std::mem::replace(&mut self.history().is_yanked, true)
+        self.child.yank() && !std::mem::replace(&mut self.history.lock().is_yanked, true)
     }
 
     pub(super) fn note_unreadable(&self, range: ByteRange) {
-        let mut history = self.history();
+        let mut history = self.history.lock();
         if history.unreadable.len() < UNREADABLE_RANGES {
             history.unreadable.add(range);
         }
@@ -166,17 +167,17 @@ impl Member {
 
     /// Whether a read has failed since [`Member::take_unreadable`].
     pub(crate) fn has_unreadable(&self) -> bool {
-        !self.history().unreadable.is_empty()
+        !self.history.lock().unreadable.is_empty()
     }
 
     /// The ranges of the failed reads since the last call.
     pub(crate) fn take_unreadable(&self) -> Ranges {
-        std::mem::take(&mut self.history().unreadable)
+        std::mem::take(&mut self.history.lock().unreadable)
     }
 
     /// Records that the child has fallen silent. Returns whether it is suspended: for 4 timeouts the second time, then for 8, and so on.
     pub(super) fn count_timeout(&self, timeout: Duration) -> bool {
-        let mut history = self.history();
+        let mut history = self.history.lock();
         let is_recent =
             |(_, last): &(u32, Instant)| last.elapsed() < timeout.saturating_mul(2 * MAX_SUSPENSION);
         let count = history.timeouts.filter(is_recent).map_or(1, |(count, _)| count.saturating_add(1));
@@ -187,13 +188,8 @@ impl Member {
 
     /// Counts `elapsed` against the child's suspension. Returns whether the suspension is over.
     pub(crate) fn serve_suspension(&self, elapsed: Duration) -> bool {
-        let mut history = self.history();
+        let mut history = self.history.lock();
         history.suspension = history.suspension.saturating_sub(elapsed);
         history.suspension.is_zero()
-    }
-
-    /// Locks the history. No other lock is taken meanwhile.
-    fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

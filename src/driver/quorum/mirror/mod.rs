@@ -13,7 +13,7 @@ mod vacancies;
 
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use vacancies::Vacancies;
@@ -29,6 +29,7 @@ use crate::abi::QBR_REQ_FUA;
 use crate::errno::Errno;
 use crate::host::graph::{Child, FailedOp, Failure, Failures, GraphLocked, ImageId, QuorumNode};
 use crate::host::qemu::Bs;
+use crate::host::Mutex;
 use crate::range::ByteRange;
 
 /// The time from a change to the round of the resync that it starts. It also limits the rate of messages about a child that comes and goes.
@@ -357,7 +358,7 @@ impl Mirror {
 
     #[inline]
     fn lock(&self) -> MutexGuard<'_, State> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if self.failures.are_pending() || state.replacing.is_some() {
             self.update(&mut state);
         }

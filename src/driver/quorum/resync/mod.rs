@@ -18,7 +18,6 @@ mod steps;
 mod turn;
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use pace::{Pace, MIN_SPEED};
@@ -36,7 +35,7 @@ use super::metadata::Metadata;
 use super::mirror::{Member, Mirror, FIRST_DELAY};
 use super::report::Resynced;
 use crate::host::graph::{Child, Permissions, ScrubReport};
-use crate::host::Request;
+use crate::host::{Mutex, Request};
 use crate::range::ByteRange;
 
 /// The resync of a node. Only one round is scheduled or running at a time.
@@ -69,7 +68,7 @@ impl Resync {
 
     /// Records that the operator has added, removed or named a child.
     pub(super) fn note_command(&self) {
-        self.lock().has_changed = true;
+        self.state.lock().has_changed = true;
     }
 
     /// Sets the speed in bytes per second, or with 0 lets the resync yield to the guest.
@@ -115,13 +114,13 @@ impl Resync {
             Target::all(metadata).any(|target| target.member.id == member.id && self.needs_turn(target));
         Resynced {
             has_work,
-            copied_bytes: self.lock().progress.get(&member.id).map_or(0, |progress| progress.copied),
+            copied_bytes: self.state.lock().progress.get(&member.id).map_or(0, |progress| progress.copied),
         }
     }
 
     /// Whether bad sectors are being searched for, which makes a child fail again and again.
     pub(super) fn is_searching(&self) -> bool {
-        self.lock().progress.values().any(Progress::is_searching)
+        self.state.lock().progress.values().any(Progress::is_searching)
     }
 
     /// Begins a round, and takes the permission to write. Returns whether [`Resync::run`] has to follow; otherwise [`Resync::stop`] has to.
@@ -176,31 +175,31 @@ impl Resync {
             copied = self.scrub.run(rq, metadata, self.pace.batch_bytes(), self.has_work(metadata)).await;
         }
         if !node.is_quiesced() {
-            let waited = std::mem::take(&mut self.lock().waited);
+            let waited = std::mem::take(&mut self.state.lock().waited);
             metadata.upkeep(rq, waited.saturating_add(began.elapsed())).await;
         }
         let pause = self.pace.pause(copied, began.elapsed());
-        self.lock().pause = Some(pause);
+        self.state.lock().pause = Some(pause);
         node.schedule_resync(pause);
     }
 
     /// Returns how many bytes were copied.
     async fn take_turn(&self, rq: &Request, target: Target<'_>, has_failed: bool) -> i64 {
         let child = target.member.id;
-        let mut progress = self.lock().progress.get(&child).cloned().unwrap_or_default();
+        let mut progress = self.state.lock().progress.get(&child).cloned().unwrap_or_default();
         let before = progress.copied;
         Turn { target, pace: &self.pace, progress: &mut progress }.run(rq, has_failed).await;
         if !target.fanout.mirror().ledger().lacks(child, ByteRange::ALL) {
             progress.forget_stalls();
         }
         let after = progress.copied;
-        self.lock().progress.insert(child, progress);
+        self.state.lock().progress.insert(child, progress);
         after.saturating_sub(before)
     }
 
     /// Lets the pause before this round pass for suspensions, flushes and retries.
     fn count_pause(&self, mirror: &Mirror) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let (pause, has_changed) =
             (state.pause.take().unwrap_or(FIRST_DELAY), std::mem::take(&mut state.has_changed));
         state.waited = state.waited.saturating_add(pause);
@@ -237,15 +236,11 @@ impl Resync {
     fn needs_turn(&self, target: Target<'_>) -> bool {
         let (mirror, child, range) = (target.fanout.mirror(), target.member.id, target.writable_range());
         let may_have_bad_sectors = target.member.has_unreadable()
-            || self.lock().progress.get(&child).is_some_and(Progress::is_searching);
+            || self.state.lock().progress.get(&child).is_some_and(Progress::is_searching);
         let ledger = mirror.ledger();
         mirror.bs().is_writable()
             && (may_have_bad_sectors
                 || ledger.needs_flush(child)
                 || ledger.first_lacking(child, range).is_some())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

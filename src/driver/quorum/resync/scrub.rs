@@ -6,7 +6,6 @@
 //! It writes nothing. A repair tells the ledger to distrust the minority, and the resync overwrites it.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::steps::{halve, Target, SECTOR};
 use crate::driver::quorum::error::Error;
@@ -16,7 +15,7 @@ use crate::driver::quorum::mirror::Mirror;
 use crate::driver::quorum::vote;
 use crate::host::graph::{ChildOperations, Job, Op, QuorumEvent, QuorumOp, ScrubReport};
 use crate::host::qemu::{report_info, report_warning};
-use crate::host::Request;
+use crate::host::{Mutex, Request};
 use crate::range::ByteRange;
 
 /// The largest chunk in bytes, and the most chunks in flight.
@@ -28,7 +27,7 @@ const ATTEMPTS: u32 = 8;
 /// After a failed read or a repair, the scrub leaves the resync this many rounds without progress, which is about 25 s.
 const PATIENCE: u32 = 30;
 
-/// The running or the last scrub of a node.
+/// The running or the last scrub of a node. The ledger may be locked after this mutex, but not before.
 #[derive(Debug, Default)]
 pub(super) struct Scrub(Mutex<Pass>);
 
@@ -97,7 +96,7 @@ enum Finding {
 impl Scrub {
     /// Carries out a value of the property `scrub`. Main loop.
     pub(super) fn command(&self, metadata: &Metadata, value: &str) -> Result<(), Error> {
-        let (mirror, mut pass) = (metadata.mirror(), self.lock());
+        let (mirror, mut pass) = (metadata.mirror(), self.0.lock());
         let refuse = |reason| Err(Error::Scrub { value: value.to_owned(), reason });
         let state = match value {
             "check" => State::Checking,
@@ -126,12 +125,12 @@ impl Scrub {
     }
 
     pub(super) fn is_running(&self) -> bool {
-        self.lock().is_running()
+        self.0.lock().is_running()
     }
 
     /// The value of the property `scrub`.
     pub(super) fn report(&self, mirror: &Mirror) -> ScrubReport {
-        let (pass, length) = (self.lock(), mirror.whole().bytes());
+        let (pass, length) = (self.0.lock(), mirror.whole().bytes());
         ScrubReport {
             state: match pass.state {
                 State::Idle => "idle",
@@ -159,21 +158,16 @@ impl Scrub {
         resync_has_work: bool,
     ) -> i64 {
         let (number, chunks) = {
-            let mut pass = self.lock();
+            let mut pass = self.0.lock();
             (pass.number, pass.advance(metadata.mirror(), budget, resync_has_work))
         };
         let compare = async |rq: &Request, chunk| compare(rq, metadata, chunk).await;
         let findings = rq.join_all(chunks.iter().copied(), compare).await;
-        let mut pass = self.lock();
+        let mut pass = self.0.lock();
         if pass.number == number && pass.is_running() {
             chunks.iter().zip(findings).for_each(|(chunk, finding)| pass.note(*chunk, finding));
         }
         chunks.iter().map(|chunk| chunk.range.bytes()).sum()
-    }
-
-    /// The ledger may be locked after this, but not before.
-    fn lock(&self) -> MutexGuard<'_, Pass> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
