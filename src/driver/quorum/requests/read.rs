@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::shared::{event_of, Requests};
+use super::shared::Requests;
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::fanout::{Tally, Tracked, WINNER};
 use crate::driver::quorum::ledger::{ChildId, Event, Section, Stamp};
@@ -66,7 +66,7 @@ impl Requests {
     #[inline]
     pub(crate) async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         range.check_memory(iov.bytes())?;
-        let (mirror, event) = (self.mirror(), event_of(QuorumOp::Read, range));
+        let (mirror, event) = (self.mirror(), QuorumEvent::new(QuorumOp::Read, range));
         let mut retries = Retries::default();
         loop {
             let read = Read { iov, range, event, began: mirror.now() };

@@ -3,13 +3,13 @@
 
 //! Changing the length of all children, or of none.
 
-use super::shared::{event_of, Requests};
+use super::shared::Requests;
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::{ChildId, Event};
 use crate::driver::quorum::metadata;
 use crate::driver::quorum::mirror::{Member, Mirror};
 use crate::errno::Errno;
-use crate::host::graph::{self, Child, FailedOp, NewLength, QuorumOp};
+use crate::host::graph::{self, Child, FailedOp, NewLength, QuorumEvent, QuorumOp};
 use crate::host::Request;
 use crate::range::ByteRange;
 
@@ -64,7 +64,7 @@ impl Requests {
         let missing = mirror.members().iter().filter(|member| !done.contains(&member.child));
         let failed: Vec<ChildId> = missing.map(|member| member.id).collect();
         mirror.apply(Event::Resized { length: length.bytes, changed, failed: &failed });
-        let event = event_of(QuorumOp::Write, ByteRange::EMPTY);
+        let event = QuorumEvent::new(QuorumOp::Write, ByteRange::EMPTY);
         for failure in failures.iter().chain(&lost) {
             event.bad(failure.child, Some(failure.errno));
         }

@@ -15,17 +15,6 @@ use crate::host::graph::{QuorumEvent, QuorumOp};
 use crate::host::Request;
 use crate::range::ByteRange;
 
-/// Sectors in events are 512 bytes.
-const SECTOR: i64 = 512;
-
-/// The event fields for a request: the sectors that its range touches.
-pub(super) fn event_of(op: QuorumOp, range: ByteRange) -> QuorumEvent {
-    let sector = range.offset().div_euclid(SECTOR);
-    let last = range.end().div_euclid(SECTOR);
-    let part = i64::from(range.end().rem_euclid(SECTOR) > 0);
-    QuorumEvent { op, sector, sectors: last.saturating_add(part).saturating_sub(sector) }
-}
-
 /// Carries out the requests to a node.
 #[derive(Debug)]
 pub(crate) struct Requests {
@@ -84,7 +73,7 @@ impl Requests {
     ) -> Result<(Writing<'_>, Option<Intent<'_>>), Error> {
         let mut intent = None;
         if self.mirror().has_superblocks() {
-            let fail = |errno| self.fail(errno, event_of(QuorumOp::Write, range));
+            let fail = |errno| self.fail(errno, QuorumEvent::new(QuorumOp::Write, range));
             if range.end() > self.mirror().whole().end() {
                 metadata::grow(&self.metadata, rq, range.end()).await.map_err(fail)?;
             }
@@ -109,24 +98,5 @@ impl Requests {
     pub(super) fn fail(&self, errno: Errno, event: QuorumEvent) -> Error {
         event.failure(self.mirror().bs());
         errno.into()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn sectors(offset: i64, bytes: i64) -> (i64, i64) {
-        let event = event_of(QuorumOp::Read, ByteRange::new(offset, bytes).unwrap());
-        (event.sector, event.sectors)
-    }
-
-    #[test]
-    fn sectors_are_those_that_a_range_touches() {
-        assert_eq!(sectors(0, 512), (0, 1));
-        assert_eq!(sectors(1, 1), (0, 1));
-        assert_eq!(sectors(511, 2), (0, 2));
-        assert_eq!(sectors(1024, 4096), (2, 8));
-        assert_eq!(sectors(i64::MAX, 0), (i64::MAX / 512, 1));
     }
 }

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::shared::{event_of, Requests};
+use super::shared::Requests;
 use crate::abi::QBR_BLOCK_ZERO;
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::Section;
@@ -13,7 +13,7 @@ use crate::driver::quorum::mirror::Member;
 use crate::driver::quorum::options::{Options, ReadPattern};
 use crate::driver::quorum::vote;
 use crate::errno::Errno;
-use crate::host::graph::{Job, Op, QuorumOp};
+use crate::host::graph::{Job, Op, QuorumEvent, QuorumOp};
 use crate::host::qemu::report_warning;
 use crate::host::Request;
 use crate::range::ByteRange;
@@ -107,7 +107,8 @@ impl Requests {
         let (mirror, began) = (self.mirror(), self.mirror().now());
         let degraded = mirror.may_differ(range).then(|| mirror.ledger().first_section(range));
         let mut operations = self.fanout().slots()?;
-        let job = Job { op: Op::BlockStatus(mode), range, event: Some(event_of(QuorumOp::Read, range)) };
+        let job =
+            Job { op: Op::BlockStatus(mode), range, event: Some(QuorumEvent::new(QuorumOp::Read, range)) };
         self.fanout().run(rq, &mut operations, job, |_| true).await?;
         let mut zeroes = range.bytes();
         let mut data = 0;

@@ -5,14 +5,14 @@
 //!
 //! Runs in coroutines, on any thread.
 
-use super::shared::{event_of, Requests};
+use super::shared::Requests;
 use crate::abi::{QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK};
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::Stamp;
 use crate::driver::quorum::metadata::{FlushFailure, Retries};
 use crate::driver::quorum::superblock::LABEL_MAGIC;
 use crate::errno::Errno;
-use crate::host::graph::{ChildOperations, Job, Op, QuorumOp};
+use crate::host::graph::{ChildOperations, Job, Op, QuorumEvent, QuorumOp};
 use crate::host::qemu::report_warning;
 use crate::host::Request;
 use crate::iov::GuestIov;
@@ -111,7 +111,7 @@ impl Requests {
         flags: u32,
         or_slowly: impl FnOnce() -> bool,
     ) -> Result<(), Error> {
-        let event = event_of(QuorumOp::Write, range);
+        let event = QuorumEvent::new(QuorumOp::Write, range);
         let children = self.mirror().children().get().list();
         let mut operations = self.fanout().slots()?;
         let began = self.mirror().now();
@@ -145,7 +145,7 @@ impl Requests {
     /// As for [`Requests::write`].
     // DIVERGES: children are flushed at the same time; the C driver flushes one after the other.
     pub(crate) async fn flush(&self, rq: &Request) -> Result<(), Error> {
-        let event = event_of(QuorumOp::Flush, ByteRange::EMPTY);
+        let event = QuorumEvent::new(QuorumOp::Flush, ByteRange::EMPTY);
         let (mut retries, mut ticks) = (Retries::default(), 0..PATIENCE);
         loop {
             let began = self.mirror().now();
@@ -173,7 +173,7 @@ impl Requests {
 
     /// Applies one change to all children.
     async fn change(&self, rq: &Request, op: Op<'_>, range: ByteRange) -> Result<(), Error> {
-        let event = event_of(QuorumOp::Write, range);
+        let event = QuorumEvent::new(QuorumOp::Write, range);
         let _write = self.begin_write(rq, range).await?;
         // The guest may change its memory at any time, so only a copy can be checked.
         let is_checked = range.offset() == 0 && !self.mirror().has_superblocks();
@@ -224,7 +224,7 @@ impl Requests {
                 return Ok(());
             }
         }
-        Err(self.fail(self.fanout().error_of(operations), event_of(QuorumOp::Write, job.range)))
+        Err(self.fail(self.fanout().error_of(operations), QuorumEvent::new(QuorumOp::Write, job.range)))
     }
 
     /// Gives the ledger the results of a change. Returns whether the change has succeeded.

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::steps::{halve, Target, SECTOR};
+use super::steps::{halve, Target};
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::{ChildId, Event, Ranges};
 use crate::driver::quorum::metadata::Metadata;
@@ -314,7 +314,7 @@ async fn compare(rq: &Request, metadata: &Metadata, Chunk { range, has_failed, .
     if sources.len() < 2 {
         return Finding::Compared { differences: Differences::new(), is_complete: false };
     }
-    let job = Job { op: Op::Read, range, event: Some(event_of(range)) };
+    let job = Job { op: Op::Read, range, event: Some(QuorumEvent::new(QuorumOp::Read, range)) };
     let ran =
         fanout.run(rq, &mut operations, job, |index| sources.iter().any(|source| source.index == index));
     let (has_run, asked) = (ran.await.is_ok(), sources.len());
@@ -336,7 +336,7 @@ async fn compare(rq: &Request, metadata: &Metadata, Chunk { range, has_failed, .
         let has_lost = |split: &Split| split.minority.contains(&source.member.id);
         let lost = differences.iter().filter(|(split, _)| split.as_ref().is_some_and(has_lost));
         if let Some(first) = lost.flat_map(|(_, ranges)| ranges.iter()).min_by_key(|range| range.offset()) {
-            event_of(first).bad(source.member.child, None);
+            QuorumEvent::new(QuorumOp::Read, first).bad(source.member.child, None);
         }
     }
     Finding::Compared { differences, is_complete }
@@ -371,9 +371,4 @@ fn vote_on_sectors(
         differences.entry(split).or_default().add(sector);
     }
     differences
-}
-
-fn event_of(range: ByteRange) -> QuorumEvent {
-    let range = range.widen_to(SECTOR);
-    QuorumEvent { op: QuorumOp::Read, sector: range.offset() / SECTOR, sectors: range.bytes() / SECTOR }
 }
