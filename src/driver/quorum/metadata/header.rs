@@ -63,9 +63,7 @@ pub(super) async fn read_headers(
         }
     }
     let mirror = fanout.mirror();
-    let length = |child| {
-        mirror.members().iter().find(|member| member.id == child).map_or(0, |member| mirror.length_of(member))
-    };
+    let length = |child| mirror.member_by_id(child).map_or(0, |member| mirror.length_of(member));
     let decode =
         |child, bytes: Vec<u8>| Candidate { child, header: Header::decode(&bytes), length: length(child) };
     Ok(headers.into_iter().map(|(child, bytes)| (child, bytes.map(|bytes| decode(child, bytes)))).collect())

@@ -160,9 +160,7 @@ async fn create(metadata: &Metadata, rq: &Request, size: i64, chunk: i64, sessio
 }
 
 fn refused(mirror: &Mirror, refusal: &Refusal, headers: &Headers) -> Error {
-    let label = |child: &ChildId| {
-        mirror.members().iter().find(|member| member.id == *child).map(Member::label).unwrap_or_default()
-    };
+    let label = |child: &ChildId| mirror.member_by_id(*child).map(Member::label).unwrap_or_default();
     let list = |members: &[Uuid]| members.iter().map(Uuid::to_string).collect::<Vec<_>>().join(", ");
     let choose = "or name the child whose data is to count with 'qemu-block-rs quorum choose'";
     let reason = match refusal {

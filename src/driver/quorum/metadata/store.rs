@@ -231,7 +231,7 @@ impl Metadata {
         !self.mirror().bs().is_inactive() && self.is_loaded.load(Ordering::Acquire)
     }
 
-    /// Takes over the membership of a new session, or for plain children none. `load` gets the old membership.
+    /// Takes over the membership of a new session. `load` gets the old membership.
     pub(super) fn load(&self, load: impl FnOnce(Option<Membership>, &mut Ledger) -> Option<Membership>) {
         let mut state = self.state.lock();
         state.set = self.mirror().edit(|ledger| load(state.set.take(), ledger));
@@ -492,8 +492,7 @@ impl Metadata {
                 })
                 .collect();
         };
-        let missing =
-            set.members().filter(|(child, _)| !mirror.members().iter().any(|member| member.id == *child));
+        let missing = set.members().filter(|(child, _)| mirror.member_by_id(*child).is_none());
         missing.map(|(child, member)| state.roster.missing(child, member)).collect()
     }
 }

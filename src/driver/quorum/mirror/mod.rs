@@ -158,6 +158,11 @@ impl Mirror {
         self.members().iter().find(|member| member.child == child)
     }
 
+    /// The attached child that the ledger knows as `id`.
+    pub(crate) fn member_by_id(&self, id: ChildId) -> Option<&Member> {
+        self.members().iter().find(|member| member.id == id)
+    }
+
     /// Whether a child is the way to a secondary of COLO, or is about to be.
     pub(crate) fn leads_to_secondary(&self, member: &Member) -> bool {
         let is_first = self.members().first().is_some_and(|first| first.id == member.id);

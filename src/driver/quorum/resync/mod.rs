@@ -203,8 +203,7 @@ impl Resync {
         let (pause, has_changed) =
             (state.pause.take().unwrap_or(FIRST_DELAY), std::mem::take(&mut state.has_changed));
         state.waited = state.waited.saturating_add(pause);
-        let is_present = |child: &ChildId| mirror.members().iter().any(|member| member.id == *child);
-        state.progress.retain(|child, _| is_present(child));
+        state.progress.retain(|child, _| mirror.member_by_id(*child).is_some());
         for progress in state.progress.values_mut() {
             progress.note_pause(pause);
             if has_changed {

@@ -183,8 +183,7 @@ impl Pass {
             return Vec::new();
         }
         if let Some((Split { minority, .. }, ranges)) = self.in_repair.take() {
-            let is_attached = |child: ChildId| mirror.members().iter().any(|member| member.id == child);
-            let left = minority.into_iter().filter(|child| is_attached(*child));
+            let left = minority.into_iter().filter(|child| mirror.member_by_id(*child).is_some());
             let lacked = left.map(|child| mirror.ledger().lacking(child, ByteRange::ALL));
             let repaired = lacked.fold(ranges, |ranges, lacked| ranges.without(&lacked));
             self.repaired = self.repaired.saturating_add(repaired.bytes_within(ByteRange::ALL));
