@@ -301,7 +301,8 @@ class Machine(Daemon):
             answer += data
 
     def io(self, node, command):
-        """A command of qemu-io on a node; what it prints."""
+        """A command of qemu-io on a node; what it prints, without the lines that QEMU logs meanwhile."""
         before = len(self.output())
         said = self.command("human-monitor-command", command_line=f'qemu-io {node} "{command}"')
-        return self.output()[before:] + said
+        lines = self.output()[before:].splitlines(keepends=True)
+        return "".join(line for line in lines if not line.startswith(f"{self.program}: ")) + said
