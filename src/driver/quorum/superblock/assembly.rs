@@ -237,3 +237,41 @@ fn members_of_one_set(candidates: &[Candidate]) -> Result<Vec<&Candidate>, Refus
     }
     Ok(members)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::record::Label;
+    use super::*;
+
+    /// Member 3 of 1, 2 and 3, with a record that makes it the only voter.
+    fn survivor(needed_before: usize) -> Candidate {
+        let (set, point) = (Uuid(9), Point { session: 1, events: 5 });
+        let members = [1, 2, 3].map(Uuid).to_vec();
+        let record = Record {
+            set,
+            written: point,
+            content: point,
+            history: Vec::new(),
+            size: 512,
+            chunk: 512,
+            threshold: 1,
+            is_closed: false,
+            entries: members
+                .iter()
+                .map(|&member| Entry { member, is_current: member == Uuid(3), events: 4 })
+                .collect(),
+            voters: Voters { members: vec![Uuid(3)], needed: 1 },
+            previous: Voters { members, needed: needed_before },
+            intent: Ranges::default(),
+            missed: Ranges::default(),
+        };
+        let header = Header { label: Label { set, member: Uuid(3) }, record: Some(record), spare: 0 };
+        Candidate { child: ChildId(0), header: Ok(header), length: 512 }
+    }
+
+    #[test]
+    fn new_voters_count_only_if_enough_of_the_previous_ones_have_stored_the_record() {
+        assert!(Assembly::new(&[survivor(1)]).is_ok());
+        assert_eq!(Assembly::new(&[survivor(2)]).err(), Some(Refusal::MayBeNewer(vec![Uuid(1), Uuid(2)])));
+    }
+}
