@@ -97,6 +97,32 @@ def server_that_returns_with_an_empty_disk_is_not_used_until_the_operator_names_
 
 
 @test()
+def blank_disk_beside_an_unreadable_member_is_not_served(t):
+    with members(t, "ab", 1) as (daemon, a, b):
+        exchange(b)
+        daemon.add(a.node())
+        a.kill()
+        daemon.add(quorum_node(["a", b.node()], 1, **FIFO))
+        check("(node 'a') may have a superblock" in daemon.output(), daemon.output())
+        with guest_of(t, daemon) as guest:
+            check(answer(guest.read, 0, 4096)[0] != 0 and answer(guest.write, 0, NEW[:4096])[0] != 0, "the blank disk is served")
+        check(not any(b.content()), "the blank disk was written")
+
+
+@test()
+def member_that_is_added_to_plain_children_keeps_its_data(t):
+    with members(t, "ab", 1) as (daemon, a, b):
+        exchange(b)
+        before = a.content()
+        daemon.add(quorum_node([b.node()], 1, **FIFO))
+        daemon.add(a.node())
+        daemon.raw("x-blockdev-change", {"parent": "q", "node": "a"})
+        write(t, daemon, NEW)
+        check("(node 'a') has a superblock, and is not used" in daemon.output(), daemon.output())
+        check(a.content() == before and b.content().startswith(NEW), "an image has other data")
+
+
+@test()
 def server_that_returns_with_a_file_of_no_bytes_does_not_abort_qemu(t):
     with members(t, "ab", 1) as (daemon, a, b):
         daemon.add(quorum_node(nodes_of((a, b)), 1, **FIFO))

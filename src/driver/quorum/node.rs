@@ -15,6 +15,7 @@ use super::requests::{BlockStatus, Requests};
 use super::resync::Resync;
 use super::settings::Settings;
 use crate::abi::QBR_REQ_FUA;
+use crate::errno::Errno;
 use crate::host::graph::{Child, ChildReport, GraphLocked, NewLength, Permissions, ScrubReport};
 use crate::host::qemu::{report_warning, Bs};
 use crate::host::{Flags, HostError, Request};
@@ -156,13 +157,19 @@ impl Quorum {
         Flags { zero: flags.zero & !hidden, ..flags }
     }
 
+    #[inline]
+    async fn begin_request(&self, rq: &Request) -> Result<(), Errno> {
+        self.resync.note_guest();
+        self.metadata().check_added(rq).await
+    }
+
     /// Reads a range.
     ///
     /// # Errors
     /// The most frequent error of the children, if fewer than the threshold succeeded; `EIO` if no data is known to be right.
     #[inline]
     pub async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
-        self.resync.note_guest();
+        self.begin_request(rq).await?;
         self.requests.read(rq, iov, range).await
     }
 
@@ -178,7 +185,7 @@ impl Quorum {
         range: ByteRange,
         flags: u32,
     ) -> Result<(), Error> {
-        self.resync.note_guest();
+        self.begin_request(rq).await?;
         self.requests.write(rq, iov, range, flags).await
     }
 
@@ -187,7 +194,7 @@ impl Quorum {
     /// # Errors
     /// As for [`Quorum::write`]. `ENOTSUP` if `flags` ask for fast zeroes and no child supports them.
     pub async fn write_zeroes(&self, rq: &Request, range: ByteRange, flags: u32) -> Result<(), Error> {
-        self.resync.note_guest();
+        self.begin_request(rq).await?;
         self.requests.write_zeroes(rq, range, flags).await
     }
 
@@ -196,7 +203,7 @@ impl Quorum {
     /// # Errors
     /// As for [`Quorum::write`]. `ENOTSUP`, which the block layer ignores, if the discard could make the children differ.
     pub async fn discard(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
-        self.resync.note_guest();
+        self.begin_request(rq).await?;
         self.requests.discard(rq, range).await
     }
 
@@ -219,6 +226,7 @@ impl Quorum {
         mode: u32,
         range: ByteRange,
     ) -> Result<BlockStatus, Error> {
+        self.metadata().check_added(rq).await?;
         self.requests.block_status(rq, mode, range).await
     }
 
@@ -227,6 +235,7 @@ impl Quorum {
     /// # Errors
     /// The error of the first child that failed, with the child's name.
     pub async fn truncate(&self, rq: &Request, length: NewLength) -> Result<(), Error> {
+        self.metadata().check_added(rq).await?;
         self.requests.truncate(rq, length).await
     }
 
@@ -265,6 +274,9 @@ impl Quorum {
             }
         } else {
             mirror.note_addition(member, is_blank);
+            if !is_blank {
+                self.metadata().plain().note_addition(member);
+            }
             self.requests.note_other_length(member, mirror.bs().known_length());
         }
         self.requests.retry_fast_zeroes();

@@ -99,6 +99,12 @@ pub fn on_errors(errors: impl Iterator<Item = (usize, Errno)>) -> Option<Errno> 
     votes.winner().map(|version| version.value)
 }
 
+/// Whether all bytes are zeroes.
+pub(super) fn is_zero(bytes: &[u8]) -> bool {
+    static ZEROES: [u8; 4096] = [0; 4096];
+    bytes.chunks(ZEROES.len()).all(|piece| ZEROES.starts_with(piece))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

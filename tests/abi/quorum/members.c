@@ -525,6 +525,7 @@ TEST(member_that_was_unreadable_at_the_open_is_not_written_as_a_plain_child)
     quorum.close(&voters.bs);
     member = image_of(voters.disk[0]);
     wipe(voters.disk[1]);
+    voters.disk[1]->content[0] = 1;
     disk_fail(voters.disk[0], QBR_CHILD_READ, EIO);
     OPEN(&voters, AB ONE);
     disk_restart(voters.disk[0]);
@@ -532,6 +533,149 @@ TEST(member_that_was_unreadable_at_the_open_is_not_written_as_a_plain_child)
     quorum_rounds(&voters.bs, 10);
     CHECK_CONTAINS(warnings_keep(0), "has a superblock, and is not used");
     check_unchanged(voters.disk[0], member);
+    finish(&voters);
+}
+
+/* A read and a write fail, also after rounds of the resync. */
+static void check_serves_nothing(struct voters *voters)
+{
+    QEMUIOVector *read = qiov_flat(BYTES);
+
+    quorum_rounds(&voters->bs, 10);
+    CHECK(quorum_read(&voters->bs, 0, read) < 0);
+    CHECK(quorum_write_news(&voters->bs, 0, BYTES) < 0);
+    qiov_free(read);
+}
+
+TEST(blank_disk_beside_an_unreadable_member_is_neither_read_nor_written)
+{
+    struct voters voters;
+    struct image member, blank;
+
+    create(&voters, 2, ONE);
+    quorum.close(&voters.bs);
+    wipe(voters.disk[1]);
+    member = image_of(voters.disk[0]);
+    blank = image_of(voters.disk[1]);
+    disk_fail(voters.disk[0], QBR_CHILD_READ, EIO);
+    OPEN(&voters, AB ONE);
+    CHECK_CONTAINS(warnings_keep(0), "children.0 (node 'disk0') may have a superblock");
+    check_serves_nothing(&voters);
+    disk_restart(voters.disk[0]);
+    check_serves_nothing(&voters);
+    check_unchanged(voters.disk[0], member);
+    check_unchanged(voters.disk[1], blank);
+    finish(&voters);
+}
+
+TEST(blank_disk_that_answers_before_the_member_after_an_open_without_answers_is_not_used)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    quorum.close(&voters.bs);
+    wipe(voters.disk[1]);
+    disk_fail(voters.disk[0], QBR_CHILD_READ, EIO);
+    disk_fail(voters.disk[1], QBR_CHILD_READ, EIO);
+    OPEN(&voters, AB ONE);
+    disk_restart(voters.disk[1]);
+    check_serves_nothing(&voters);
+    finish(&voters);
+}
+
+/* Two blank plain children, of which the first can't be read at the open; the second has one byte at @data_at, unless that is negative. */
+static void open_blank_plain_children(struct voters *voters, int64_t data_at)
+{
+    voters_open(voters, 2, DATA_OFFSET + LENGTH, ONE);
+    quorum.close(&voters->bs);
+    memset(voters->disk[0]->content, 0, DATA_OFFSET + LENGTH);
+    memset(voters->disk[1]->content, 0, DATA_OFFSET + LENGTH);
+    if (data_at >= 0) {
+        voters->disk[1]->content[data_at] = 1;
+    }
+    disk_fail(voters->disk[0], QBR_CHILD_READ, EIO);
+    OPEN(voters, AB ONE);
+}
+
+TEST(plain_child_with_data_behind_its_first_sector_is_used_beside_an_unreadable_child)
+{
+    struct voters voters;
+
+    open_blank_plain_children(&voters, DATA_OFFSET - 1);
+    write_durably(&voters, 0);
+    finish(&voters);
+}
+
+TEST(blank_plain_children_are_used_as_soon_as_all_can_be_read)
+{
+    struct voters voters;
+
+    open_blank_plain_children(&voters, -1);
+    disk_fail(voters.disk[0], QBR_CHILD_READ, 0);
+    write_durably(&voters, 0);
+    CHECK(disk_has_news(voters.disk[0], 0, BYTES) && disk_has_news(voters.disk[1], 0, BYTES));
+    finish(&voters);
+}
+
+TEST(blank_plain_child_is_used_when_the_unreadable_child_is_removed)
+{
+    struct voters voters;
+
+    open_blank_plain_children(&voters, -1);
+    CHECK_TEXT(voters_remove(&voters, 0), "");
+    write_durably(&voters, 0);
+    finish(&voters);
+}
+
+/* A node with the plain children disk0 and disk1. The result is a member that is no child. */
+static struct disk *open_plain_children_beside_a_member(struct voters *voters)
+{
+    create(voters, 3, ONE);
+    quorum.close(&voters->bs);
+    wipe(voters->disk[0]);
+    wipe(voters->disk[1]);
+    OPEN(voters, AB ONE);
+    return voters->disk[2];
+}
+
+TEST(member_that_is_added_to_plain_children_is_not_written)
+{
+    static const enum quorum_op first[] = { Q_WRITE, Q_ZERO, Q_TRUNCATE, Q_RESYNC };
+    unsigned i;
+
+    for (i = 0; i < sizeof(first) / sizeof(*first); i++) {
+        struct voters voters;
+        struct disk *added = open_plain_children_beside_a_member(&voters);
+        struct image member = image_of(added);
+
+        quorum.add_child(&voters.bs, &added->bs, NULL);
+        if (first[i] == Q_WRITE) {
+            write_durably(&voters, 0);
+        } else if (first[i] == Q_ZERO) {
+            CHECK_INT(quorum_run((struct quorum_request) { .op = Q_ZERO, .bs = &voters.bs, .bytes = BYTES }), 0);
+        } else if (first[i] == Q_TRUNCATE) {
+            resize(&voters, CHUNK);
+        } else {
+            CHECK_TEXT(voters_resync(&voters, "disk2"), "");
+        }
+        quorum_rounds(&voters.bs, first[i] == Q_RESYNC);
+        CHECK_CONTAINS(warnings_keep(0), "has a superblock, and is not used");
+        quorum_rounds(&voters.bs, 10);
+        CHECK_CONTAINS(states(&voters), "disk2:failed:1572864");
+        check_unchanged(added, member);
+        finish(&voters);
+    }
+}
+
+TEST(member_that_is_announced_as_new_becomes_a_plain_child)
+{
+    struct voters voters;
+    struct disk *added = open_plain_children_beside_a_member(&voters);
+
+    CHECK_TEXT(voters_resync(&voters, "new:disk2"), "");
+    quorum.add_child(&voters.bs, &added->bs, NULL);
+    CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
+    CHECK(voters_agree(&voters));
     finish(&voters);
 }
 

@@ -8,8 +8,9 @@ use crate::driver::quorum::fanout::Fanout;
 use crate::driver::quorum::ledger::ChildId;
 use crate::driver::quorum::mirror::Member;
 use crate::driver::quorum::superblock::{
-    Candidate, Header, Label, COPIES, HEADER_BYTES, LABEL_MAGIC, RECORD_BYTES, RECORD_MAGIC,
+    Candidate, Header, Label, COPIES, DATA_OFFSET, HEADER_BYTES, LABEL_MAGIC, RECORD_BYTES, RECORD_MAGIC,
 };
+use crate::driver::quorum::vote::is_zero;
 use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, Job, Op};
 use crate::host::{Pooled, Request};
@@ -18,26 +19,51 @@ use crate::range::ByteRange;
 const SECTOR: usize = 512;
 const PAGE: usize = 4096;
 
-/// Whether each `chosen` child has the magic of a member.
-pub(super) async fn find_magic(
+/// What the first sector of a child has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Start {
+    /// The magic of a member.
+    Label,
+    Zeroes,
+    Data,
+}
+
+/// The start of some children, or why it could not be read.
+pub(super) type Starts = Vec<(ChildId, Result<Start, Errno>)>;
+
+/// The start of each `chosen` child.
+pub(super) async fn read_starts(
     rq: &Request,
     fanout: &Fanout,
     chosen: impl Fn(&Member) -> bool,
-) -> Result<Vec<(ChildId, Result<bool, Errno>)>, Errno> {
-    let mut answers =
-        read(rq, fanout, range(0, SECTOR), chosen, |bytes| bytes.starts_with(LABEL_MAGIC)).await?;
+) -> Result<Starts, Errno> {
+    let judge = |magic: &[u8], bytes: &[u8]| match bytes {
+        _ if bytes.starts_with(magic) => Start::Label,
+        _ if is_zero(bytes) => Start::Zeroes,
+        _ => Start::Data,
+    };
+    let mut starts = read(rq, fanout, range(0, SECTOR), chosen, |bytes| judge(LABEL_MAGIC, bytes)).await?;
     // One bad sector must not keep a plain child out of use.
     let failed: Vec<ChildId> =
-        answers.iter().filter(|(_, answer)| answer.is_err()).map(|(child, _)| *child).collect();
+        starts.iter().filter(|(_, start)| start.is_err()).map(|(child, _)| *child).collect();
     if !failed.is_empty() {
         let ([first, _], has_failed) = (COPIES, |member: &Member| failed.contains(&member.id));
-        answers.retain(|(_, answer)| answer.is_ok());
-        answers.extend(
-            read(rq, fanout, range(first, SECTOR), has_failed, |bytes| bytes.starts_with(RECORD_MAGIC))
-                .await?,
+        starts.retain(|(_, start)| start.is_ok());
+        starts.extend(
+            read(rq, fanout, range(first, SECTOR), has_failed, |bytes| judge(RECORD_MAGIC, bytes)).await?,
         );
     }
-    Ok(answers)
+    Ok(starts)
+}
+
+/// Whether a `chosen` child has more than zeroes in its first MiB, as a disk with a partition table or a file system does.
+pub(super) async fn has_data(
+    rq: &Request,
+    fanout: &Fanout,
+    chosen: impl Fn(&Member) -> bool,
+) -> Result<bool, Errno> {
+    let blank = read(rq, fanout, ByteRange::between(0, DATA_OFFSET), chosen, is_zero).await?;
+    Ok(blank.iter().any(|(_, is_blank)| *is_blank == Ok(false)))
 }
 
 /// The header of each `chosen` child.

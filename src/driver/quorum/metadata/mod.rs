@@ -6,6 +6,7 @@
 
 mod header;
 mod open;
+mod plain;
 mod roster;
 mod size;
 mod store;

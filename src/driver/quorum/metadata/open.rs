@@ -25,23 +25,11 @@ const ATTEMPTS: usize = 10;
 /// The headers of all children, or why they could not be read.
 type Headers = Vec<(ChildId, Result<Candidate, Errno>)>;
 
-/// Whether a child has a superblock. If none has, the node is ready, and a child that could not be read stays out of use until it can.
+/// Whether a child has a superblock. If none has, the node is ready.
 pub(crate) async fn find_members(metadata: &Metadata, rq: &Request) -> Result<bool, Error> {
-    let mirror = metadata.mirror();
-    // The replication node of a primary answers no read.
-    let answers = header::find_magic(rq, metadata.fanout(), |member| !member.child.is_replication()).await?;
-    if answers.iter().any(|(_, has_magic)| *has_magic == Ok(true)) {
-        return Ok(true);
-    }
-    for member in mirror.members() {
-        member.set_guarded(answers.iter().any(|(child, answer)| *child == member.id && answer.is_err()));
-    }
-    // Publishes their refusals.
-    if mirror.members().iter().any(Member::is_guarded) {
-        mirror.edit(|_| {});
-    }
-    metadata.set_loaded(true);
-    Ok(false)
+    let is_plain = metadata.plain().open(rq, metadata.fanout()).await?;
+    metadata.set_loaded(is_plain);
+    Ok(!is_plain)
 }
 
 /// Opens the set of the children, or carries out the `action`. A writable node has the permission to write to its children.

@@ -7,11 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::header;
+use super::plain::Plain;
 use super::roster::{Missing, Role, Roster};
 use crate::driver::quorum::fanout::Fanout;
 use crate::driver::quorum::ledger::{ChildId, Event, Health, Ledger, Origin, Stamp};
 use crate::driver::quorum::mirror::{Member, Mirror};
-use crate::driver::quorum::superblock::{Foreign, Membership, Standing, Uuid, DATA_OFFSET};
+use crate::driver::quorum::superblock::{Membership, Standing, Uuid, DATA_OFFSET};
 use crate::errno::Errno;
 use crate::host::graph::{Job, NewLength, Op, QuorumEvent};
 use crate::host::qemu::report_warning;
@@ -34,6 +35,7 @@ pub(crate) struct Metadata {
     probes: RwLock<()>,
     /// Whether the membership comes from superblocks that no other process has changed since.
     is_loaded: AtomicBool,
+    plain: Plain,
     fanout: Fanout,
 }
 
@@ -79,7 +81,15 @@ pub(crate) struct Retries {
 impl Metadata {
     pub(crate) fn new(fanout: Fanout) -> Self {
         let (updates, flushes, probes) = (RwLock::new(()), RwLock::new(()), RwLock::new(()));
-        Self { state: Mutex::default(), updates, flushes, probes, is_loaded: AtomicBool::new(false), fanout }
+        Self {
+            state: Mutex::default(),
+            updates,
+            flushes,
+            probes,
+            is_loaded: AtomicBool::new(false),
+            plain: Plain::new(),
+            fanout,
+        }
     }
 
     #[inline]
@@ -90,6 +100,18 @@ impl Metadata {
     #[inline]
     pub(crate) fn mirror(&self) -> &Mirror {
         self.fanout.mirror()
+    }
+
+    /// What keeps members and blank disks from being used as plain children.
+    #[inline]
+    pub(crate) fn plain(&self) -> &Plain {
+        &self.plain
+    }
+
+    /// See [`Plain::check_added`].
+    #[inline]
+    pub(crate) async fn check_added(&self, rq: &Request) -> Result<(), Errno> {
+        self.plain.check_added(rq, &self.fanout).await
     }
 
     /// Waits until the superblocks mark the chunks of a write to members.
@@ -304,7 +326,7 @@ impl Metadata {
             let is_admitted = if self.mirror().has_superblocks() {
                 self.admit(rq, member).await
             } else {
-                self.is_plain(rq, member).await
+                self.plain.admit(rq, &self.fanout, member).await
             };
             // No resize may come between the check of the length and the child's return.
             let _updating = self.updates.write(rq).await;
@@ -313,27 +335,6 @@ impl Metadata {
             }
         }
         member.works()
-    }
-
-    /// Whether a child of a plain node, whose start could not be read at the open, has no superblock.
-    async fn is_plain(&self, rq: &Request, member: &Member) -> Result<bool, Errno> {
-        let (_, has_magic) = header::find_magic(rq, &self.fanout, |other| other.id == member.id)
-            .await?
-            .pop()
-            .ok_or(Errno::EIO)?;
-        if !has_magic? {
-            member.set_guarded(false);
-            return Ok(true);
-        }
-        if self.state.lock().roster.note_header(member.id, Some(Foreign::OtherSet)) {
-            report_warning(&format!(
-                "quorum node '{}': {} has a superblock, and is not used, as the other children have none; they may be blank disks, so \
-                 stop the VM, and check the children with 'qemu-block-rs quorum examine'",
-                self.mirror().bs().name(),
-                member.label()
-            ));
-        }
-        Ok(false)
     }
 
     async fn admit(&self, rq: &Request, member: &Member) -> Result<bool, Errno> {

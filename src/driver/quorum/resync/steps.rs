@@ -8,6 +8,7 @@ use crate::driver::quorum::fanout::{Fanout, Tally, WINNER};
 use crate::driver::quorum::ledger::{ChildId, Event, Ranges, Section};
 use crate::driver::quorum::metadata::Metadata;
 use crate::driver::quorum::mirror::Member;
+use crate::driver::quorum::vote::is_zero;
 use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, Job, Op};
 use crate::host::Request;
@@ -199,11 +200,6 @@ pub(super) fn halve(range: ByteRange, unit: i64) -> Option<[ByteRange; 2]> {
     let middle = wide.truncate(wide.bytes() / 2).widen_to(unit).end();
     (middle < range.end())
         .then(|| [ByteRange::between(range.offset(), middle), ByteRange::between(middle, range.end())])
-}
-
-fn is_zero(bytes: &[u8]) -> bool {
-    static ZEROES: [u8; 4096] = [0; 4096];
-    bytes.chunks(ZEROES.len()).all(|piece| ZEROES.starts_with(piece))
 }
 
 #[cfg(test)]
