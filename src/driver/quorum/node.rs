@@ -274,9 +274,7 @@ impl Quorum {
             }
         } else {
             mirror.note_addition(member, is_blank);
-            if !is_blank {
-                self.metadata().plain().note_addition(member);
-            }
+            self.metadata().plain().note_addition(mirror, member, is_blank);
             self.requests.note_other_length(member, mirror.bs().known_length());
         }
         self.requests.retry_fast_zeroes();

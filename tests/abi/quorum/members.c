@@ -583,6 +583,53 @@ TEST(blank_disk_that_answers_before_the_member_after_an_open_without_answers_is_
     finish(&voters);
 }
 
+/* A node with the unreadable member disk0 and the blank disk1. disk2 is blank too, and no child. */
+static void open_blank_disk_beside_an_unreadable_member(struct voters *voters)
+{
+    create(voters, 3, ONE);
+    quorum.close(&voters->bs);
+    wipe(voters->disk[1]);
+    wipe(voters->disk[2]);
+    disk_fail(voters->disk[0], QBR_CHILD_READ, EIO);
+    OPEN(voters, AB ONE);
+}
+
+TEST(blank_disk_that_is_added_beside_an_unreadable_member_is_not_served)
+{
+    unsigned is_announced;
+
+    for (is_announced = 0; is_announced < 2; is_announced++) {
+        struct voters voters;
+
+        open_blank_disk_beside_an_unreadable_member(&voters);
+        if (is_announced) {
+            /* What an announced disk has is no sign that the children are plain. */
+            voters.disk[2]->content[0] = 1;
+            CHECK_TEXT(voters_resync(&voters, "new:disk2"), "");
+        }
+        quorum.add_child(&voters.bs, &voters.disk[2]->bs, NULL);
+        check_serves_nothing(&voters);
+        CHECK_TEXT(voters_remove(&voters, 0), "");
+        write_durably(&voters, 0);
+        CHECK(disk_has_news(voters.disk[1], 0, BYTES) && disk_has_news(voters.disk[2], 0, BYTES));
+        finish(&voters);
+    }
+}
+
+TEST(member_beside_a_blank_disk_is_overwritten_if_it_is_added_again_as_new)
+{
+    struct voters voters;
+
+    open_blank_disk_beside_an_unreadable_member(&voters);
+    disk_restart(voters.disk[0]);
+    CHECK_TEXT(voters_remove(&voters, 0), "");
+    CHECK_TEXT(voters_resync(&voters, "new:disk0"), "");
+    quorum.add_child(&voters.bs, &voters.disk[0]->bs, NULL);
+    CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
+    CHECK(voters_agree(&voters));
+    finish(&voters);
+}
+
 /* Two blank plain children, of which the first can't be read at the open; the second has one byte at @data_at, unless that is negative. */
 static void open_blank_plain_children(struct voters *voters, int64_t data_at)
 {

@@ -29,6 +29,8 @@ pub(crate) struct Plain {
 struct State {
     /// The children that were added, and have not been read.
     added: BTreeSet<ChildId>,
+    /// The children that were added as blank while the node was undecided. Their contents prove nothing, and are not read.
+    announced: BTreeSet<ChildId>,
     /// The children that have turned out to be members.
     members: BTreeSet<ChildId>,
     /// Whether all children that have answered are blank, and another child may be a member. No child is used then.
@@ -57,10 +59,18 @@ impl Plain {
         Ok(true)
     }
 
-    /// Records a child that was added, and that the operator has not announced as blank.
-    pub(crate) fn note_addition(&self, member: &Member) {
-        if answers_reads(member) {
-            self.state.lock().added.insert(member.id);
+    /// Records a child that was added. It `is_blank` if the operator has announced it.
+    pub(crate) fn note_addition(&self, mirror: &Mirror, member: &Member, is_blank: bool) {
+        if !answers_reads(member) {
+            return;
+        }
+        let mut state = self.state.lock();
+        if state.is_undecided {
+            state.announced.extend(is_blank.then_some(member.id));
+            drop(state);
+            guard(mirror, member);
+        } else if !is_blank {
+            state.added.insert(member.id);
             self.has_added.store(true, Ordering::Release);
         }
     }
@@ -95,9 +105,13 @@ impl Plain {
     pub(super) async fn admit(&self, rq: &Request, fanout: &Fanout, member: &Member) -> Result<bool, Errno> {
         let (mirror, is_undecided) = (fanout.mirror(), self.state.lock().is_undecided);
         let is_asked = |other: &Member| other.id == member.id || (is_undecided && answers_reads(other));
-        let starts = header::read_starts(rq, fanout, is_asked).await?;
-        let (_, start) = starts.iter().find(|(child, _)| *child == member.id).ok_or(Errno::EIO)?;
-        let is_admitted = self.is_plain(mirror, member, *start)?
+        let announced = self.state.lock().announced.clone();
+        let starts =
+            header::read_starts(rq, fanout, |other| is_asked(other) && !announced.contains(&other.id))
+                .await?;
+        let start =
+            starts.iter().find(|(child, _)| *child == member.id).map_or(Err(Errno::EIO), |(_, start)| *start);
+        let is_admitted = (announced.contains(&member.id) || self.is_plain(mirror, member, start)?)
             && (!is_undecided || self.decide(rq, fanout, &starts).await?);
         member.set_guarded(!is_admitted);
         Ok(is_admitted)
