@@ -29,6 +29,10 @@ impl Colo {
         }
         let whole = mirror.bs().whole();
         for member in mirror.members().iter().skip(1).filter(|member| !member.is_secondary()) {
+            // It may be a member, and a secondary is never identified.
+            if member.is_guarded() && !member.works() {
+                return Err(Error::StartWithUnreadChild(member.label()));
+            }
             // A replication node refuses all writes until its first start, at which the disks must be equal.
             if member.child.is_replication() {
                 mirror.apply(Event::Trusted { child: member.id, range: whole });

@@ -107,6 +107,9 @@ pub enum Error {
          the quorum, copy the disk to the secondary, and add the child again"
     )]
     StartWithMissedWrites(String),
+    /// A start of COLO with a child that is not known to be plain; the text names the child.
+    #[error("Block replication can't start as primary: {0} could not be read, or has a superblock; wait until that child works, or remove it")]
+    StartWithUnreadChild(String),
     /// A checkpoint of COLO with a secondary that lacks writes; the text names the child and the cause.
     #[error("Block replication can't make a checkpoint, as the secondary has missed writes: {0}")]
     CheckpointWithMissedWrites(String),
@@ -156,7 +159,9 @@ impl ToErrno for Error {
             | Self::Resync { .. }
             | Self::Scrub { .. }
             | Self::NoSuchChild => Errno::EINVAL,
-            Self::StartWithMissedWrites(_) | Self::CheckpointWithMissedWrites(_) => Errno::EIO,
+            Self::StartWithMissedWrites(_)
+            | Self::StartWithUnreadChild(_)
+            | Self::CheckpointWithMissedWrites(_) => Errno::EIO,
             Self::NoDirectory => Errno::ENOTSUP,
             Self::Resize { errno, .. } | Self::Start(errno) | Self::Errno(errno) => *errno,
         }

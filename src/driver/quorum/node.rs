@@ -317,7 +317,7 @@ impl Quorum {
     /// Starts COLO's replication on a primary.
     ///
     /// # Errors
-    /// If a secondary lacks writes.
+    /// If a secondary lacks writes, or may be a member.
     pub fn start_replication(&self) -> Result<(), Error> {
         self.colo.start(self.mirror())
     }

@@ -536,6 +536,29 @@ TEST(member_that_was_unreadable_at_the_open_is_not_written_as_a_plain_child)
     finish(&voters);
 }
 
+TEST(member_that_was_unreadable_at_the_open_does_not_become_a_secondary_of_colo)
+{
+    struct voters voters;
+    struct image member;
+    Error *error = NULL;
+
+    create(&voters, 2, ONE);
+    quorum.close(&voters.bs);
+    member = image_of(voters.disk[1]);
+    wipe(voters.disk[0]);
+    voters.disk[0]->content[0] = 1;
+    disk_fail(voters.disk[1], QBR_CHILD_READ, EIO);
+    OPEN(&voters, AB ONE);
+    disk_restart(voters.disk[1]);
+    qbr_quorum_start_replication(&voters.bs, QBR_REPLICATION_PRIMARY, &error);
+    write_durably(&voters, 0);
+    check_unchanged(voters.disk[1], member);
+    CHECK(error);
+    CHECK_CONTAINS(error->message, "children.1 (node 'disk1') could not be read");
+    error_free(error);
+    finish(&voters);
+}
+
 /* A read and a write fail, also after rounds of the resync. */
 static void check_serves_nothing(struct voters *voters)
 {
