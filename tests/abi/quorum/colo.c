@@ -123,6 +123,27 @@ TEST(secondary_that_has_failed_gets_no_request_also_after_the_stop)
     qiov_free(qiov);
 }
 
+TEST(secondary_that_has_failed_its_first_read_gets_no_request)
+{
+    QEMUIOVector *qiov = qiov_flat(BYTES);
+    struct voters voters;
+
+    voters_open(&voters, 2, LENGTH, COLO);
+    quorum.del_child(&voters.bs, voters.bs.children[1], NULL);
+    quorum.add_child(&voters.bs, &voters.disk[1]->bs, NULL);
+    CHECK_TEXT(start(&voters, QBR_REPLICATION_PRIMARY), "");
+    disk_fail(voters.disk[1], QBR_CHILD_READ, EIO);
+    CHECK_INT(quorum_read(&voters.bs, 0, qiov), 0);
+    disk_fail(voters.disk[1], QBR_CHILD_READ, 0);
+    disk_fail(voters.disk[0], QBR_CHILD_WRITE, ENOSPC);
+    quorum_write_news(&voters.bs, 0, BYTES);
+    CHECK(disk_is_intact(voters.disk[1], 0, LENGTH));
+    CHECK_CONTAINS(checkpoint(&voters), "the secondary has missed writes");
+    events_take();
+    voters_close(&voters);
+    qiov_free(qiov);
+}
+
 TEST(secondary_that_has_missed_a_write_is_not_resynced)
 {
     struct voters voters;

@@ -182,7 +182,10 @@ impl Metadata {
     pub(crate) async fn has_stand_in(&self, rq: &Request, began: Stamp, retries: &mut Retries) -> bool {
         let mut is_back = false;
         if !std::mem::replace(&mut retries.has_identified, true) {
-            for member in self.mirror().members().iter().filter(|member| member.is_guarded()) {
+            // A secondary that has failed may have failed over.
+            for member in
+                self.mirror().members().iter().filter(|member| member.is_guarded() && !member.is_secondary())
+            {
                 is_back |= self.identify(rq, member).await;
             }
         }
