@@ -77,6 +77,23 @@ TEST(each_kind_of_request_goes_on_without_a_silent_child_after_15_seconds)
     qiov_free(qiov);
 }
 
+TEST(request_goes_on_without_a_silent_added_child_although_the_other_child_has_failed_once)
+{
+    QEMUIOVector *qiov = qiov_flat(BYTES);
+    struct voters voters;
+
+    voters_open_nbd(&voters, 2, LENGTH, FIFO);
+    CHECK_TEXT(voters_remove(&voters, 1), "");
+    disk_fail_some(voters.disk[0], QBR_CHILD_READ, 0, 1, EIO);
+    CHECK_INT(quorum_read(&voters.bs, 0, qiov), -EIO);
+    disk_hang(voters.disk[1]);
+    quorum.add_child(&voters.bs, &voters.disk[1]->bs, NULL);
+    CHECK_INT(finish_after(&voters, start(&voters, Q_READ, qiov), TIMEOUT), 0);
+    CHECK(qiov_is_intact(qiov, 0));
+    resume_and_close(&voters);
+    qiov_free(qiov);
+}
+
 TEST(silent_child_gets_no_request_until_its_late_write_has_ended)
 {
     QEMUIOVector *qiov = qiov_flat(BYTES);

@@ -121,7 +121,7 @@ impl Fanout {
         } else {
             job
         };
-        self.run_unshifted(rq, operations, job, wanted, Member::refusal).await
+        self.run_unshifted(rq, operations, job, wanted, Member::refusal, Member::works).await
     }
 
     /// Like [`Fanout::run`], with offsets from the start of the children. The job also reaches children that wait to be identified.
@@ -133,9 +133,14 @@ impl Fanout {
         wanted: impl Fn(usize) -> bool,
     ) -> Result<(), Errno> {
         let refusal = |member: &Member| member.refusal().filter(|_| !member.has_failed());
-        self.run_unshifted(rq, operations, job, wanted, refusal).await.inspect(|()| self.mirror.catch_up())
+        // A plain child that has failed still gets requests. No probe can show that it works while all wait for this job.
+        let stands_in = |member: &Member| member.refusal().is_none();
+        self.run_unshifted(rq, operations, job, wanted, refusal, stands_in)
+            .await
+            .inspect(|()| self.mirror.catch_up())
     }
 
+    /// `stands_in` tells whether the node can count on a child that is not `wanted`.
     #[inline]
     async fn run_unshifted(
         &self,
@@ -144,6 +149,7 @@ impl Fanout {
         job: Job<'_>,
         wanted: impl Fn(usize) -> bool,
         refusal: impl Fn(&Member) -> Option<Errno>,
+        stands_in: fn(&Member) -> bool,
     ) -> Result<(), Errno> {
         let members = self.mirror.members();
         let target = |index: usize| match members.get(index).filter(|_| wanted(index)).map(&refusal) {
@@ -170,7 +176,7 @@ impl Fanout {
             if running.has_ended() {
                 break;
             }
-            self.look_for_silence(&mut running, job, &wanted, &mut lateness);
+            self.look_for_silence(&mut running, job, &wanted, stands_in, &mut lateness);
             if running.has_ended() {
                 break;
             }
@@ -233,6 +239,7 @@ impl Fanout {
         running: &mut Running<'_>,
         job: Job<'_>,
         wanted: &dyn Fn(usize) -> bool,
+        stands_in: fn(&Member) -> bool,
         lateness: &mut Lateness,
     ) {
         let Lateness { ticks, overdue } = lateness;
@@ -246,7 +253,7 @@ impl Fanout {
                     overdue.retain(|(other, _)| *other != index);
                     self.mirror.apply(Event::Answered(member.id));
                 }
-                Some(_) if !wanted(index) => usable.extend(member.works().then_some(member.id)),
+                Some(_) if !wanted(index) => usable.extend(stands_in(member).then_some(member.id)),
                 // A refusal of fast zeroes is an answer, after which the child writes slow ones.
                 Some(Err(Errno::ENOTSUP)) if matches!(job.op, Op::WriteZeroes(_)) => usable.push(member.id),
                 // The child was silent or suspended when the job began. It can stand in when the request is repeated.
