@@ -158,7 +158,7 @@ impl Quorum {
     }
 
     #[inline]
-    async fn begin_request(&self, rq: &Request) -> Result<(), Errno> {
+    async fn begin_change(&self, rq: &Request) -> Result<(), Errno> {
         self.resync.note_guest();
         self.metadata().check_added(rq).await
     }
@@ -169,7 +169,7 @@ impl Quorum {
     /// The most frequent error of the children, if fewer than the threshold succeeded; `EIO` if no data is known to be right.
     #[inline]
     pub async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
-        self.begin_request(rq).await?;
+        self.resync.note_guest();
         self.requests.read(rq, iov, range).await
     }
 
@@ -185,7 +185,7 @@ impl Quorum {
         range: ByteRange,
         flags: u32,
     ) -> Result<(), Error> {
-        self.begin_request(rq).await?;
+        self.begin_change(rq).await?;
         self.requests.write(rq, iov, range, flags).await
     }
 
@@ -194,7 +194,7 @@ impl Quorum {
     /// # Errors
     /// As for [`Quorum::write`]. `ENOTSUP` if `flags` ask for fast zeroes and no child supports them.
     pub async fn write_zeroes(&self, rq: &Request, range: ByteRange, flags: u32) -> Result<(), Error> {
-        self.begin_request(rq).await?;
+        self.begin_change(rq).await?;
         self.requests.write_zeroes(rq, range, flags).await
     }
 
@@ -203,7 +203,7 @@ impl Quorum {
     /// # Errors
     /// As for [`Quorum::write`]. `ENOTSUP`, which the block layer ignores, if the discard could make the children differ.
     pub async fn discard(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
-        self.begin_request(rq).await?;
+        self.begin_change(rq).await?;
         self.requests.discard(rq, range).await
     }
 

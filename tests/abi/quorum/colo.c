@@ -133,7 +133,7 @@ TEST(secondary_that_has_failed_its_first_read_gets_no_request)
     quorum.add_child(&voters.bs, &voters.disk[1]->bs, NULL);
     CHECK_TEXT(start(&voters, QBR_REPLICATION_PRIMARY), "");
     disk_fail(voters.disk[1], QBR_CHILD_READ, EIO);
-    CHECK_INT(quorum_read(&voters.bs, 0, qiov), 0);
+    CHECK_INT(quorum_write(&voters.bs, 0, qiov), 0);
     disk_fail(voters.disk[1], QBR_CHILD_READ, 0);
     disk_fail(voters.disk[0], QBR_CHILD_WRITE, ENOSPC);
     quorum_write_news(&voters.bs, 0, BYTES);

@@ -737,6 +737,20 @@ TEST(member_that_is_added_to_plain_children_is_not_written)
     }
 }
 
+TEST(member_that_is_added_to_plain_children_does_not_stand_in_for_a_fifo_read)
+{
+    QEMUIOVector *read = qiov_flat(BYTES);
+    struct voters voters;
+    struct disk *added = open_plain_children_beside_a_member(&voters);
+
+    quorum.add_child(&voters.bs, &added->bs, NULL);
+    disk_fail(voters.disk[0], QBR_CHILD_READ, EIO);
+    disk_fail(voters.disk[1], QBR_CHILD_READ, EIO);
+    CHECK(quorum_read(&voters.bs, 0, read) < 0);
+    qiov_free(read);
+    finish(&voters);
+}
+
 TEST(member_that_is_announced_as_new_becomes_a_plain_child)
 {
     struct voters voters;

@@ -88,7 +88,21 @@ TEST(request_goes_on_without_a_silent_added_child_although_the_other_child_has_f
     CHECK_INT(quorum_read(&voters.bs, 0, qiov), -EIO);
     disk_hang(voters.disk[1]);
     quorum.add_child(&voters.bs, &voters.disk[1]->bs, NULL);
-    CHECK_INT(finish_after(&voters, start(&voters, Q_READ, qiov), TIMEOUT), 0);
+    CHECK_INT(finish_after(&voters, start(&voters, Q_WRITE, qiov), TIMEOUT), 0);
+    resume_and_close(&voters);
+    qiov_free(qiov);
+}
+
+TEST(fifo_read_does_not_wait_for_an_added_child_that_it_does_not_need)
+{
+    QEMUIOVector *qiov = qiov_flat(BYTES);
+    struct voters voters;
+
+    voters_open_nbd(&voters, 2, LENGTH, FIFO);
+    CHECK_TEXT(voters_remove(&voters, 1), "");
+    disk_hang(voters.disk[1]);
+    quorum.add_child(&voters.bs, &voters.disk[1]->bs, NULL);
+    CHECK_INT(quorum_read(&voters.bs, 0, qiov), 0);
     CHECK(qiov_is_intact(qiov, 0));
     resume_and_close(&voters);
     qiov_free(qiov);

@@ -75,7 +75,13 @@ impl Plain {
         }
     }
 
-    /// Reads the children that were added since the last call. Everything that uses the children has to call this first. The command that
+    /// Whether the child was added, and has not been read.
+    #[inline]
+    pub(crate) fn is_unchecked(&self, member: &Member) -> bool {
+        self.has_added.load(Ordering::Acquire) && self.state.lock().added.contains(&member.id)
+    }
+
+    /// Reads the children that were added since the last call. Everything that uses an added child has to call this first. The command that
     /// adds a child can't read it, and must not wait for a server.
     #[inline]
     pub(super) async fn check_added(&self, rq: &Request, fanout: &Fanout) -> Result<(), Errno> {
