@@ -74,6 +74,7 @@ fn rbd(out: &std::path::Path) {
         "ioctx_selfmanaged_snap_set_write_ctx",
         "ioctx_selfmanaged_snap_rollback",
         "set_pool_full_try",
+        "aio_cancel",
         "aio_create_completion2",
         "aio_get_return_value",
         "aio_get_version",

@@ -23,7 +23,7 @@ from lib.harness import cases, check, check_latency
 from lib.limits import leave_descriptors, leave_threads, limited_cell, set_limit
 from lib.model import compare
 from lib.qmp import Machine, QmpError
-from lib.rbd import BITS, MIB, c_cell, some_bytes
+from lib.rbd import BITS, MIB, Served, c_cell, some_bytes
 from lib.rbd_lock import DEFAULT
 from lib.rbd_operator import BLOCK, OBJECT, librbd
 from lib.virtio import FLUSH, READ, WRITE, ZEROES, Disk, QueueGuest, Request
@@ -484,6 +484,34 @@ def source_writes_again(t):
             check("failed" not in said, said)
 
 
+def exit_with_stuck_fetches(t):
+    """The guest reads what was read ahead, and so starts further fetches, which the parent's pool never answers."""
+    ceph, piece = t.clusters.fragile(POOLS), 128 << 10
+    parent = f"{PARENTS}/{t.image('parent')}"
+    ceph.load(parent, some_bytes(16 * MIB))
+    ceph.rbd("snap", "create", "--no-progress", f"{parent}@s")
+    ceph.rbd("clone", "--rbd-default-clone-format", "2", f"{parent}@s", f"{HEADERS}/{t.image('a')}")
+    with contextlib.ExitStack() as stack, ThreadPoolExecutor() as threads, Served(t, pool=HEADERS, ceph=ceph) as guest:
+        guest.write(16 * MIB - BLOCK, bytes(BLOCK))
+        guest.flush()
+        for offset in range(0, 6 * MIB, piece):
+            guest.read(offset, piece)
+        guest.read(7 * MIB, BLOCK)
+        outage = threads.submit(pool_away(PARENTS), SimpleNamespace(ceph=ceph), stack.callback)
+        # An idle node would free its blocks.
+        while wait([outage], 0.1).not_done:
+            guest.read(0, BLOCK)
+        outage.result()
+        for offset in range(6 * MIB, 7 * MIB, piece):
+            guest.read(offset, piece)
+        begun = time.monotonic()
+    took = time.monotonic() - begun
+    check("is not closed" not in guest.daemon.output(), guest.daemon.output())
+    check_latency("in the background" not in guest.daemon.output(), f"the exit takes {took:.1f} s: {guest.daemon.output()}")
+
+
+cases("rbd_outages", [("the exit does not wait for the read-ahead while the parent's pool is away", exit_with_stuck_fetches)],
+      alone=True, only_in="debian13")
 cases("rbd_outages", [
     ("the disks of a migration wait together for the header's pool", downtime_of_many_disks),
     ("a source without exclusive-lock writes after cont while the header's pool is away", source_writes_again),

@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::ptr;
 use std::task::{Context, Poll};
 
+use super::cancel::Canceller;
 use super::pending::{Effect, Entry};
 use super::pool::PoolHandle;
 use super::queue::SubmitQueue;
@@ -167,6 +168,7 @@ impl PoolHandle {
         &self,
         object: &CStr,
         effect: Effect,
+        canceller: Option<&Canceller>,
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
         call: impl Submit,
     ) -> Result<(), Errno> {
@@ -178,26 +180,28 @@ impl PoolHandle {
             drop((pending, context));
             ended(result);
         };
-        self.submit_with_callback(object, ended, call)
+        self.submit_with_callback(object, canceller, ended, call)
     }
 
     fn submit_with_callback<F: FnOnce(Result<(), Errno>) + Send + 'static>(
         &self,
         object: &CStr,
+        canceller: Option<&Canceller>,
         ended: F,
         call: impl Submit,
     ) -> Result<(), Errno> {
-        let ended = Box::into_raw(Box::new(ended));
+        let ended = Box::into_raw(Box::new(Callback { canceller: canceller.cloned(), ended }));
         // SAFETY: the pointer came from `Box::into_raw` above. This runs only if the library has refused the operation, and so does not
         // call back.
         let take_back = move || unsafe { Box::from_raw(ended) };
         let completion =
             new_completion(ended.cast(), completed_detached::<F>).inspect_err(|_| drop(take_back()))?;
-        let give_up = move || {
-            // SAFETY: this is our reference to the completion, which the callback would have released.
-            unsafe { rados_aio_release(completion) };
-            take_back()
-        };
+        if let Some(canceller) = canceller {
+            // SAFETY: only `Callback::release` releases the completion, and clears the canceller before.
+            unsafe { canceller.set(completion) };
+        }
+        // SAFETY: this is our reference to the completion, which the library's callback would have released.
+        let give_up = move || unsafe { take_back().release(completion) };
         self.call(object, completion, call, move |errno| give_up()(Err(errno)))
             .inspect_err(|_| drop(give_up()))
     }
@@ -228,6 +232,25 @@ impl PoolHandle {
     }
 }
 
+/// The argument of [`completed_detached`].
+struct Callback<F> {
+    canceller: Option<Canceller>,
+    ended: F,
+}
+
+impl<F> Callback<F> {
+    /// Releases the operation's completion, and returns the closure.
+    ///
+    /// # Safety
+    /// The caller gives up its reference to `completion`.
+    unsafe fn release(self, completion: rados_completion_t) -> F {
+        self.canceller.iter().for_each(Canceller::clear);
+        // SAFETY: the caller's promise.
+        unsafe { rados_aio_release(completion) };
+        self.ended
+    }
+}
+
 /// The completion callback of an operation that no request waits for. Runs on a thread of the library.
 unsafe extern "C" fn completed_detached<F: FnOnce(Result<(), Errno>)>(
     completion: rados_completion_t,
@@ -235,10 +258,10 @@ unsafe extern "C" fn completed_detached<F: FnOnce(Result<(), Errno>)>(
 ) {
     // SAFETY: the library passes a completion that is valid during the callback.
     let ret = unsafe { rados_aio_get_return_value(completion) };
-    // SAFETY: only this call releases our reference to the completion.
-    unsafe { rados_aio_release(completion) }
     // SAFETY: the pointer came from `Box::into_raw` in `submit_detached`, and the library calls back once.
-    let ended = unsafe { Box::from_raw(ended.cast::<F>()) };
+    let callback = unsafe { Box::from_raw(ended.cast::<Callback<F>>()) };
+    // SAFETY: only this call releases our reference to the completion.
+    let ended = unsafe { callback.release(completion) };
     // A panic has printed its message, and there is no caller to report it to.
     // A comparison that fails returns this value less the offset of the difference.
     let ret = if ret <= -4095 { -libc::EILSEQ } else { ret };

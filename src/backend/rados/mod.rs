@@ -6,6 +6,7 @@
 //! Calls that wait for a server are asynchronous: they submit an operation, whose callback completes a token. The exceptions, such as
 //! connecting, looking up a pool, watching and rolling back, exist in the library only as blocking calls; their docstrings say so.
 
+mod cancel;
 mod cluster;
 mod holes;
 mod io;
@@ -16,6 +17,7 @@ mod queue;
 mod read;
 mod watch;
 
+pub use cancel::Canceller;
 pub use cluster::Cluster;
 pub use io::Operation;
 pub use op::{AllocHint, Answers, Compression, ReadOp, Replica, Replies, WriteOp};

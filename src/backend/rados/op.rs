@@ -552,6 +552,7 @@ impl PoolHandle {
         self.submit_detached(
             object,
             Effect::Read,
+            None,
             ended,
             ReadOp::new()?.in_order().assert_exists().into_call(),
         )
@@ -573,7 +574,7 @@ impl PoolHandle {
         op: WriteOp,
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Result<(), Errno> {
-        self.submit_detached(object, Effect::Change, ended, op.into_call())
+        self.submit_detached(object, Effect::Change, None, ended, op.into_call())
     }
 
     /// Allocates the id of a new self-managed snapshot in this pool.

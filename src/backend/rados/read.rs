@@ -8,6 +8,7 @@ use std::ptr::NonNull;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::Arc;
 
+use super::cancel::Canceller;
 use super::holes::Holes;
 use super::io::Operation;
 use super::op::{ReadOp, Replica};
@@ -91,7 +92,7 @@ impl PoolHandle {
                 ));
             };
             // SAFETY: a span stays valid until the promise is completed.
-            unsafe { self.submit_read(mode.replica, sparse, object, to, offset, ended) }
+            unsafe { self.submit_read(mode.replica, sparse, object, (to, offset), None, ended) }
         }))
     }
 
@@ -106,6 +107,7 @@ impl PoolHandle {
         object: &CStr,
         (offset, length): (u64, usize),
         mut buffer: Buffer,
+        canceller: &Canceller,
         ended: impl FnOnce(Result<(Buffer, usize), Errno>) + Send + 'static,
     ) -> Result<(), Errno> {
         // SAFETY: the closure below owns the buffer, and hands it on only when the read has ended.
@@ -115,10 +117,9 @@ impl PoolHandle {
                 result.and_then(|count| if count <= length { Ok((buffer, count)) } else { Err(Errno::EIO) }),
             );
         };
+        let sparse = SparseRead::new(mode, &self.holes);
         // SAFETY: as above.
-        unsafe {
-            self.submit_read(mode.replica, SparseRead::new(mode, &self.holes), object, to, offset, ended)
-        }
+        unsafe { self.submit_read(mode.replica, sparse, object, (to, offset), Some(canceller), ended) }
     }
 
     /// Submits a read that calls `ended` with the number of bytes. After an error `ended` is dropped without a call.
@@ -130,8 +131,8 @@ impl PoolHandle {
         replica: Replica,
         sparse: Option<SparseRead>,
         object: &CStr,
-        to: Span<'_>,
-        offset: u64,
+        (to, offset): (Span<'_>, u64),
+        canceller: Option<&Canceller>,
         ended: impl FnOnce(Result<usize, Errno>) + Send + 'static,
     ) -> Result<(), Errno> {
         if let Some(sparse) = sparse {
@@ -142,15 +143,16 @@ impl PoolHandle {
                 ended(result.and_then(|()| sparse.copy(offset, to.span(), &holes)))
             };
             // SAFETY: the handle is valid, the name is copied, and `ended` keeps the read until the library has called back.
-            return self.submit_detached(object, Effect::Read, ended, move |io, object, completion| unsafe {
+            let call = move |io, object, completion| unsafe {
                 qbr_sparse_read_submit(read, io, completion, object, offset, length, flags)
-            });
+            };
+            return self.submit_detached(object, Effect::Read, canceller, ended, call);
         }
         // Only a compound operation takes flags, and it stores the number of bytes in place of returning it.
         let count = Arc::new(AtomicUsize::new(0));
         // SAFETY: the caller's promise; `ended` keeps the count.
         let op = unsafe { ReadOp::of_span(replica, to, offset, &count) }?;
         let ended = move |result: Result<(), Errno>| ended(result.map(|()| count.load(Ordering::Acquire)));
-        self.submit_detached(object, Effect::Read, ended, op.into_call())
+        self.submit_detached(object, Effect::Read, canceller, ended, op.into_call())
     }
 }

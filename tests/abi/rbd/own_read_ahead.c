@@ -457,6 +457,45 @@ TEST(rbd_read_whose_fetch_times_out_does_not_wait_for_a_second_timeout)
     qiov_free(qiov);
 }
 
+/* Reads object 1 sequentially until a fetch ahead of it waits for the OSD of object 2. */
+static void open_with_stuck_fetch(BlockDriverState *bs)
+{
+    open_owner(bs, QBR_O_NOCACHE);
+    ceph_hold_object(ceph_data(IMAGE, 2));
+    for (int64_t offset = 0; !ceph_held(); offset = (offset + PAGE) % OBJECT) {
+        check_image(bs, OBJECT + offset, PAGE, OBJECT + offset);
+    }
+}
+
+TEST(rbd_close_cancels_fetches_that_wait_for_an_osd)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    for (unsigned i = 0; i < 4; i++) {
+        ceph_configure("objecter_inflight_ops", i & 1 ? "100" : "0");
+        ceph_configure("rbd_sparse_read_threshold_bytes", i & 2 ? "4096" : "65536");
+        open_with_stuck_fetch(&bs);
+        rbd_close(&bs);
+        CHECK_INT(ceph_held(), 0);
+    }
+}
+
+TEST(rbd_neither_a_release_of_the_lock_nor_an_inactivation_waits_for_fetches)
+{
+    BlockDriverState bs = { 0 }, other = { .name = "other" };
+
+    make_image();
+    open_with_stuck_fetch(&bs);
+    open_owner(&other, QBR_O_NOCACHE);
+    CHECK_INT(write_object(&bs, LAST), 0);
+    rbd.close(&other);
+    CHECK_INT(rbd.inactivate(&bs), 0);
+    WAIT_UNTIL(!ceph_lock_holder(IMAGE));
+    CHECK(ceph_held());
+    rbd_close(&bs);
+}
+
 /* The bytes that the reads in the log have asked for. */
 static uint64_t bytes_read(void)
 {

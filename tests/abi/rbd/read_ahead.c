@@ -187,7 +187,7 @@ TEST(rbd_snapshot_is_read_ahead_and_the_image_is_not)
     rbd_close(&bs);
 }
 
-TEST(rbd_connection_outlives_the_fetches_of_the_read_ahead)
+TEST(rbd_close_cancels_the_fetches_of_a_parent)
 {
     BlockDriverState bs = { 0 };
 
@@ -200,11 +200,8 @@ TEST(rbd_connection_outlives_the_fetches_of_the_read_ahead)
     check_image(&bs, OBJECT, 512, OBJECT);
     CHECK_INT(ceph_wait_for_held(2), 2);
     ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
-    rbd.close(&bs);
-    CHECK_CONTAINS(warning_take(), "closed in the background");
-    CHECK_INT(ceph_clients(), 1);
-    ceph_release_all();
-    ceph_wait_for_no_client();
+    rbd_close(&bs);
+    CHECK_INT(ceph_held(), 0);
 }
 
 TEST(rbd_parent_may_be_detached_while_its_blocks_are_fetched)

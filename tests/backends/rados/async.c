@@ -24,6 +24,7 @@ static struct {
     bool set;
     int ret;
 } next_returns[CEPH_CALLS];
+static char stuck[MAX_NAME];
 static bool twice;
 static struct completion *completions;
 static struct completion *last_completion;
@@ -288,6 +289,39 @@ void async_finish_later(struct op *op, int ret)
     enqueue((struct work) { .op = op, .performed = true, .ret = ret });
 }
 
+/* What a thread of the library is doing already ends as if it had not been cancelled. */
+int rados_aio_cancel(rados_ioctx_t io, rados_completion_t completion)
+{
+    struct op **place = &held, *op;
+    struct work *work;
+
+    ceph_acquire();
+    ceph_usable(io);
+    usable(completion);
+    while (*place && (*place)->completion != completion) {
+        place = &(*place)->next;
+    }
+    op = *place;
+    if (op) {
+        *place = op->next;
+        op->next = NULL;
+        held_count--;
+        async_finish_later(op, -ECANCELED);
+    }
+    for (work = queue; work && work->op->completion != completion; work = work->next) {
+    }
+    if (work) {
+        if (operation_changes(work->op)) {
+            ceph_violate("a change was cancelled");
+        }
+        work->performed = true;
+        work->ret = -ECANCELED;
+        pthread_cond_broadcast(&queued);
+    }
+    ceph_release_lock();
+    return work ? 0 : -ENOENT;
+}
+
 /* --- Submission ------------------------------------------------------------------------------------------------------------- */
 
 /* What clients may send. */
@@ -354,7 +388,7 @@ static int submit(enum ceph_call call, rados_ioctx_t io, rados_completion_t c, s
     op->completion->submitted = true;
     map_check_sent(op);
     inspect(op);
-    switch (modes[call]) {
+    switch (strcmp(name, stuck) || !*stuck ? modes[call] : CEPH_WHEN_RELEASED) {
     case CEPH_IN_SUBMIT:
         ceph_release_lock();
         run(op);
@@ -560,6 +594,13 @@ void ceph_mode(enum ceph_call call, enum ceph_mode mode)
             modes[i] = mode;
         }
     }
+    ceph_release_lock();
+}
+
+void ceph_hold_object(const char *object)
+{
+    ceph_acquire();
+    snprintf(stuck, sizeof(stuck), "%s", object);
     ceph_release_lock();
 }
 

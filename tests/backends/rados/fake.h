@@ -73,6 +73,8 @@ enum ceph_mode {
     CEPH_WHEN_RELEASED
 };
 void ceph_mode(enum ceph_call call, enum ceph_mode mode);
+/* All operations on this one object wait for their release, as if its OSD were stuck; "" for none. */
+void ceph_hold_object(const char *object);
 /* Operations of a kind on objects whose name contains @part end with @error: after @skip of them, @times times. */
 void ceph_fail_object(const char *part, enum ceph_call call, int skip, int times, int error);
 /* The same, but what they do is done before. */

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use super::format::header::Identity;
 use super::format::striping::{Layout, ObjectRange};
-use crate::backend::rados::{Operation, PoolHandle, ReadMode, ReadOp, Replica};
+use crate::backend::rados::{Canceller, Operation, PoolHandle, ReadMode, ReadOp, Replica};
 use crate::errno::Errno;
 use crate::host::{Buffer, Request};
 use crate::iov::Span;
@@ -108,10 +108,11 @@ impl DataObjects {
         mode: ReadMode,
         object: &ObjectRange,
         buffer: Buffer,
+        canceller: &Canceller,
         ended: impl FnOnce(Result<(Buffer, usize), Errno>) + Send + 'static,
     ) -> Result<(), Errno> {
         let (name, range) = (self.identity.names.name(object.object), (object.offset, as_len(object.length)));
-        self.pool.read_detached(mode, name.as_c_str(), range, buffer, ended)
+        self.pool.read_detached(mode, name.as_c_str(), range, buffer, canceller, ended)
     }
 
     /// The XXH64 of an object, which its OSD computes; `None` if the object is empty.

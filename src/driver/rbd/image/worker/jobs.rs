@@ -51,7 +51,7 @@ impl Worker {
                 self.background.wait();
                 drop(gate);
                 drop(unwind::catch(|| self.image.remove_queued_orphans()));
-                drop(block_on(async |rq| self.image.chain.read_ahead().wait_for_fetches(rq).await));
+                self.image.chain.read_ahead().cancel(&self.image.state.header().pool);
                 drop(self);
                 drop(closing);
                 return;

@@ -5,6 +5,7 @@
 
 use std::sync::OnceLock;
 
+use crate::backend::rados::Canceller;
 use crate::errno::Errno;
 use crate::host::{Buffer, Mutex, Request, Signal};
 
@@ -15,6 +16,8 @@ pub(super) struct Block {
     result: OnceLock<Result<(Buffer, usize), Errno>>,
     /// Dropping a signal wakes its request.
     waiting: Mutex<Vec<Signal>>,
+    /// Cancels the fetch.
+    pub(super) canceller: Canceller,
 }
 
 impl Block {

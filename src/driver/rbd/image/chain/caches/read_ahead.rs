@@ -16,12 +16,13 @@
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, MutexGuard};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::{iter, thread};
 
 use super::block::Block;
 use super::source::{Object, Source};
 use super::table::{Found, Grid, Key, Table};
+use crate::backend::rados::PoolHandle;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::errno::Errno;
 use crate::host::{Buffer, Mutex, Request};
@@ -34,6 +35,8 @@ const PAGE: u64 = 4 << 10;
 const MAX_BLOCK: u64 = 4 << 20;
 /// After so many calls of [`ReadAhead::free_if_idle`] without a read the blocks are freed.
 const IDLE_CALLS: u32 = 5;
+/// The pause before operations are cancelled again, as some may have been waiting for their submission.
+const CANCEL_PAUSE: Duration = Duration::from_millis(1);
 
 /// The read-ahead of a node.
 #[derive(Debug, Default)]
@@ -172,7 +175,8 @@ impl ReadAhead {
             return;
         }
         let mut table = self.table.lock();
-        if table.in_flight().is_none() && self.idle_calls.fetch_add(1, Ordering::Relaxed) == IDLE_CALLS {
+        if table.in_flight().next().is_none() && self.idle_calls.fetch_add(1, Ordering::Relaxed) == IDLE_CALLS
+        {
             let old = table.take_blocks();
             self.has_own_data.store(false, Ordering::SeqCst);
             drop(table);
@@ -180,13 +184,17 @@ impl ReadAhead {
         }
     }
 
-    /// Waits until no fetch is in flight: the connection must outlive its operations. No read may be in flight.
-    pub(crate) async fn wait_for_fetches(&self, rq: &Request) {
+    /// Cancels all fetches, and blocks until they have ended: the connection of `pool` must outlive its operations. No read may be in flight.
+    pub(crate) fn cancel(&self, pool: &PoolHandle) {
         loop {
-            let Some(block) = self.table.lock().in_flight() else { return };
-            if block.bytes(rq).await.is_err() {
-                thread::yield_now();
+            let in_flight: Vec<_> =
+                self.table.lock().in_flight().map(|block| block.canceller.clone()).collect();
+            if in_flight.is_empty() {
+                return;
             }
+            in_flight.iter().for_each(|canceller| canceller.cancel(pool));
+            #[expect(clippy::disallowed_methods, reason = "the submit queue tells nobody of a submission")]
+            thread::sleep(CANCEL_PAUSE);
         }
     }
 }
@@ -221,9 +229,8 @@ fn next(source: Source<'_>, key: Key) -> Option<Key> {
 /// Starts to read a block into `buffer`.
 fn fetch(source: Source<'_>, key: Key, block: &Arc<Block>, buffer: Buffer) {
     let (range, fetched) = (ObjectRange::of(key.object.number(), key.offset, key.size), Arc::clone(block));
-    let submitted = source
-        .data
-        .read_detached(source.mode(key.size), &range, buffer, move |result| fetched.complete(result));
+    let ended = move |result| fetched.complete(result);
+    let submitted = source.data.read_detached(source.mode(key.size), &range, buffer, &block.canceller, ended);
     if let Err(errno) = submitted {
         block.complete(Err(errno));
     }

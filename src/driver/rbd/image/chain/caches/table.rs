@@ -268,13 +268,9 @@ impl Table {
         mem::replace(self, Self { credit: self.credit, ..Self::default() })
     }
 
-    /// A block whose fetch is in flight.
-    pub(super) fn in_flight(&self) -> Option<Arc<Block>> {
-        self.entries
-            .values()
-            .filter_map(|entry| entry.block.as_ref())
-            .find(|block| block.is_in_flight())
-            .cloned()
+    /// The blocks whose fetches are in flight.
+    pub(super) fn in_flight(&self) -> impl Iterator<Item = &Arc<Block>> {
+        self.entries.values().filter_map(|entry| entry.block.as_ref()).filter(|block| block.is_in_flight())
     }
 
     fn entry(&mut self, key: Key) -> Option<&mut Entry> {
