@@ -174,6 +174,32 @@ def monitor_answers_with_more_in_flight_than_librados_takes_by_itself(t):
 
 
 @test(alone=True)
+def guest_that_is_cut_off_soon_gets_nothing_that_was_read_ahead(t):
+    """Nobody could tell it that an operator has removed its lock."""
+    ceph = sturdy(t)
+    make(t, "a", SIZE, ceph=ceph)
+    with Served(t, ceph=ceph, cache={"direct": True}) as client:
+        client.write(0, b"w" * 4096)
+        for _ in range(1000):
+            client.read(0, 4096)
+        ceph.stop_osds()
+        try:
+            begin = last = time.monotonic()
+            while last < begin + 15:
+                sent = time.monotonic()
+                client.submit(READ, 0, 4096)
+                if not client.has_reply(2):
+                    break
+                client.receive()
+                last = sent
+        finally:
+            ceph.cont_osds()
+        t.note(f"the last read that was answered began {(last - begin) * 1000:.0f} ms after the OSDs had stopped")
+        check(last < begin + 1.5, f"reads are answered for {last - begin:.1f} s")
+        client.receive()
+
+
+@test(alone=True)
 def objects_that_are_not_there_are_read_without_an_osd(t):
     """The object map says so: a read of one, and one over the border of two."""
     ceph = sturdy(t)

@@ -3,11 +3,13 @@
 
 import os
 import signal
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
-from lib.harness import LONG_PAUSE, check, check_latency, test, wait_for
+from lib.harness import LONG_PAUSE, cases, check, check_latency, test, wait_for
 from lib.nbd import READ, Client
-from lib.rbd import Served, c_cell, exported, io, make, node, url
+from lib.rbd import Served, c_cell, exported, io, make, node, plain, spec, url
 from lib.rbd_lock import BLOCK, ESHUTDOWN, WATCH, Scene
 
 # The most that a takeover may take beyond the time that the cluster keeps a watch.
@@ -274,6 +276,45 @@ def lock_that_an_administrator_breaks_stops_its_owner(t):
         check(code == ESHUTDOWN, f"NBD error {code}: {ours.daemon.output()}")
         check("blocklisted" in ours.daemon.output(), ours.daemon.output())
         librbd.write().wait_writes(5)
+
+
+def read_until_taken_over(guest, written):
+    """Reads the first block until a read begins after the event `written`. The error and the first byte of that read."""
+    while True:
+        is_last = written.is_set()
+        guest.submit(READ, 0, BLOCK)
+        _, code, data = guest.receive()
+        if is_last:
+            return code, data[:1]
+
+
+def take_over_by_force(t, is_ours, blocklists, removes_lock):
+    """An operator takes the lock from a guest that reads, and librbd writes at once. Both drivers have to answer alike."""
+    ceph, written = plain(t), threading.Event()
+    make(t, wanted=("layering", "exclusive-lock"))
+    with Served(t, cell=c_cell(t), cache={"direct": True}) as heir, ThreadPoolExecutor() as threads:
+        owner = Served(t, cell=t.cell if is_ours else c_cell(t), cache={"direct": True})
+        try:
+            owner.client.write(0, b"\1" * BLOCK)
+            (lock,) = ceph.rbd_json("lock", "ls", spec(t))
+            reader = threads.submit(read_until_taken_over, owner.client, written)
+            try:
+                if removes_lock:
+                    ceph.rbd("lock", "rm", f"--rbd_blocklist_on_break_lock={str(blocklists).lower()}", spec(t), lock["id"], lock["locker"])
+                else:
+                    ceph.blocklist("add", lock["address"])
+                heir.write(0, b"\2" * BLOCK)
+            finally:
+                written.set()
+            found = reader.result()
+        finally:
+            owner.daemon.kill()
+            owner.client.__exit__()
+    check(found == ((ESHUTDOWN, b"") if blocklists else (0, b"\2")), f"NBD error and data: {found}")
+
+
+cases("rbd_lock", [(f"{name} reads no old data after {what}", take_over_by_force, name == "ours", *how) for name in ("ours", "librbd") for what, *how in (
+    ("rbd lock rm", True, True), ("rbd lock rm without a blocklisting", False, True), ("a blocklisting", True, False))])
 
 
 @test()

@@ -8,6 +8,7 @@ use std::mem::ManuallyDrop;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::AtomicUsize;
 
+use super::cancel::Canceller;
 use super::io::{Operation, Submit};
 use super::pending::Effect;
 use super::pool::PoolHandle;
@@ -38,6 +39,9 @@ struct Output {
     /// Our own buffer, for a plain read.
     own: Vec<u8>,
 }
+
+// SAFETY: it is plain memory, which may be freed on any thread.
+unsafe impl Send for Output {}
 
 impl Output {
     /// An empty output. It is boxed because the library keeps its address.
@@ -516,6 +520,25 @@ impl PoolHandle {
             Errno::check(output.result.into())?;
         }
         Ok(Replies { outputs, version: operation.version() })
+    }
+
+    /// As [`PoolHandle::ask`], for no request and without the replies; `ended` is as for [`PoolHandle::change_detached`].
+    ///
+    /// # Errors
+    /// The library's.
+    pub fn ask_detached(
+        &self,
+        object: &CStr,
+        mut op: ReadOp,
+        canceller: &Canceller,
+        ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
+    ) -> Result<(), Errno> {
+        let outputs = std::mem::take(&mut op.outputs);
+        let ended = move |result| {
+            drop(outputs);
+            ended(result);
+        };
+        self.submit_detached(object, Effect::Read, Some(canceller), ended, op.into_call())
     }
 
     /// Tests whether the object exists: 0 or `ENOENT`. The test is ordered after all changes of the object that this client has sent

@@ -48,22 +48,56 @@ static unsigned reads(unsigned object)
     return ceph_log_count(line);
 }
 
-/* Whether two reads in the second block of an object take fewer than two operations. */
-static bool reads_ahead(BlockDriverState *bs, unsigned object)
+/* The reads of whole blocks among them. */
+static unsigned fetches(unsigned object)
 {
-    unsigned before = reads(object);
-    int64_t offset = object * OBJECT + BLOCK;
+    unsigned count = 0;
+    char line[100];
 
-    check_image(bs, offset + PAGE, 512, offset + PAGE);
-    check_image(bs, offset, 512, offset);
-    return reads(object) - before < 2;
+    for (int64_t offset = 0; offset < OBJECT; offset += BLOCK) {
+        snprintf(line, sizeof(line), "read %s %d+%d", ceph_data(IMAGE, object), (int)offset, (int)(offset + BLOCK < OBJECT ? BLOCK : OBJECT - offset));
+        count += ceph_log_count(line);
+    }
+    return count;
 }
 
-/* The same for an owner that has read object 1 ahead. */
+/* Whether a read takes no operation on its object. Any read takes one if the lease has just expired, so tests repeat this. */
+static bool is_served(BlockDriverState *bs, int64_t offset, uint64_t position)
+{
+    unsigned before = reads(offset / OBJECT);
+
+    check_image(bs, offset, 512, position);
+    return reads(offset / OBJECT) == before;
+}
+
+/* Reads in the second block of an object until the node has that block. */
+static void read_ahead(BlockDriverState *bs, unsigned object)
+{
+    WAIT_UNTIL(is_served(bs, object * OBJECT + BLOCK, object * OBJECT + BLOCK));
+}
+
+static void check_reads_nothing_ahead(BlockDriverState *bs, unsigned object)
+{
+    for (unsigned i = 0; i < 10; i++) {
+        CHECK(!is_served(bs, object * OBJECT + BLOCK, object * OBJECT + BLOCK));
+    }
+}
+
+/* Opens an owner that has read object 1 ahead. */
 static void open_with_block(BlockDriverState *bs, int flags)
 {
     open_owner(bs, flags);
-    CHECK(reads_ahead(bs, 1));
+    read_ahead(bs, 1);
+}
+
+/* Reads object 1 sequentially until a fetch ahead of it waits for the OSD of object 2. */
+static void open_with_stuck_fetch(BlockDriverState *bs)
+{
+    open_owner(bs, QBR_O_NOCACHE);
+    ceph_hold_object(ceph_data(IMAGE, 2));
+    for (int64_t offset = 0; !ceph_held(); offset = (offset + PAGE) % OBJECT) {
+        check_image(bs, OBJECT + offset, PAGE, OBJECT + offset);
+    }
 }
 
 static int64_t write_new(BlockDriverState *bs, int64_t offset, size_t bytes)
@@ -95,8 +129,7 @@ TEST(rbd_owner_reads_its_own_data_ahead_in_every_cache_mode)
     make_image();
     for (int flags = 0; flags <= QBR_O_NOCACHE; flags += QBR_O_NOCACHE) {
         open_with_block(&bs, flags);
-        CHECK_INT(reads(1), 1);
-        CHECK_INT(ceph_log_count(" 24576+24576"), 1);
+        CHECK_INT(fetches(1), 1);
         rbd_close(&bs);
     }
 }
@@ -105,20 +138,19 @@ TEST(rbd_sequential_reads_of_own_data_run_ahead_only_into_objects_that_exist)
 {
     BlockDriverState bs = { 0 };
     QEMUIOVector *qiov = qiov_bytes(3 * OBJECT, 0);
-    int64_t offset;
 
     ceph_configure("rbd_readahead_max_bytes", "32768");
     mapped_node(&bs);
     CHECK_INT(rbd_write(&bs, 0, qiov), 0);
-    for (offset = 0; offset < OBJECT; offset += PAGE) {
+    for (int64_t offset = 0; !reads(1); offset = (offset + PAGE) % OBJECT) {
         check_image(&bs, offset, PAGE, offset);
     }
-    WAIT_UNTIL(reads(1));
-    for (; offset < 3 * OBJECT; offset += PAGE) {
+    for (int64_t offset = OBJECT; offset < 3 * OBJECT; offset += PAGE) {
         check_image(&bs, offset, PAGE, offset);
     }
+    WAIT_UNTIL(is_served(&bs, 3 * OBJECT - PAGE, 3 * OBJECT - PAGE));
     rbd_close(&bs);
-    CHECK_INT(reads(2), 3);
+    CHECK(fetches(2) <= 3);
     CHECK_INT(reads(3), 0);
     qiov_free(qiov);
 }
@@ -129,7 +161,7 @@ TEST(rbd_node_without_the_lock_reads_nothing_ahead_and_does_not_acquire_it)
 
     make_image();
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
-    CHECK(!reads_ahead(&bs, 1));
+    check_reads_nothing_ahead(&bs, 1);
     CHECK_INT(ceph_lock_holder(IMAGE), 0);
     rbd_close(&bs);
 }
@@ -143,7 +175,7 @@ TEST(rbd_writer_of_an_image_without_an_exclusive_lock_reads_nothing_ahead)
     ceph_set_features(IMAGE, CEPH_LAYERING);
     rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &bs });
     CHECK_INT(write_object(&bs, LAST), 0);
-    CHECK(!reads_ahead(&bs, 1));
+    check_reads_nothing_ahead(&bs, 1);
     rbd_close(&bs);
 }
 
@@ -156,7 +188,7 @@ TEST(rbd_read_ahead_of_own_data_is_switched_off_by_either_setting)
     for (unsigned i = 0; i < 2; i++) {
         ceph_image_setting(IMAGE, settings[i][0], settings[i][1]);
         open_owner(&bs, QBR_O_NOCACHE);
-        CHECK(!reads_ahead(&bs, 1));
+        check_reads_nothing_ahead(&bs, 1);
         rbd_close(&bs);
         ceph_image_setting(IMAGE, settings[i][0], NULL);
     }
@@ -171,8 +203,8 @@ TEST(rbd_write_replaces_only_its_pages_of_what_was_read_ahead)
     make_image();
     open_with_block(&bs, QBR_O_NOCACHE);
     CHECK_INT(write_new(&bs, OBJECT + BLOCK + PAGE - 1, 2), 0);
-    check_image(&bs, OBJECT + BLOCK + 2 * PAGE, PAGE, OBJECT + BLOCK + 2 * PAGE);
-    CHECK_INT(reads(1), 1);
+    WAIT_UNTIL(is_served(&bs, OBJECT + BLOCK + 2 * PAGE, OBJECT + BLOCK + 2 * PAGE));
+    CHECK_INT(fetches(1), 1);
     check_image(&bs, OBJECT + BLOCK + PAGE - 1, 1, NEW);
     check_image(&bs, OBJECT + BLOCK + PAGE, 1, NEW + 1);
     rbd_close(&bs);
@@ -202,8 +234,8 @@ TEST(rbd_write_around_replaces_what_was_read_ahead)
     CHECK_INT(write_new(&bs, OBJECT, OBJECT), 0);
     check_image(&bs, OBJECT + BLOCK, 512, NEW + BLOCK);
     /* All of the block was stale, so it is fetched again. */
-    check_image(&bs, OBJECT + BLOCK + PAGE, 512, NEW + BLOCK + PAGE);
-    CHECK_INT(reads(1), 2);
+    WAIT_UNTIL(is_served(&bs, OBJECT + BLOCK + PAGE, NEW + BLOCK + PAGE));
+    CHECK_INT(fetches(1), 2);
     rbd_close(&bs);
 }
 
@@ -225,7 +257,8 @@ TEST(rbd_zeroes_and_discards_replace_what_was_read_ahead)
 
     make_image();
     open_with_block(&bs, QBR_O_NOCACHE);
-    CHECK(reads_ahead(&bs, 2) && reads_ahead(&bs, 3));
+    read_ahead(&bs, 2);
+    read_ahead(&bs, 3);
     CHECK_INT(rbd_zero(&bs, OBJECT + BLOCK, 512, 0), 0);
     check_hole(&bs, OBJECT + BLOCK, 512);
     /* A truncation, and a removal. */
@@ -241,7 +274,7 @@ TEST(rbd_shrink_drops_what_was_read_ahead_also_for_another_client)
 
     make_image();
     open_with_block(&bs, QBR_O_NOCACHE);
-    CHECK(reads_ahead(&bs, 2));
+    read_ahead(&bs, 2);
     CHECK_INT(rbd_truncate(&bs, 2 * OBJECT), 0);
     CHECK_INT(order_run(order_resize(OBJECT + PAGE, true)), 0);
     CHECK_INT(rbd_truncate(&bs, OBJECTS * OBJECT), 0);
@@ -258,7 +291,7 @@ TEST(rbd_rollback_replaces_what_was_read_ahead)
     open_owner(&bs, QBR_O_NOCACHE);
     CHECK_INT(rbd_snapshot(&bs, "one"), 0);
     CHECK_INT(write_new(&bs, OBJECT, 512), 0);
-    check_image(&bs, OBJECT, 512, NEW);
+    WAIT_UNTIL(is_served(&bs, OBJECT, NEW));
     CHECK_INT(rbd.snapshot_goto(&bs, "one"), 0);
     check_image(&bs, OBJECT, 512, OBJECT);
     rbd_close(&bs);
@@ -283,7 +316,7 @@ TEST(rbd_copyup_replaces_what_was_read_ahead_between_its_operations)
     for (ceph_wait_for_held(1); !ceph_bytes(ceph_data(IMAGE, 1), &(size_t) { 0 }); ceph_wait_for_held(1)) {
         CHECK(ceph_release(0));
     }
-    CHECK(reads_ahead(&bs, 1));
+    read_ahead(&bs, 1);
     ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
     ceph_release_all();
     CHECK_INT(rbd_finish(write), 0);
@@ -295,22 +328,16 @@ TEST(rbd_copyup_replaces_what_was_read_ahead_between_its_operations)
 TEST(rbd_read_after_a_write_does_not_use_the_fetch_that_was_in_flight)
 {
     BlockDriverState bs = { 0 };
-    QEMUIOVector *qiov = qiov_flat(512);
-    struct rbd_request *read;
 
     make_image();
-    open_owner(&bs, QBR_O_NOCACHE);
-    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
-    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .offset = OBJECT, .bytes = 512, .qiov = qiov });
-    ceph_wait_for_held(1);
-    ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
-    CHECK_INT(write_new(&bs, OBJECT + PAGE, 512), 0);
-    check_image(&bs, OBJECT + PAGE, 512, NEW);
+    open_with_stuck_fetch(&bs);
+    ceph_hold_object("");
+    CHECK_INT(write_new(&bs, 2 * OBJECT + PAGE, 512), 0);
+    check_image(&bs, 2 * OBJECT + PAGE, 512, NEW);
     ceph_release_all();
-    CHECK_INT(rbd_finish(read), 0);
-    check_bytes(qiov, 0, 512, OBJECT);
+    read_ahead(&bs, 2);
+    check_image(&bs, 2 * OBJECT + PAGE, 512, NEW);
     rbd_close(&bs);
-    qiov_free(qiov);
 }
 
 TEST(rbd_block_that_was_fetched_during_a_write_is_replaced_at_its_end)
@@ -324,7 +351,7 @@ TEST(rbd_block_that_was_fetched_during_a_write_is_replaced_at_its_end)
     ceph_mode(CEPH_WRITE, CEPH_WHEN_RELEASED);
     write = rbd_start_write(&bs, OBJECT + BLOCK, qiov);
     ceph_wait_for_held(1);
-    CHECK(reads_ahead(&bs, 1));
+    read_ahead(&bs, 1);
     ceph_release_all();
     CHECK_INT(rbd_finish(write), 0);
     check_image(&bs, OBJECT + BLOCK, 512, NEW);
@@ -340,10 +367,10 @@ TEST(rbd_object_is_not_read_ahead_while_a_write_that_has_timed_out_may_arrive)
     open_owner(&bs, QBR_O_NOCACHE);
     ceph_delay_object(ceph_data(IMAGE, 1), CEPH_WRITE, 0, 1, ETIMEDOUT);
     CHECK_INT(write_new(&bs, OBJECT + BLOCK, 512), -ETIMEDOUT);
-    check_image(&bs, OBJECT + BLOCK, 512, OBJECT + BLOCK);
+    check_reads_nothing_ahead(&bs, 1);
     ceph_do_delayed();
     check_image(&bs, OBJECT + BLOCK, 512, NEW);
-    CHECK(reads_ahead(&bs, 2));
+    read_ahead(&bs, 2);
     rbd_close(&bs);
 }
 
@@ -355,7 +382,7 @@ TEST(rbd_what_was_read_ahead_is_dropped_when_another_client_gets_the_lock)
 
     make_image();
     open_with_block(&bs, QBR_O_NOCACHE);
-    CHECK(reads_ahead(&bs, 2));
+    read_ahead(&bs, 2);
     open_owner(&other, QBR_O_NOCACHE);
     CHECK_INT(write_new(&other, OBJECT + BLOCK, 512), 0);
     CHECK_INT(write_new(&other, 2 * OBJECT + BLOCK, 512), 0);
@@ -363,7 +390,7 @@ TEST(rbd_what_was_read_ahead_is_dropped_when_another_client_gets_the_lock)
     /* Nor does it come back with the lock. */
     CHECK_INT(write_object(&bs, LAST), 0);
     check_image(&bs, 2 * OBJECT + BLOCK, 512, NEW);
-    CHECK(reads_ahead(&bs, 3));
+    read_ahead(&bs, 3);
     rbd.close(&other);
     rbd_close(&bs);
 }
@@ -398,10 +425,10 @@ TEST(rbd_nothing_is_read_ahead_from_a_lost_watch_until_the_lock_is_confirmed)
     ceph_open_gate(CEPH_WATCH);
     ceph_wait_for_held(1);
     rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &bs });
-    CHECK(!reads_ahead(&bs, 2));
+    check_reads_nothing_ahead(&bs, 2);
     ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
     ceph_release_all();
-    WAIT_UNTIL(reads_ahead(&bs, 2));
+    read_ahead(&bs, 2);
     check_sees_that_change(&bs);
     rbd_close(&bs);
 }
@@ -421,24 +448,59 @@ TEST(rbd_blocklisted_client_serves_nothing_that_it_has_read_ahead)
     qiov_free(qiov);
 }
 
-/* Nobody tells a client that is cut off that its lock is broken. The reads keep the node from being idle. */
-TEST(rbd_what_was_read_ahead_expires_before_the_watch_does)
+/* Nobody tells a client that is cut off that its lock is broken. No lease is longer than a second. */
+static void check_lease_ends(BlockDriverState *bs)
+{
+    QEMUIOVector *qiov = qiov_flat(512);
+    double began = test_now();
+
+    change_behind_its_back();
+    while (test_now() < began + 1) {
+        CHECK_INT(rbd_read(bs, OBJECT + BLOCK, qiov), 0);
+        usleep(10000);
+    }
+    for (unsigned i = 0; i < 10; i++) {
+        check_sees_that_change(bs);
+    }
+    qiov_free(qiov);
+}
+
+TEST(rbd_what_was_read_ahead_is_not_used_for_long_after_the_lock_was_broken_silently)
 {
     BlockDriverState bs = { 0 };
-    QEMUIOVector *qiov = qiov_flat(512);
-    double began;
 
     make_image();
     open_with_block(&bs, QBR_O_NOCACHE);
-    began = test_now();
-    change_behind_its_back();
-    while (test_now() < began + 10) {
-        CHECK_INT(rbd_read(&bs, OBJECT + BLOCK, qiov), 0);
-        usleep(100000);
-    }
-    check_sees_that_change(&bs);
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 1", "internal");
+    check_lease_ends(&bs);
     rbd_close(&bs);
-    qiov_free(qiov);
+}
+
+TEST(rbd_reads_and_a_close_do_not_wait_for_a_confirmation_of_the_lock_that_does_not_come)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    open_with_block(&bs, QBR_O_NOCACHE);
+    ceph_hold_object(ceph_header(IMAGE));
+    check_lease_ends(&bs);
+    CHECK(ceph_held());
+    ceph_hold_object("");
+    rbd_close(&bs);
+}
+
+/* 'rbd lock rm' without a blocklisting only notifies a change of the header. */
+TEST(rbd_nothing_is_read_ahead_after_a_notification_until_the_lock_is_confirmed)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    open_with_block(&bs, QBR_O_NOCACHE);
+    ceph_lock_as(IMAGE, 0, "", "");
+    CHECK_INT(ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE), 1);
+    rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &bs });
+    check_reads_nothing_ahead(&bs, 1);
+    rbd_close(&bs);
 }
 
 /* --- What it costs ----------------------------------------------------------------------------------------------------------- */
@@ -447,24 +509,17 @@ TEST(rbd_read_whose_fetch_times_out_does_not_wait_for_a_second_timeout)
 {
     BlockDriverState bs = { 0 };
     QEMUIOVector *qiov = qiov_flat(512);
+    int64_t ret;
 
     make_image();
     open_owner(&bs, QBR_O_NOCACHE);
+    /* Only a fetch is such an operation. */
     ceph_fail_object(ceph_data(IMAGE, 1), CEPH_READ_OP, 0, 1, ETIMEDOUT);
-    CHECK_INT(rbd_read(&bs, OBJECT, qiov), -ETIMEDOUT);
+    WAIT_UNTIL((ret = rbd_read(&bs, OBJECT, qiov)));
+    CHECK_INT(ret, -ETIMEDOUT);
     check_image(&bs, OBJECT, 512, OBJECT);
     rbd_close(&bs);
     qiov_free(qiov);
-}
-
-/* Reads object 1 sequentially until a fetch ahead of it waits for the OSD of object 2. */
-static void open_with_stuck_fetch(BlockDriverState *bs)
-{
-    open_owner(bs, QBR_O_NOCACHE);
-    ceph_hold_object(ceph_data(IMAGE, 2));
-    for (int64_t offset = 0; !ceph_held(); offset = (offset + PAGE) % OBJECT) {
-        check_image(bs, OBJECT + offset, PAGE, OBJECT + offset);
-    }
 }
 
 TEST(rbd_close_cancels_fetches_that_wait_for_an_osd)
@@ -533,6 +588,8 @@ TEST(rbd_random_reads_of_own_data_soon_fetch_nothing)
         check_hole(&bs, page < 1 << 10 ? 1 << 22 : page * PAGE, PAGE);
     }
     CHECK_INT(bytes_read(), 200 * PAGE);
+    /* The last check may have begun before. */
+    CHECK(ceph_log_count("assert_locked") <= 1);
     rbd_close(&bs);
 }
 
@@ -573,13 +630,16 @@ TEST(rbd_read_ahead_stays_within_a_limit_of_bytes_and_a_window)
 TEST(rbd_sequential_reads_at_a_limit_of_requests_are_read_ahead)
 {
     BlockDriverState bs = { 0 };
+    double began;
 
     make_image();
     ceph_configure("rbd_qos_iops_limit", "1000");
     open_owner(&bs, QBR_O_NOCACHE);
+    began = test_now();
     for (int64_t offset = 0; offset < LAST * OBJECT; offset += PAGE) {
         check_image(&bs, offset, PAGE, offset);
     }
-    CHECK_INT(reads(LAST - 1), 3);
+    /* On a slow host the lease may have expired before any read. */
+    CHECK(fetches(LAST - 1) == 3 || test_now() > began + 0.5);
     rbd_close(&bs);
 }

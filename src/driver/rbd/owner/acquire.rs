@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use super::lock::{Cookie, Event, State};
 use super::Owner;
+use crate::backend::rados::{Canceller, ReadOp};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::lock::{self, Info, Locker};
 use crate::driver::rbd::format::notify::{decode_response, ClientId, Message, Reply};
@@ -225,6 +226,22 @@ impl Owner {
         let info = self.header.lock_info(rq).await.map_err(|error| error.errno())?;
         let is_own = |owner: &Locker| self.header.is_own(u64::try_from(owner.entity.number).unwrap_or(0));
         Ok(info.auto_owner().filter(|(owner, _)| is_own(owner)).map(|(_, watch)| watch))
+    }
+
+    /// Asks the cluster whether this client owns the lock with its present watch, for no request. Unless this fails, a thread of the library
+    /// calls `ended` with the answer, which is `EBUSY` for no.
+    ///
+    /// # Errors
+    /// `ENOTCONN` without a watch; the library's.
+    pub(crate) fn assert_locked(
+        &self,
+        canceller: &Canceller,
+        ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
+    ) -> Result<(), Errno> {
+        let watch = self.watcher.working_handle().ok_or(Errno::from_code(libc::ENOTCONN))?;
+        let call = lock::assert_locked(&lock::auto_cookie(watch), lock::AUTO_TAG);
+        let op = ReadOp::new()?.exec(call.class, call.method, &call.input);
+        self.header.pool.ask_detached(&self.header.object, op, canceller, ended)
     }
 
     /// Puts the handle of a new watch into the lock's cookie, or detects that the lock was lost while this client had no watch.

@@ -117,8 +117,6 @@ struct Inner {
     /// This client has acquired the lock to change the image, and has released it at another client's request. This client reacquires the
     /// lock after the other client's release: an image whose lock is free looks unused.
     is_wanted: bool,
-    /// The watch was lost, and the cluster has not yet said whether the lock has stayed with this client.
-    is_unconfirmed: bool,
 }
 
 impl ManagedLock {
@@ -142,18 +140,11 @@ impl ManagedLock {
         self.0.lock().is_wanted = is_wanted;
     }
 
-    /// Sets whether the cluster has yet to confirm the ownership after a lost watch.
-    pub(crate) fn set_unconfirmed(&self, is_unconfirmed: bool) {
-        self.0.lock().is_unconfirmed = is_unconfirmed;
-    }
-
-    /// Identifies a *tenure*: a time in which no other client can change the image's data. This client owns the lock without any doubt, means
-    /// to keep it, and knows the header. `None` outside of a tenure. A later tenure has a larger number.
+    /// Identifies a *tenure*: a time in which this client owns the lock without any doubt, and knows the header. No other client can change the
+    /// image's data then, unless it breaks the lock. `None` outside of a tenure. A later tenure has a larger number.
     pub(crate) fn tenure(&self, readiness: &Readiness) -> Option<u64> {
         let inner = self.0.lock();
-        readiness
-            .period()
-            .filter(|_| inner.state == State::Locked && inner.is_wanted && !inner.is_unconfirmed)
+        readiness.period().filter(|_| inner.state == State::Locked)
     }
 
     /// Whether this client wants the lock, and does not have it.

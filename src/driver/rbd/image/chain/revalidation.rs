@@ -93,7 +93,7 @@ impl Revalidation {
 }
 
 /// The deadline of a check.
-fn deadline(begun: Instant, ended: Instant) -> Instant {
+pub(super) fn deadline(begun: Instant, ended: Instant) -> Instant {
     let took = ended.saturating_duration_since(begun);
     begun.checked_add(took.saturating_mul(FACTOR).clamp(SHORTEST, LONGEST)).unwrap_or(begun)
 }

@@ -34,12 +34,10 @@ impl Notifications {
         let renewed = |watch| {
             // Notifications may have been missed. The worker refreshes, as a query of the size does not.
             image.refresh.schedule();
-            owner.lock.set_unconfirmed(true);
             owner.watcher.mark_restored(&owner.header);
             if block_on(async |rq| owner.renew_cookie(rq, watch).await).is_err() {
                 owner.transition(Event::Doubt);
             }
-            owner.lock.set_unconfirmed(false);
         };
         let failed = |errno: Errno| {
             if owner.header.check(errno) == Errno::ENOENT {

@@ -9,6 +9,7 @@
 
 mod block;
 mod daemon;
+mod lease;
 mod parent_cache;
 mod read_ahead;
 mod source;

@@ -8,7 +8,7 @@
 //! Blocks of the image's own data are right because of three rules:
 //!
 //! - They belong to one [tenure](crate::driver::rbd::image::state::ImageState::tenure), in which only this client changes objects. As a
-//!   client may miss the end of its tenure, they also [expire](Table::expire).
+//!   client may miss the end of its tenure, they are only fetched and read under a [`Lease`].
 //! - When a change has ended, and before anybody learns of that, [`ReadAhead::invalidate`] marks its bytes as stale in all blocks, also in those
 //!   that are being fetched. A block is in the table before its fetch is sent. So a fetch that is not marked has begun after the change.
 //! - An object is not fetched while an OSD may still execute a change of it that has timed out.
@@ -16,10 +16,11 @@
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, MutexGuard};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{iter, thread};
 
 use super::block::Block;
+use super::lease::Lease;
 use super::source::{Object, Source};
 use super::table::{Found, Grid, Key, Table};
 use crate::backend::rados::PoolHandle;
@@ -42,6 +43,7 @@ const CANCEL_PAUSE: Duration = Duration::from_millis(1);
 #[derive(Debug, Default)]
 pub(crate) struct ReadAhead {
     table: Mutex<Table>,
+    lease: Lease,
     /// Whether the table may have blocks of the image's own data, which spares other writes the mutex. Changed under the mutex.
     has_own_data: AtomicBool,
     /// Calls of [`ReadAhead::free_if_idle`] since the last read.
@@ -118,23 +120,23 @@ impl ReadAhead {
     }
 
     /// Records a read, and starts the fetches that it needs. Returns its pieces, and how many blocks are to be fetched ahead of it. `None` if
-    /// a block is missing and not worth a fetch.
+    /// a block is missing and not worth a fetch, or there is no lease.
     fn start(&self, source: Source<'_>, range: &ObjectRange) -> Option<(Vec<Piece>, u64)> {
         let (object, end) = (source.object(range.object)?, range.offset.saturating_add(range.length));
         let parts = || grid(source).parts(object, range.offset..end);
         let (mut table, mut is_served, mut ahead) = (self.table(source)?, true, 0);
-        if source.tenure.is_some() {
-            table.expire(Instant::now());
-        }
         for (key, range) in parts() {
             let advice = table.record(key, || previous(source, key), &range)?;
             is_served &= advice.is_served;
             ahead = advice.ahead;
         }
-        if !is_served {
+        drop(table);
+        // The lease comes last, so random reads cause no checks.
+        if !is_served
+            || source.tenure.is_some_and(|tenure| !self.lease.is_valid(source.state.owner(), tenure))
+        {
             return None;
         }
-        drop(table);
         let pieces = parts().map(|(key, range)| {
             let (block, is_own_fetch) = self.get_or_fetch(source, key, &range)?;
             Some(Piece { key, range, block, is_own_fetch })
@@ -184,11 +186,12 @@ impl ReadAhead {
         }
     }
 
-    /// Cancels all fetches, and blocks until they have ended: the connection of `pool` must outlive its operations. No read may be in flight.
+    /// Cancels all operations, and blocks until they have ended: the connection of `pool` must outlive its operations. No read may be in flight.
     pub(crate) fn cancel(&self, pool: &PoolHandle) {
         loop {
-            let in_flight: Vec<_> =
+            let mut in_flight: Vec<_> =
                 self.table.lock().in_flight().map(|block| block.canceller.clone()).collect();
+            in_flight.extend(self.lease.in_flight());
             if in_flight.is_empty() {
                 return;
             }

@@ -15,7 +15,6 @@ use std::collections::{HashMap, VecDeque};
 use std::hash::{Hash, Hasher};
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 use std::{iter, mem};
 
 use super::block::Block;
@@ -34,9 +33,6 @@ const STREAM: u64 = 3;
 const MAX_AHEAD: u64 = 8;
 /// The least bytes of a page: an encrypted sector lies within one.
 const MIN_PAGE: u64 = 4 << 10;
-/// How long blocks of the image's own data are served at most. A client that is stopped or cut off does not learn that its lock is broken.
-/// Other clients break it when the watch has expired: by default 30 s after the last ping, of which librados sends one every 5 s.
-const MAX_AGE: Duration = Duration::from_secs(10);
 
 /// Where a block is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -155,8 +151,6 @@ pub(super) struct Table {
     spare: Option<(u64, Buffer)>,
     /// The tenure and the grid of all blocks of the image's own data that are not wholly stale.
     own: Option<(u64, Grid)>,
-    /// When these blocks become stale.
-    deadline: Option<Instant>,
 }
 
 impl Default for Table {
@@ -168,7 +162,6 @@ impl Default for Table {
             credit: MAX_CREDIT,
             spare: None,
             own: None,
-            deadline: None,
         }
     }
 }
@@ -182,22 +175,10 @@ impl Table {
             Some((newest, _)) if newest > tenure => return false,
             _ => self.own = Some((tenure, grid)),
         }
-        self.invalidate_all();
-        true
-    }
-
-    /// Drops the blocks of the image's own data every [`MAX_AGE`]. Each read of these blocks calls this first.
-    pub(super) fn expire(&mut self, now: Instant) {
-        if self.deadline.is_none_or(|deadline| now >= deadline) {
-            self.deadline = now.checked_add(MAX_AGE);
-            self.invalidate_all();
-        }
-    }
-
-    fn invalidate_all(&mut self) {
         for (key, entry) in self.entries.iter_mut().filter(|(key, _)| matches!(key.object, Object::Own(_))) {
             entry.stale = key.all_pages();
         }
+        true
     }
 
     /// Marks a range of the image's own object as stale.
@@ -401,17 +382,6 @@ mod tests {
             assert!(table.enter(tenure, grid));
             assert!(matches!(table.find(key(0), &(0..1)), Found::Stale));
         }
-    }
-
-    #[test]
-    fn blocks_are_stale_from_the_deadline_on() {
-        let (mut table, begun) = (Table::default(), Instant::now());
-        table.expire(begun);
-        let _fetch = table.add(key(0)).unwrap();
-        table.expire(begun + MAX_AGE / 2);
-        assert!(matches!(table.find(key(0), &(0..1)), Found::Block(_)));
-        table.expire(begun + MAX_AGE);
-        assert!(matches!(table.find(key(0), &(0..1)), Found::Stale));
     }
 
     #[test]
