@@ -34,7 +34,7 @@ impl Readiness {
         self.0.load(Ordering::Acquire) & REASONS
     }
 
-    /// Identifies the time since a reason last held; `None` while one holds. A later period has a larger number.
+    /// Identifies the time since a reason last held; `None` while one holds.
     pub(crate) fn period(&self) -> Option<u64> {
         Some(self.0.load(Ordering::Acquire)).filter(|word| word & REASONS == 0)
     }

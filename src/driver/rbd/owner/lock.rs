@@ -141,7 +141,7 @@ impl ManagedLock {
     }
 
     /// Identifies a *tenure*: a time in which this client owns the lock without any doubt, and knows the header. No other client can change the
-    /// image's data then, unless it breaks the lock. `None` outside of a tenure. A later tenure has a larger number.
+    /// image's data then, unless it breaks the lock. `None` outside of a tenure.
     pub(crate) fn tenure(&self, readiness: &Readiness) -> Option<u64> {
         let inner = self.0.lock();
         readiness.period().filter(|_| inner.state == State::Locked)

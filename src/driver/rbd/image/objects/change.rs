@@ -193,12 +193,9 @@ pub(super) struct Mutation<'a> {
 }
 
 impl Mutation<'_> {
-    /// See [`Change::footprint`].
+    /// See [`Change::footprint`]. The creation of an object changes no bytes that a fetch could have found.
     pub(super) fn footprint(&self) -> Range<u64> {
-        match (&self.condition, self.change) {
-            (Condition::Create(_), _) | (_, None) => WHOLE_OBJECT,
-            (_, Some(change)) => change.footprint(&self.range),
-        }
+        self.change.map_or(0..0, |change| change.footprint(&self.range))
     }
 
     /// Which states in the object map allow the operation.

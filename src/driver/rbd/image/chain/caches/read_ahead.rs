@@ -61,14 +61,16 @@ struct Piece {
 }
 
 impl ReadAhead {
-    /// The table, without the blocks of earlier tenures. `None` if the tenure of the read is over.
-    fn table(&self, source: Source<'_>) -> Option<MutexGuard<'_, Table>> {
+    /// The table, without the blocks of other tenures than that of the read.
+    fn table(&self, source: Source<'_>) -> MutexGuard<'_, Table> {
         let mut table = self.table.lock();
-        let Some(tenure) = source.tenure else { return Some(table) };
-        if !self.has_own_data.load(Ordering::Relaxed) {
-            self.has_own_data.store(true, Ordering::SeqCst);
+        if let Some(tenure) = source.tenure {
+            if !self.has_own_data.load(Ordering::Relaxed) {
+                self.has_own_data.store(true, Ordering::SeqCst);
+            }
+            table.enter(tenure, grid(source));
         }
-        table.enter(tenure, grid(source)).then_some(table)
+        table
     }
 
     /// Records that a change of the image's object has ended, with any result. `changed` gives its bytes. Any thread; does not wait.
@@ -124,7 +126,7 @@ impl ReadAhead {
     fn start(&self, source: Source<'_>, range: &ObjectRange) -> Option<(Vec<Piece>, u64)> {
         let (object, end) = (source.object(range.object)?, range.offset.saturating_add(range.length));
         let parts = || grid(source).parts(object, range.offset..end);
-        let (mut table, mut is_served, mut ahead) = (self.table(source)?, true, 0);
+        let (mut table, mut is_served, mut ahead) = (self.table(source), true, 0);
         for (key, range) in parts() {
             let advice = table.record(key, || previous(source, key), &range)?;
             is_served &= advice.is_served;
@@ -154,7 +156,7 @@ impl ReadAhead {
 
     /// The block, and whether this call has started its fetch. `None` if `range` of the block is stale, or it can't be fetched.
     fn get_or_fetch(&self, source: Source<'_>, key: Key, range: &Range<u64>) -> Option<(Arc<Block>, bool)> {
-        let mut table = self.table(source)?;
+        let mut table = self.table(source);
         match table.find(key, range) {
             Found::Block(block) => return Some((block, false)),
             Found::Stale => return None,

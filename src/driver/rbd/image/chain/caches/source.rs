@@ -88,19 +88,16 @@ impl<'a> Source<'a> {
     /// object of a snapshot. A cache needs the key before it fetches, so it never gets bytes that are not final.
     pub(super) fn final_object(&self, number: u64) -> Option<ObjectId> {
         let snapshot = self.data.snapshot?;
-        self.is_complete(number).then(|| ObjectId { pool: self.data.pool.id(), snapshot, number })
+        let is_complete = self.target.is_none_or(|target| !target.may_be_incomplete(number));
+        is_complete.then(|| ObjectId { pool: self.data.pool.id(), snapshot, number })
     }
 
     /// The key of an object that is final, or that only this client can change.
     pub(super) fn object(&self, number: u64) -> Option<Object> {
         match self.tenure {
-            Some(_) => self.is_complete(number).then_some(Object::Own(number)),
+            Some(_) => Some(Object::Own(number)),
             None => self.final_object(number).map(Object::Final),
         }
-    }
-
-    fn is_complete(&self, number: u64) -> bool {
-        self.target.is_none_or(|target| !target.may_be_incomplete(number))
     }
 
     /// Whether an object may have data from `offset` on. Only a hint.

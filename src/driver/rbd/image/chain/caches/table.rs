@@ -167,18 +167,14 @@ impl Default for Table {
 }
 
 impl Table {
-    /// Has blocks of the image's own data belong to this tenure and this grid from now on, and drops all others. False if a later tenure has
-    /// begun.
-    pub(super) fn enter(&mut self, tenure: u64, grid: Grid) -> bool {
-        match self.own {
-            Some(own) if own == (tenure, grid) => return true,
-            Some((newest, _)) if newest > tenure => return false,
-            _ => self.own = Some((tenure, grid)),
+    /// Has blocks of the image's own data belong to this tenure and this grid from now on, and drops all others.
+    pub(super) fn enter(&mut self, tenure: u64, grid: Grid) {
+        if self.own.replace((tenure, grid)) == Some((tenure, grid)) {
+            return;
         }
         for (key, entry) in self.entries.iter_mut().filter(|(key, _)| matches!(key.object, Object::Own(_))) {
             entry.stale = key.all_pages();
         }
-        true
     }
 
     /// Marks a range of the image's own object as stale.
@@ -360,7 +356,7 @@ mod tests {
     #[test]
     fn block_is_fetched_again_when_all_of_it_is_stale_and_its_fetch_has_ended() {
         let mut table = Table::default();
-        assert!(table.enter(1, GRID));
+        table.enter(1, GRID);
         let (block, buffer) = table.add(key(1)).unwrap();
         table.invalidate(0, &(SIZE - 1..SIZE + 1));
         assert!(matches!(table.find(key(1), &(4095..4096)), Found::Stale));
@@ -372,14 +368,14 @@ mod tests {
     }
 
     #[test]
-    fn blocks_of_another_tenure_or_grid_are_stale_and_an_earlier_tenure_is_refused() {
+    fn blocks_of_another_tenure_or_grid_are_stale() {
         for (tenure, grid) in [(3, GRID), (2, Grid { block_size: 4096, ..GRID })] {
             let mut table = Table::default();
-            assert!(table.enter(2, GRID));
+            table.enter(2, GRID);
             let _fetch = table.add(key(0)).unwrap();
-            assert!(!table.enter(1, GRID) && table.enter(2, GRID));
+            table.enter(2, GRID);
             assert!(matches!(table.find(key(0), &(0..1)), Found::Block(_)));
-            assert!(table.enter(tenure, grid));
+            table.enter(tenure, grid);
             assert!(matches!(table.find(key(0), &(0..1)), Found::Stale));
         }
     }
