@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from lib.harness import LONG_PAUSE, Skip, cases, check, check_equal, test, wait_for
 from lib.limits import leave_descriptors, leave_threads, limited_cell
 from lib.model import compare
-from lib.nbd import WRITE
+from lib.nbd import FLUSH, FUA, WRITE
 from lib.rbd import MIB, Served, c_cell, exported, features, make, node, plain, snapshots, some_bytes, spec
 from lib.rbd_operator import BLOCK, PASSPHRASE, WITH_KEY, Guest, Tool, librbd
 from test_rbd_quota import wait_for_osds
@@ -155,6 +155,31 @@ def guest_writes_and_metadata_changes_while_a_write_back_waits_for_the_data_pool
         finally:
             ceph.set_pool(pool, "min_size", 1)
     compare(bytes(content) + written, exported(t), "librbd")
+
+
+@test()
+def copyup_that_waits_for_the_data_pool_of_the_parent_holds_no_other_copyup(t):
+    # The parent's object map says that the second object is a hole, so its copyup reads nothing.
+    ceph, content, pool = plain(t), bytearray(some_bytes(4 * MIB) + bytes(4 * MIB)), t.image("pool")
+    clone_with_a_parent_in(t, pool, bytes(content))
+    with Served(t, conf=ceph.with_settings(t.path("conf"), rbd_cache_max_dirty_age="1000")) as client:
+        client.write(16 * MIB, bytes(BLOCK))
+        client.flush()
+        ceph.set_pool(pool, "min_size", 2)
+        try:
+            wait_for_osds(ceph)
+            for offset in 0, 4 * MIB:
+                content[offset:offset + BLOCK] = some_bytes(BLOCK, 2)
+                client.write(offset, some_bytes(BLOCK, 2))
+            client.submit(FLUSH)
+            content[5 * MIB:5 * MIB + BLOCK] = some_bytes(BLOCK, 3)
+            write = client.submit(WRITE, 5 * MIB, BLOCK, some_bytes(BLOCK, 3), FUA)
+            check(client.has_reply(60), "the write with FUA waits for the flush")
+            check_equal(client.receive()[:2], (write, 0))
+        finally:
+            ceph.set_pool(pool, "min_size", 1)
+        check_equal(client.receive()[1], 0)
+    compare(bytes(content).ljust(64 * MIB, b"\0"), exported(t), "librbd")
 
 
 def overwrite(client, content, rng, start):

@@ -183,6 +183,66 @@ TEST(rbd_flush_that_waits_for_the_map_holds_no_other_object)
     write_beside_flush(NEW, CEPH_WRITE_OP, OWN);
 }
 
+/*
+ * A flush of three objects from @first on waits in a call of that kind for one of them. Writes with FUA to the other two reach the cluster,
+ * although each has to wait for the write-back of its object.
+ */
+static void write_beside_batch(unsigned first, enum ceph_call call)
+{
+    enum { COUNT = 3 };
+    BlockDriverState bs = { 0 };
+    struct rbd_request *flush, *writes[COUNT];
+    QEMUIOVector *cached = qiov_bytes(512, 3), *block = qiov_bytes(BLOCK, 4);
+
+    open_clone(&bs, "1000");
+    /* Too few bytes for the worker. */
+    for (unsigned i = 0; i < COUNT; i++) {
+        CHECK_INT(rbd_write(&bs, (first + i) * OBJECT, cached), 0);
+    }
+    ceph_mode(call, CEPH_WHEN_RELEASED);
+    flush = start_flush(&bs);
+    ceph_wait_for_held(COUNT);
+    ceph_mode(call, CEPH_ON_THREAD);
+    ceph_log_clear();
+    CHECK(ceph_release(1));
+    CHECK(ceph_release(1));
+    for (unsigned i = 0; i < COUNT; i++) {
+        writes[i] = rbd_start(loop_default(), (struct rbd_request) {
+            .op = R_WRITE, .bs = &bs, .offset = (first + i) * OBJECT + 2 * BLOCK, .bytes = BLOCK, .qiov = block, .flags = QBR_REQ_FUA });
+    }
+    ceph_wait_for_log(" 8192+4096", COUNT - 1);
+    CHECK_INT(ceph_held(), 1);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(flush), 0);
+    for (unsigned i = 0; i < COUNT; i++) {
+        CHECK_INT(rbd_finish(writes[i]), 0);
+        check_image(&bs, (first + i) * OBJECT, 512, 3);
+        check_image(&bs, (first + i) * OBJECT + 2 * BLOCK, BLOCK, 4);
+    }
+    rbd_close(&bs);
+    qiov_free(cached);
+    qiov_free(block);
+}
+
+TEST(rbd_copyup_that_waits_holds_no_other_copyup_of_its_flush)
+{
+    make_clone(WITH_MAP);
+    write_beside_batch(INHERITED, CEPH_READ);
+}
+
+TEST(rbd_copyup_that_waits_holds_no_other_copyup_of_its_flush_with_a_journal)
+{
+    make_clone(WITH_MAP);
+    ceph_journal(IMAGE, 16, 2);
+    write_beside_batch(INHERITED, CEPH_READ);
+}
+
+TEST(rbd_flush_that_waits_for_one_osd_holds_no_other_object)
+{
+    make_clone(CEPH_LAYERING);
+    write_beside_batch(NEW, CEPH_WRITE_OP);
+}
+
 /* An object is in flight when the flush detaches the others, and has bytes to write when the copyup begins. */
 TEST(rbd_flush_that_waits_for_the_parent_holds_no_object_that_it_could_not_detach)
 {

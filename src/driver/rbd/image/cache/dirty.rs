@@ -118,8 +118,8 @@ pub(super) enum Next {
     Nothing,
     /// Wait for an operation that writes some of them, and ask again.
     Wait(Completion),
-    /// Write these bytes, and ask again.
-    Write(Vec<Sending>),
+    /// Write these objects, with [`DirtyObjects::take_waiting`], and ask again.
+    Write(Vec<u64>),
 }
 
 /// The bytes of an object, for the task that writes them. Unless that task marks them as durable, they wait again when this is dropped.
@@ -194,6 +194,11 @@ impl Object {
     /// Whether bytes wait, and may be written now.
     fn is_ready(&self) -> bool {
         self.sent.is_none() && !self.has_failed && bytes_of(&self.generations) > 0
+    }
+
+    /// Whether bytes of the writes up to number `last` wait. Newer bytes are not written while older ones of their object are in flight.
+    fn waits(&self, last: u64) -> bool {
+        self.sent.is_none() && bytes_of(&self.generations) > 0 && self.oldest <= last
     }
 
     /// Whether enough bytes wait to write them without a flush.
@@ -392,24 +397,19 @@ impl DirtyObjects {
 
     /// What to do until the writes of `objects` up to number `last` are durable. The objects to write are in ascending order, and have either all
     /// failed before, or none. A request is only told to wait when it has nothing to write, or two requests could wait for each other.
-    pub(super) fn next(self: &Arc<Self>, rq: &Request, objects: &[u64], last: u64) -> Next {
+    pub(super) fn next(&self, rq: &Request, objects: &[u64], last: u64) -> Next {
         let mut state = self.state.lock();
         // An object may have failed since the caller has put them in order.
         for has_failed in [false, true] {
-            let mut sending = Vec::new();
-            for number in objects {
-                let Some(object) = state.objects.get_mut(number) else { continue };
-                // Newer bytes wait while older ones of their object are in flight.
-                let waits =
-                    object.sent.is_none() && bytes_of(&object.generations) > 0 && object.oldest <= last;
-                if waits && object.has_failed == has_failed {
-                    sending.push(object.send(self, *number, None));
-                }
-            }
-            if !sending.is_empty() {
-                state.sent = state.sent.saturating_add(sending.len());
-                sending.sort_unstable_by_key(Sending::object);
-                return Next::Write(sending);
+            let is_next = |object: &Object| object.waits(last) && object.has_failed == has_failed;
+            let mut waiting: Vec<u64> = objects
+                .iter()
+                .copied()
+                .filter(|number| state.objects.get(number).is_some_and(is_next))
+                .collect();
+            if !waiting.is_empty() {
+                waiting.sort_unstable();
+                return Next::Write(waiting);
             }
         }
         let is_sent = |number: &&u64| {
@@ -423,6 +423,19 @@ impl DirtyObjects {
             sent.waiting.push(token.signal());
             Ok(())
         }))
+    }
+
+    /// Takes the bytes of `objects` to write them, in that order. Skips an object that another request has taken meanwhile.
+    pub(super) fn take_waiting(self: &Arc<Self>, objects: &[u64], last: u64) -> Vec<Sending> {
+        let mut state = self.state.lock();
+        let take = |number: &u64| {
+            let object = state.objects.get_mut(number).filter(|object| object.waits(last))?;
+            Some(object.send(self, *number, None))
+        };
+        let sending: Vec<Sending> = objects.iter().filter_map(take).collect();
+        state.sent = state.sent.saturating_add(sending.len());
+        drop(state);
+        sending
     }
 
     /// The objects that should be written now: those with many bytes, and all if there are enough bytes in all.
@@ -626,11 +639,7 @@ mod tests {
     }
 
     fn begin(dirty: &Arc<DirtyObjects>, last: u64) -> Option<Sending> {
-        let next = block_on(async |rq| match dirty.next(rq, &[0], last) {
-            Next::Write(mut sending) => sending.pop(),
-            Next::Nothing | Next::Wait(_) => None,
-        });
-        next.unwrap()
+        dirty.take_waiting(&[0], last).pop()
     }
 
     #[test]
@@ -722,7 +731,8 @@ mod tests {
         let piece = Piece { object: 1, offset: 0, at: 0, length: 1 };
         dirty.take(100, [piece].into_iter(), |_, to| to.fill(1)).unwrap();
         block_on(async |rq| {
-            let Next::Write(own) = dirty.next(rq, &[0, 1], u64::MAX) else { panic!("nothing to write") };
+            assert_eq!(objects_of(dirty.next(rq, &[0, 1], u64::MAX)), [1]);
+            let own = dirty.take_waiting(&[0, 1], u64::MAX);
             assert_eq!(own.iter().map(Sending::object).collect::<Vec<_>>(), [1]);
             own.iter().for_each(|one| one.set_durable(true));
             drop(own);
@@ -735,9 +745,9 @@ mod tests {
         .unwrap();
     }
 
-    fn objects_of(next: &Next) -> Vec<u64> {
-        let Next::Write(sending) = next else { panic!("nothing to write") };
-        sending.iter().map(Sending::object).collect()
+    fn objects_of(next: Next) -> Vec<u64> {
+        let Next::Write(objects) = next else { panic!("nothing to write") };
+        objects
     }
 
     #[test]
@@ -746,18 +756,14 @@ mod tests {
         let pieces = (0..5).map(|object| Piece { object, offset: 0, at: 0, length: 1 });
         dirty.take(100, pieces, |_, to| to.fill(1)).unwrap();
         block_on(async |rq| {
-            let first = dirty.next(rq, &[1, 3], u64::MAX);
-            assert_eq!(objects_of(&first), [1, 3]);
-            if let Next::Write(sending) = first {
-                sending.iter().for_each(|one| one.set_durable(false));
-            }
+            dirty.take_waiting(&[1, 3], u64::MAX).iter().for_each(|one| one.set_durable(false));
             // Nobody has tried this one.
-            drop(dirty.next(rq, &[2], u64::MAX));
+            drop(dirty.take_waiting(&[2], u64::MAX));
             let objects = dirty.objects();
             assert_eq!(objects, [0, 2, 4, 1, 3]);
-            let others = dirty.next(rq, &objects, u64::MAX);
-            let failed = dirty.next(rq, &objects, u64::MAX);
-            assert_eq!((objects_of(&others), objects_of(&failed)), (vec![0, 2, 4], vec![1, 3]));
+            assert_eq!(objects_of(dirty.next(rq, &objects, u64::MAX)), [0, 2, 4]);
+            let _others = dirty.take_waiting(&[0, 2, 4], u64::MAX);
+            assert_eq!(objects_of(dirty.next(rq, &objects, u64::MAX)), [1, 3]);
         })
         .unwrap();
     }
@@ -771,10 +777,7 @@ mod tests {
             dirty.begin_round();
             let late = dirty.wait_for_room(rq);
             dirty.refuse_waiting(Errno::EBUSY);
-            let next = dirty.next(rq, &[0], u64::MAX);
-            let Next::Write(sending) = next else { panic!("nothing to write") };
-            sending.iter().for_each(|one| one.set_durable(true));
-            drop(sending);
+            begin(&dirty, u64::MAX).unwrap().set_durable(true);
             (early.await, late.await)
         });
         assert_eq!(told, Ok((Ok(Errno::EBUSY.to_ret().into()), Ok(0))));
@@ -870,7 +873,7 @@ mod tests {
         dirty.take(100, pieces, |_, to| to.fill(1)).unwrap();
         let objects = dirty.objects();
         begin(&dirty, u64::MAX).unwrap().set_durable(false);
-        assert_eq!(block_on(async |rq| objects_of(&dirty.next(rq, &objects, u64::MAX))), Ok(vec![1, 2]));
+        assert_eq!(block_on(async |rq| objects_of(dirty.next(rq, &objects, u64::MAX))), Ok(vec![1, 2]));
     }
 
     #[test]

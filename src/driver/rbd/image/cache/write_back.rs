@@ -7,8 +7,9 @@
 //! guard, before it changes the write context. Bytes that can't be written stay dirty, and every flush tries them again.
 //!
 //! A write-back may wait for one object during a whole outage, and other requests then have to write the other objects. So it updates the
-//! object map before it takes any bytes, and detaches the objects that would otherwise wait for a copyup.
+//! object map before it takes any bytes, takes an object only when its turn has come, and gives it back as soon as it is written.
 
+use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 use super::dirty::{Next, Sending, MAX_DETACHED_OPS};
@@ -78,17 +79,16 @@ impl<'a> WriteBack<'a> {
         } else {
             self.detach(&guard, &ahead);
             let mut plain = self.cache.dirty().ready(&now);
-            let ready = plain.len();
             plain.retain(|object| needs(object).may_detach());
             plain.sort_unstable();
             objects.pre_update(rq, &guard, plain.iter().copied()).await?;
-            if self.is_unawaited || plain.len() < ready {
+            if self.is_unawaited {
                 self.detach(&guard, &plain);
             }
         }
-        match self.next(rq, &guard, &now) {
+        match self.cache.dirty().next(rq, &now, self.last) {
             Next::Nothing => return Ok(true),
-            Next::Write(sending) => send(self.cache, rq, &guard, &sending).await?,
+            Next::Write(waiting) => self.write(rq, &guard, &waiting).await?,
             Next::Wait(ended) => {
                 drop(guard);
                 ended.await?;
@@ -97,24 +97,40 @@ impl<'a> WriteBack<'a> {
         Ok(false)
     }
 
-    /// What to do next with some objects. Without a journal no other object is written together with one that needs a copyup: it would wait
-    /// for the parent, too.
-    fn next(&self, rq: &Request, context: &WriteContext, objects: &[u64]) -> Next {
-        let dirty = self.cache.dirty();
-        let needs_copyup = |object: &u64| {
-            let needs = self.cache.objects().object_needs(context, *object);
-            needs.copies() && !needs.journal
-        };
-        if objects.iter().any(needs_copyup) {
-            let (copyups, plain): (Vec<u64>, Vec<u64>) = objects.iter().copied().partition(needs_copyup);
-            for group in [dirty.ready(&plain), copyups] {
-                match dirty.next(rq, &group, self.last) {
-                    Next::Nothing => {}
-                    next => return next,
-                }
-            }
+    /// Writes objects side by side, so that an object that waits for a parent or an OSD holds no other one. With a journal the objects that
+    /// need no copyup are written together, as they share the appends.
+    async fn write(&self, rq: &Request, context: &WriteContext, objects: &[u64]) -> Result<(), Error> {
+        if objects.len() == 1 {
+            return send(self.cache, rq, context, objects, self.last).await;
         }
-        dirty.next(rq, objects, self.last)
+        let needs = |object: &u64| self.cache.objects().object_needs(context, *object);
+        let (copyups, plain): (Vec<u64>, Vec<u64>) =
+            objects.iter().partition(|object| needs(object).copies());
+        let together =
+            if plain.first().is_some_and(|object| needs(object).journal) { plain.len() } else { 1 };
+        let copiers = self.cache.objects().copyup().concurrency().min(copyups.len());
+        let (queue, is_stopped) = (RefCell::new(copyups.chunks(1)), Cell::new(false));
+        let next_copyup = || queue.borrow_mut().next();
+        let work = async |rq: &Request, lane: Lane<'_>| match lane {
+            Lane::Plain(objects) => send(self.cache, rq, context, objects, self.last).await,
+            Lane::Copyups => {
+                let mut result = Ok(());
+                while let Some(object) = next_copyup() {
+                    let sent = send(self.cache, rq, context, object, self.last).await;
+                    is_stopped.set(is_stopped.get() || sent.as_ref().is_err_and(concerns_all_objects));
+                    result = result.and(sent);
+                    // Only after the lane's first object, so that one object doesn't keep all others from being tried.
+                    if is_stopped.get() {
+                        break;
+                    }
+                }
+                result
+            }
+        };
+        let lanes = plain.chunks(together).map(Lane::Plain).chain((0..copiers).map(|_| Lane::Copyups));
+        let errors = Box::pin(rq.join_all(lanes, work)).await.into_iter().filter_map(Result::err);
+        // A failure comes before a restart, which it may have caused by abandoning the journal, and would cause again.
+        errors.min_by_key(Error::is_restart).map_or(Ok(()), Err)
     }
 
     /// Starts detached operations for objects that need neither an update of the map nor a copyup.
@@ -136,7 +152,7 @@ impl<'a> WriteBack<'a> {
                 Next::Nothing => Ok(()),
                 // Can't happen: every write-back holds a guard.
                 Next::Wait(_) => Err(Errno::EBUSY.into()),
-                Next::Write(sending) => send(cache, rq, context, &sending).await,
+                Next::Write(waiting) => send(cache, rq, context, &waiting, u64::MAX).await,
             };
             result = result.and(written);
         }
@@ -186,8 +202,31 @@ impl<'a> WriteBack<'a> {
     }
 }
 
-/// Writes objects, which are in ascending order, and records the outcome of each.
-async fn send(cache: &Cache, rq: &Request, context: &WriteContext, sending: &[Sending]) -> Result<(), Error> {
+/// One sub-request of [`WriteBack::write`].
+enum Lane<'a> {
+    /// Writes these objects, which need no copyup.
+    Plain(&'a [u64]),
+    /// Writes one object that needs a copyup after the other, as long as any is left.
+    Copyups,
+}
+
+/// Whether the other copyups would end like the one with this error, or could all take as long.
+fn concerns_all_objects(error: &Error) -> bool {
+    !matches!(error, Error::Errno(errno) if errno.code() != libc::ETIMEDOUT)
+}
+
+/// Takes the waiting bytes of objects, which are in ascending order, writes them, and records the outcome of each object.
+async fn send(
+    cache: &Cache,
+    rq: &Request,
+    context: &WriteContext,
+    objects: &[u64],
+    last: u64,
+) -> Result<(), Error> {
+    let sending = cache.dirty().take_waiting(objects, last);
+    if sending.is_empty() {
+        return Ok(());
+    }
     let objects: Vec<(u64, &[Arc<Extents>])> =
         sending.iter().map(|one| (one.object(), one.generations())).collect();
     let outcome = |object: u64, is_durable| {

@@ -98,7 +98,7 @@ impl Copyup {
     }
 
     /// How many objects one request copies up side by side. librados keeps their data until they are written.
-    pub(super) fn concurrency(&self) -> usize {
+    pub(crate) fn concurrency(&self) -> usize {
         as_len(MAX_BYTES.checked_div(self.state.layout().object_size()).unwrap_or(0)).clamp(1, WINDOW)
     }
 
