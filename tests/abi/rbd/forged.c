@@ -149,6 +149,92 @@ TEST(rbd_endless_chain_of_huge_parents_is_refused_in_little_memory)
     rbd_open_fails(IMAGE_OPTIONS, 0, ELOOP, "snapshot 257): the chain has more than 256 parents");
 }
 
+/* Each write needs a refresh, and each refresh needs the parents. One open of this chain takes 3,000 steps. */
+TEST(rbd_endless_chain_is_not_opened_again_for_each_request)
+{
+    BlockDriverState bs = { 0 };
+
+    clone_of_parent();
+    fill_objects(IMAGE, 0, 1, 0);
+    ceph_image("endless", SIZE, ORDER, CEPH_LAYERING);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
+    forger_start(80, 50000);
+    forge_endless_parents("endless", SIZE);
+    ceph_set_parent(IMAGE, "endless", 1, SIZE);
+    ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
+    for (unsigned i = 0; i < 30; i++) {
+        CHECK_INT(write_object(&bs, 0), -ELOOP);
+    }
+    CHECK_CONTAINS(last_error_reported(), "the chain has more than 256 parents");
+    /* Another parent counts at once. */
+    ceph_set_parent(IMAGE, "parent", 1, SIZE);
+    ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
+    CHECK_INT(write_object(&bs, 0), 0);
+    rbd_close(&bs);
+}
+
+static void make_snapshot(unsigned number)
+{
+    char name[16];
+
+    snprintf(name, sizeof(name), "s%u", number);
+    ceph_snapshot(IMAGE, name);
+}
+
+TEST(rbd_source_of_a_migration_and_its_parent_are_opened_once_for_all_snapshots)
+{
+    enum { SNAPSHOTS = 40 };
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *sector = qiov_bytes(512, 7);
+
+    clone_of_parent();
+    fill_objects(IMAGE, 0, 1, 0);
+    for (unsigned i = 0; i < SNAPSHOTS; i++) {
+        make_snapshot(i);
+    }
+    ceph_prepare_migration(IMAGE, "source", (struct ceph_target) { .flatten = false });
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
+    ceph_log_clear();
+    CHECK_INT(rbd_write(&bs, 0, sector), 0);
+    CHECK_INT(ceph_log_count("rbd_header.source get_object_prefix"), 1);
+    CHECK_INT(ceph_log_count("rbd_header.parent get_object_prefix"), 1);
+    check_image(&bs, 0, 512, 7);
+    check_image(&bs, 512, OBJECT - 512, 512);
+    rbd_close(&bs);
+    rbd_open_ok(&bs, IMAGE_OPTIONS ",snapshot=s17", 0);
+    check_image(&bs, 0, OBJECT, 0);
+    rbd_close(&bs);
+    qiov_free(sector);
+}
+
+/* Each snapshot shows less of the parent in the first object, so each has a version of its own. */
+TEST(rbd_deep_copy_of_many_versions_takes_the_memory_of_a_few)
+{
+    enum { SNAPSHOTS = 40, LARGE_ORDER = 20, LARGE = 1 << LARGE_ORDER };
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *sector = qiov_bytes(512, 7);
+    uint64_t gold;
+
+    ceph_image("parent", LARGE, LARGE_ORDER, CEPH_LAYERING);
+    ceph_fill(ceph_data("parent", 0), 0, LARGE, 0);
+    gold = ceph_snapshot("parent", "one");
+    ceph_image(IMAGE, LARGE, LARGE_ORDER, CEPH_LAYERING);
+    for (unsigned i = 0; i < SNAPSHOTS; i++) {
+        ceph_set_parent(IMAGE, "parent", gold, LARGE - 512 * i);
+        make_snapshot(i);
+    }
+    ceph_prepare_migration(IMAGE, "source", (struct ceph_target) { .flatten = true });
+    ceph_configure("rbd_readahead_max_bytes", "0");
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
+    forger_start(16, 5000);
+    CHECK_INT(rbd_write(&bs, 0, sector), 0);
+    rbd_close(&bs);
+    rbd_open_ok(&bs, IMAGE_OPTIONS ",snapshot=s17", 0);
+    check_image(&bs, 0, LARGE - 512 * 17, 0);
+    rbd_close(&bs);
+    qiov_free(sector);
+}
+
 TEST(rbd_name_of_a_parent_cannot_forge_a_line_of_the_log)
 {
     static const char name[] = "\x0c\0\0\0" "x\nqemu: \033[2J";

@@ -151,17 +151,15 @@ impl Header {
         state.map_err(|error| self.check_error(error))
     }
 
-    /// As [`Self::state`], for a reader of the snapshot `id`, who needs no other one.
-    pub(crate) async fn state_at(
+    /// As [`Self::state`], for a reader who only needs the snapshots whose ids `is_wanted` accepts.
+    pub(crate) async fn state_with(
         &self,
         rq: &Request,
         identity: &Identity,
-        id: u64,
-    ) -> Result<(State, Option<Snapshot>), Error> {
-        let state =
-            self.lookup(rq).state(&self.kind, &self.object, identity, true, None, |other| other == id).await;
-        let (state, snapshots) = state.map_err(|error| self.check_error(error))?;
-        Ok((state, snapshots.into_iter().find(|snapshot| snapshot.info.id == id)))
+        is_wanted: impl Fn(u64) -> bool,
+    ) -> Result<(State, Vec<Snapshot>), Error> {
+        let state = self.lookup(rq).state(&self.kind, &self.object, identity, true, None, is_wanted).await;
+        state.map_err(|error| self.check_error(error))
     }
 
     /// The op features of an image with these features.

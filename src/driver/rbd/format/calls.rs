@@ -89,7 +89,13 @@ impl SnapContext {
     /// Whether this context differs from `older` only by removed snapshots. OSDs learn of removed snapshots by themselves.
     #[must_use]
     pub fn is_rest_of(&self, older: &Self) -> bool {
-        self.seq == older.seq && self.ids.iter().all(|id| older.ids.contains(id))
+        self.seq == older.seq && self.ids.iter().all(|id| older.has(*id))
+    }
+
+    /// Whether the snapshot `id` exists.
+    #[must_use]
+    pub fn has(&self, id: u64) -> bool {
+        self.ids.binary_search_by(|other| id.cmp(other)).is_ok()
     }
 
     /// The ids of the existing snapshots, the newest first.

@@ -100,7 +100,7 @@ pub(super) async fn load(
     let mut parents = None;
     if let Some(link) = &link {
         let cluster = header.pool.cluster();
-        let opened = match Parents::open(rq, &header, &data, link, &known).await {
+        let opened = match Parents::open(rq, &header, &data, link, &known, &mut 0).await {
             Err(Error::Errno(errno)) if errno == Errno::ENOENT && link.migration.is_some() => {
                 Err(Restart::ParentMoved.into())
             }

@@ -11,6 +11,7 @@ mod extent;
 mod migration;
 mod parent;
 mod read;
+mod refused;
 mod revalidation;
 mod status;
 mod unlocked_map;
@@ -34,6 +35,7 @@ use crate::driver::rbd::cluster::window::ret_of;
 use crate::driver::rbd::config::Config;
 use crate::driver::rbd::data::ChainCrypto;
 use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::migration::Source as MigrationSource;
 use crate::driver::rbd::format::object_map::ObjectMap;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::host::{spawn_blocking, Buffer, Mutex, Pool, Request};
@@ -42,6 +44,7 @@ use crate::range::ByteRange;
 use caches::{ReadCaches, Source, View};
 use existence::ExistenceCache;
 use read::{Context, Existence, Outcome, OwnObjects, Reader};
+use refused::Refused;
 use unlocked_map::UnlockedMap;
 use walk::Part;
 
@@ -56,6 +59,7 @@ pub(super) struct Chain {
     /// Lets an image without parents read without the mutex. An overlap of 0 is no proof: an empty source of a migration may have snapshots.
     has_parents: AtomicBool,
     crypto: Arc<ChainCrypto>,
+    refused: Arc<Refused>,
     existence: ExistenceCache,
     unlocked_map: UnlockedMap,
     caches: ReadCaches,
@@ -105,6 +109,7 @@ impl Chain {
             parents: Mutex::new(ancestry.parents),
             overlap: AtomicI64::new(ancestry.overlap),
             crypto,
+            refused: Arc::default(),
             existence: ExistenceCache::default(),
             unlocked_map: UnlockedMap::default(),
             buffers: Pool::default(),
@@ -137,9 +142,37 @@ impl Chain {
     /// # Errors
     /// As [`Parents::open`].
     pub(super) async fn open_parents(&self, rq: &Request, link: ParentLink) -> Result<Parents, Error> {
-        let (state, crypto) = (Arc::clone(&self.state), Arc::clone(&self.crypto));
-        let open =
-            move || run(async |rq| Parents::open(rq, state.header(), state.data(), &link, &crypto).await);
+        let (state, crypto, refused) =
+            (Arc::clone(&self.state), Arc::clone(&self.crypto), Arc::clone(&self.refused));
+        let open = move || {
+            refused.open(&link.spec, |opens| {
+                run(async |rq| Parents::open(rq, state.header(), state.data(), &link, &crypto, opens).await)
+            })
+        };
+        spawn_blocking(rq, open).await?
+    }
+
+    /// Opens the source of this image's migration at each of its snapshots, on another thread.
+    ///
+    /// # Errors
+    /// As [`Parents::open_snapshots`].
+    pub(super) async fn open_snapshots(
+        &self,
+        rq: &Request,
+        source: Arc<MigrationSource>,
+    ) -> Result<Vec<Arc<Parents>>, Error> {
+        let (state, crypto, refused) =
+            (Arc::clone(&self.state), Arc::clone(&self.crypto), Arc::clone(&self.refused));
+        let Some(oldest) = source.snapshots.first().map(|(id, _)| source.spec(Some(*id))) else {
+            return Ok(Vec::new());
+        };
+        let open = move || {
+            refused.open(&oldest, |opens| {
+                run(async |rq| {
+                    Parents::open_snapshots(rq, state.header(), state.data(), &source, &crypto, opens).await
+                })
+            })
+        };
         spawn_blocking(rq, open).await?
     }
 

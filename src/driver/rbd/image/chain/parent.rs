@@ -13,6 +13,7 @@
 //! The source of a live migration takes the place of its target's parent, and may be an image as it is now. It counts as changed once the
 //! target does not need it any more.
 
+use std::collections::HashMap;
 use std::ffi::CString;
 use std::fmt::Display;
 use std::iter;
@@ -46,6 +47,8 @@ use crate::range::as_u64;
 const MAX_PARENTS: usize = 256;
 /// How often the open of a chain opens a parent at most. It opens a parent again whose own parent has gone meanwhile.
 const MAX_OPENS: usize = 4 * MAX_PARENTS;
+/// How many object maps of a migration's source are loaded side by side. Each reply may be large.
+const MAPS_AT_A_TIME: usize = 8;
 
 /// What a header says of the direct parent.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,7 +83,7 @@ impl ParentLink {
     }
 
     /// The link to the source of a migration at one of its snapshots; without an id, as it is now.
-    pub(crate) fn to_source(source: &Arc<Source>, snapshot: Option<u64>, overlap: u64) -> Self {
+    fn to_source(source: &Arc<Source>, snapshot: Option<u64>, overlap: u64) -> Self {
         let overlap = i64::try_from(overlap).unwrap_or(i64::MAX);
         Self { spec: source.spec(snapshot), overlap, migration: Some(Arc::clone(source)) }
     }
@@ -93,12 +96,6 @@ impl ParentLink {
         names.saturating_add(self.migration.as_ref().map_or(0, record))
     }
 
-    /// How many objects the maps of the chain that begins here may have together. A deep copy opens a chain for each snapshot of its source.
-    fn room_for_maps(&self) -> u64 {
-        let source = self.migration.as_ref().filter(|_| self.spec.snapshot != NO_SNAPSHOT);
-        MAX_OBJECTS.checked_div(source.map_or(1, |source| as_u64(source.snapshots.len()))).unwrap_or(0)
-    }
-
     /// The overlap of `child`, cut at the end of its parent.
     fn overlap_with(&self, child: &DataObjects, parent: &Parent) -> i64 {
         self.overlap.min(parent.size.saturating_sub(child.shift_to(&parent.data)))
@@ -108,7 +105,7 @@ impl ParentLink {
 /// One snapshot in the chain, or the source of a migration.
 #[derive(Debug)]
 pub(crate) struct Parent {
-    header: Header,
+    header: Arc<Header>,
     data: DataObjects,
     /// The raw size of the snapshot in bytes.
     size: i64,
@@ -117,7 +114,7 @@ pub(crate) struct Parent {
     /// See [`ChainCrypto::of`].
     generation: usize,
     /// The child, if this is the source of its migration.
-    target: Option<MigrationTarget>,
+    target: Option<Arc<MigrationTarget>>,
     /// Whether the header counted clones of the snapshot at the open.
     had_clones: bool,
     /// Whether `objects` is the snapshot's object map.
@@ -126,12 +123,25 @@ pub(crate) struct Parent {
     objects: RwLock<ObjectMap>,
 }
 
+/// What the header of a parent says, for one or several of its snapshots.
+struct ParentImage {
+    header: Arc<Header>,
+    /// The objects as they are now.
+    data: DataObjects,
+    state: State,
+    /// At least the snapshots that were asked for and exist, by id.
+    snapshots: HashMap<u64, Snapshot>,
+    /// See [`ChainCrypto::of`].
+    generation: usize,
+}
+
 /// All parents of an image, the direct one first.
 #[derive(Debug)]
 pub(crate) struct Parents {
     /// The direct parent, as the image names it.
     spec: ParentSpec,
-    chain: Vec<Parent>,
+    /// The chains of [`Parents::open_snapshots`] share all but their first parent.
+    chain: Vec<Arc<Parent>>,
     /// Set when a check has found a header changed. The chain has to be opened again then.
     outdated: OnceLock<()>,
     revalidation: Revalidation,
@@ -144,6 +154,8 @@ impl Parents {
     /// parent's snapshot and take minutes; only then it changes the image's header. No snapshot is removed while it has a clone, so an image that
     /// names a removed snapshot has all its data.
     ///
+    /// `opens` counts the parents that were tried, also after an error.
+    ///
     /// # Errors
     /// [`Error::Parent`] for the first parent that can't be used.
     pub(crate) async fn open(
@@ -152,22 +164,24 @@ impl Parents {
         data: &DataObjects,
         first: &ParentLink,
         crypto: &ChainCrypto,
+        opens: &mut usize,
     ) -> Result<Self, Error> {
         let (cluster, revalidation) = (header.pool.cluster(), Revalidation::new(Instant::now()));
         let (mut chain, mut gone): (Vec<Parent>, Option<ParentSpec>) = (Vec::new(), None);
-        let (mut room, mut allowance) = (first.room_for_maps(), Allowance::new("records of the parents"));
-        for opens in 0_usize.. {
+        let (mut room, mut allowance) = (MAX_OBJECTS, Allowance::new("records of the parents"));
+        loop {
             let next = chain.last().map_or(Some(first), |child| child.link.as_ref());
             let Some(link) = next.filter(|next| gone.as_ref() != Some(&next.spec)).cloned() else { break };
             let links = iter::once(first).chain(chain.iter().filter_map(|child| child.link.as_ref()));
             let child = chain
                 .last()
                 .map_or((header, data, 0), |child| (&child.header, &child.data, child.generation));
+            *opens = opens.saturating_add(1);
             let open = async {
                 if links.take(chain.len()).any(|earlier| earlier.spec == link.spec) {
                     return Err(Error::ParentLoop);
                 }
-                if chain.len() >= MAX_PARENTS || opens >= MAX_OPENS {
+                if chain.len() >= MAX_PARENTS || *opens > MAX_OPENS {
                     return Err(Error::TooManyParents(MAX_PARENTS));
                 }
                 allowance.take(1, link.footprint())?;
@@ -185,17 +199,85 @@ impl Parents {
                 Err(source) => return Err(parent_error(rq, cluster, &link.spec, &source).await),
             }
         }
+        let chain = chain.into_iter().map(Arc::new).collect();
         Ok(Self { spec: first.spec.clone(), chain, outdated: OnceLock::new(), revalidation })
     }
 
-    /// Counts the parents and their records, for a caller that keeps several chains open.
+    /// Opens the source of the migration of the image with `header` and `data` at each of the source's snapshots, the oldest first. The source
+    /// and its parents are opened once for all of them. Blocks on the network. `opens` is as in [`Parents::open`].
     ///
     /// # Errors
-    /// As [`Allowance::take`].
-    pub(crate) fn count_in(&self, allowance: &mut Allowance) -> Result<(), FormatError> {
-        self.chain
-            .iter()
-            .try_for_each(|parent| allowance.take(1, parent.link.as_ref().map_or(0, ParentLink::footprint)))
+    /// [`Restart::ParentMoved`] if the image does not need its source any more; [`Error::Parent`]; too many parents in all.
+    pub(crate) async fn open_snapshots(
+        rq: &Request,
+        header: &Header,
+        data: &DataObjects,
+        source: &Arc<Source>,
+        crypto: &ChainCrypto,
+        opens: &mut usize,
+    ) -> Result<Vec<Arc<Self>>, Error> {
+        let (cluster, target) =
+            (header.pool.cluster(), Arc::new(MigrationTarget::new(header, data, source)?));
+        let opened = Self::read_snapshots(rq, cluster, &target, crypto, opens).await;
+        // The object maps of a source that is being removed say that its objects are holes.
+        if !target.needs_source(rq).await? {
+            return Err(Restart::ParentMoved.into());
+        }
+        match opened {
+            Ok(_) | Err(Error::Parent { .. }) => opened,
+            Err(error) => Err(parent_error(rq, cluster, &source.spec(None), &error).await),
+        }
+    }
+
+    async fn read_snapshots(
+        rq: &Request,
+        cluster: &Arc<Cluster>,
+        target: &Arc<MigrationTarget>,
+        crypto: &ChainCrypto,
+        opens: &mut usize,
+    ) -> Result<Vec<Arc<Self>>, Error> {
+        let (source, begun) = (target.source(), Instant::now());
+        let is_wanted = |id| source.snapshots.binary_search_by_key(&id, |(id, _)| *id).is_ok();
+        let image = ParentImage::read(rq, Header::of_source(cluster, source)?, is_wanted, 0, crypto).await?;
+        if image.state.migration_source().is_some() {
+            return Err(FormatError::Inconsistent(
+                "a source of a migration that is the target of another one",
+            )
+            .into());
+        }
+        // All snapshots of an image have one parent. It is opened before their maps are read, which are complete if it is gone.
+        let shared = match image
+            .snapshots
+            .values()
+            .find_map(|snapshot| ParentLink::of(&image.state, Some(snapshot)))
+        {
+            Some(link) => Self::open(rq, &image.header, &image.data, &link, crypto, opens).await?.chain,
+            None => Vec::new(),
+        };
+        let room = MAX_OBJECTS.checked_div(as_u64(source.snapshots.len())).unwrap_or(0);
+        let (mut all, mut allowance) = (Vec::new(), Allowance::new("parents of all snapshots of the source"));
+        for some in source.snapshots.chunks(MAPS_AT_A_TIME) {
+            *opens = opens.saturating_add(some.len());
+            let open = async |rq: &Request, (id, _): &(u64, u64)| image.at(rq, *id, &mut { room }).await;
+            for first in rq.join_all(some.iter(), open).await {
+                let first = Parent { target: Some(Arc::clone(target)), ..first? };
+                let (spec, link) = (source.spec(first.data.snapshot), first.link.as_ref());
+                let rest = if link.is_some() { shared.as_slice() } else { &[] };
+                let names = spec.namespace.len().saturating_add(spec.image_id.len());
+                allowance.take(
+                    rest.len().saturating_add(1),
+                    names.saturating_add(link.map_or(0, ParentLink::footprint)),
+                )?;
+                let chain = iter::once(Arc::new(first)).chain(rest.iter().cloned()).collect();
+                all.push(Arc::new(Self {
+                    spec,
+                    chain,
+                    outdated: OnceLock::new(),
+                    revalidation: Revalidation::new(begun),
+                }));
+            }
+        }
+        Ok(all)
     }
 
     /// Whether the direct parent is gone.
@@ -219,16 +301,16 @@ impl Parents {
             .map(|(found, _)| found)
     }
 
-    /// Gives the parents their ciphers.
+    /// Gives the parents their ciphers. The chain is from [`Parents::open`], and so shares none of them.
     pub(crate) fn set_crypto(&mut self, crypto: &ChainCrypto) {
-        for parent in &mut self.chain {
+        for parent in self.chain.iter_mut().filter_map(Arc::get_mut) {
             parent.data.crypto = crypto.of(parent.generation).unwrap_or_default();
         }
     }
 
     /// The parent at a depth; the direct one has depth 1.
     pub(crate) fn get(&self, depth: usize) -> Option<&Parent> {
-        self.chain.get(depth.checked_sub(1)?)
+        self.chain.get(depth.checked_sub(1)?).map(Arc::as_ref)
     }
 
     /// The overlap in bytes of an image whose header has `link`.
@@ -283,6 +365,64 @@ impl Parents {
     }
 }
 
+impl ParentImage {
+    /// Reads a header, with the snapshots whose ids `is_wanted` accepts. They may be in the trash.
+    async fn read(
+        rq: &Request,
+        header: Header,
+        is_wanted: impl Fn(u64) -> bool,
+        generation: usize,
+        crypto: &ChainCrypto,
+    ) -> Result<Self, Error> {
+        let (namespace, crypto) = (header.pool.namespace(), crypto.of(generation)?);
+        let identity = header.lookup(rq).identity(&header.kind, &header.object).await?;
+        let pool = match identity.data_pool {
+            Some(id) => PoolHandle::open_by_id(header.pool.cluster(), id)?.in_namespace(namespace)?,
+            None => header.pool.in_namespace(namespace)?,
+        };
+        let (state, snapshots) = header.state_with(rq, &identity, is_wanted).await?;
+        let snapshots = snapshots.into_iter().map(|snapshot| (snapshot.info.id, snapshot)).collect();
+        let data = DataObjects { identity, pool, snapshot: None, crypto };
+        Ok(Self { header: Arc::new(header), data, state, snapshots, generation })
+    }
+
+    /// The image at the snapshot `id`, or as it is now, with its object map. `room` is as in [`Parent::open`].
+    async fn at(&self, rq: &Request, id: u64, room: &mut u64) -> Result<Parent, Error> {
+        let (Self { header, data, state, .. }, snapshot) = (self, self.snapshots.get(&id));
+        if snapshot.is_none() && id != NO_SNAPSHOT {
+            return Err(Error::NoSnapshot { image: header.text(), snapshot: id.to_string() });
+        }
+        refusal::check_open(Access::Read, state)?;
+        let size = snapshot.map_or(Ok(state.size), |snapshot| check_size(snapshot.info.size))?;
+        let count = data.layout().object_count(size.unsigned_abs());
+        // A parent without room has no map and remembers no holes, which only costs round trips.
+        let map = match snapshot {
+            _ if count > *room => None,
+            Some(snapshot) => snapshot_maps::of_parent(header, rq, snapshot).await?,
+            None => snapshot_maps::of_head(header, rq, state).await?,
+        };
+        let (before, holes) = (*room, if count <= *room { count } else { 0 });
+        *room = before.saturating_sub(map.as_ref().map_or(0, ObjectMap::len).max(holes));
+        let map = map.filter(|map| (count..=before).contains(&map.len()));
+        let unknown = || {
+            let mut unknown = ObjectMap::default();
+            let _fits = unknown.resize(holes, ObjectState::Exists);
+            unknown
+        };
+        Ok(Parent {
+            header: Arc::clone(header),
+            data: DataObjects { snapshot: snapshot.and(Some(id)), ..data.at_snapshot(id)? },
+            size,
+            link: ParentLink::of(state, snapshot),
+            generation: self.generation,
+            target: None,
+            had_clones: snapshot.is_some_and(|snapshot| snapshot.info.child_count > 0),
+            has_map: map.is_some(),
+            objects: RwLock::new(map.unwrap_or_else(unknown)),
+        })
+    }
+}
+
 impl Parent {
     /// Opens the parent that `link` names. `child` is the header, the objects and the generation of the image with that link. `room` is
     /// how many objects the maps of the chain may still have.
@@ -296,78 +436,23 @@ impl Parent {
         crypto: &ChainCrypto,
         room: &mut u64,
     ) -> Result<Self, Error> {
-        let cluster = header.pool.cluster();
+        let (cluster, id) = (header.pool.cluster(), link.spec.snapshot);
+        let mut read = async |header, generation| {
+            ParentImage::read(rq, header, |other| other == id, generation, crypto)
+                .await?
+                .at(rq, id, room)
+                .await
+        };
         let Some(source) = &link.migration else {
-            let generation = generation.saturating_add(1);
-            return Self::read(rq, Header::of_parent(cluster, &link.spec)?, link, generation, crypto, room)
-                .await;
+            return read(Header::of_parent(cluster, &link.spec)?, generation.saturating_add(1)).await;
         };
         let target = MigrationTarget::new(header, data, source)?;
-        let opened = async {
-            Self::read(rq, Header::of_source(cluster, source)?, link, generation, crypto, room).await
-        };
-        let opened = opened.await;
+        let opened = async { read(Header::of_source(cluster, source)?, generation).await }.await;
         // The object map of a source that is being removed says that its objects are holes.
         if !target.needs_source(rq).await? {
             return Err(Restart::ParentMoved.into());
         }
-        Ok(Self { target: Some(target), ..opened? })
-    }
-
-    /// Reads the header and the object map of a parent. Its snapshot may be in the trash.
-    async fn read(
-        rq: &Request,
-        header: Header,
-        link: &ParentLink,
-        generation: usize,
-        crypto: &ChainCrypto,
-        room: &mut u64,
-    ) -> Result<Self, Error> {
-        let (id, namespace) = (link.spec.snapshot, header.pool.namespace());
-        let crypto = crypto.of(generation)?;
-        let identity = header.lookup(rq).identity(&header.kind, &header.object).await?;
-        let data_pool = match identity.data_pool {
-            Some(id) => PoolHandle::open_by_id(header.pool.cluster(), id)?.in_namespace(namespace)?,
-            None => header.pool.in_namespace(namespace)?,
-        };
-        let (state, snapshot) = header.state_at(rq, &identity, id).await?;
-        let snapshot = snapshot.as_ref();
-        if snapshot.is_none() && id != NO_SNAPSHOT {
-            return Err(Error::NoSnapshot { image: header.text(), snapshot: id.to_string() });
-        }
-        refusal::check_open(Access::Read, &state)?;
-        let size = snapshot.map_or(Ok(state.size), |snapshot| check_size(snapshot.info.size))?;
-        let count = identity.layout.object_count(size.unsigned_abs());
-        // A parent without room has no map and remembers no holes, which only costs round trips.
-        let map = match snapshot {
-            _ if count > *room => None,
-            Some(snapshot) => snapshot_maps::of_parent(&header, rq, snapshot).await?,
-            None => snapshot_maps::of_head(&header, rq, &state).await?,
-        };
-        let (before, holes) = (*room, if count <= *room { count } else { 0 });
-        *room = before.saturating_sub(map.as_ref().map_or(0, ObjectMap::len).max(holes));
-        let map = map.filter(|map| (count..=before).contains(&map.len()));
-        let unknown = || {
-            let mut unknown = ObjectMap::default();
-            let _fits = unknown.resize(holes, ObjectState::Exists);
-            unknown
-        };
-        Ok(Self {
-            header,
-            data: DataObjects {
-                identity,
-                pool: data_pool.at_snapshot(id)?,
-                snapshot: snapshot.and(Some(id)),
-                crypto,
-            },
-            size,
-            link: ParentLink::of(&state, snapshot),
-            generation,
-            target: None,
-            had_clones: snapshot.is_some_and(|snapshot| snapshot.info.child_count > 0),
-            has_map: map.is_some(),
-            objects: RwLock::new(map.unwrap_or_else(unknown)),
-        })
+        Ok(Self { target: Some(Arc::new(target)), ..opened? })
     }
 
     /// Whether the header is as it was at the open. The count of clones matters, too: a flatten of the last clone lowers it and removes a
@@ -403,7 +488,7 @@ impl Parent {
 
     /// The child as the target of a migration, if this is its source.
     pub(super) fn target(&self) -> Option<&MigrationTarget> {
-        self.target.as_ref()
+        self.target.as_deref()
     }
 
     pub(crate) fn header(&self) -> &Header {

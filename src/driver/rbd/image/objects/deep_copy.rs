@@ -16,11 +16,10 @@ use super::new_object::trim_zeroes;
 use super::sender::Sender;
 use crate::driver::rbd::cluster::window::WINDOW;
 use crate::driver::rbd::error::{unless_gone, Error};
-use crate::driver::rbd::format::allowance::Allowance;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::migration::Source;
 use crate::driver::rbd::format::striping::ObjectRange;
-use crate::driver::rbd::image::chain::{Ancestry, Chain, MigrationTarget, Parent, ParentLink, Parents};
+use crate::driver::rbd::image::chain::{Ancestry, Chain, MigrationTarget, Parent, Parents};
 use crate::driver::rbd::image::state::{ImageState, WhenFull, WriteContext};
 use crate::driver::rbd::owner::snapshot_maps;
 use crate::driver::rbd::restart::{Changed, Restart};
@@ -48,13 +47,22 @@ struct Version {
     snapshot: Option<u64>,
     /// The target's snapshot before; 0 for the first version.
     seq: u64,
-    origin: Origin,
+    /// See [`Origin::inherited`].
+    inherited: u64,
     /// Whether the target's object has to exist.
     exists: bool,
     /// Whether the target's object has to differ from the version before.
     differs: bool,
-    /// The bytes as they are to be stored, if they had to be read to find out `exists`.
+    /// The bytes as they are to be stored, if they had to be read to find out `exists`. One version has them at most.
     content: Option<Vec<u8>>,
+}
+
+/// What a version keeps of its [`Origin`], which may name thousands of objects.
+struct Found {
+    has_objects: bool,
+    inherited: u64,
+    /// The version before has the same origin.
+    is_same: bool,
 }
 
 /// Where the bytes of a version come from. Equal origins give equal bytes.
@@ -187,19 +195,7 @@ impl DeepCopy {
         if let Some(snapshots) = &*snapshots {
             return Ok(snapshots.clone());
         }
-        let (mut opened, mut allowance) =
-            (Vec::new(), Allowance::new("parents of all snapshots of the source"));
-        for (id, _) in &record.snapshots {
-            let link = ParentLink::to_source(record, Some(*id), u64::MAX);
-            let parents = match self.chain.open_parents(rq, link).await {
-                // The target does not need its source any more.
-                Err(Error::Errno(errno)) if errno == Errno::ENOENT => return Err(Restart::ParentMoved.into()),
-                parents => parents?,
-            };
-            parents.count_in(&mut allowance)?;
-            opened.push(Arc::new(parents));
-        }
-        Ok(snapshots.insert(opened).clone())
+        Ok(snapshots.insert(self.chain.open_snapshots(rq, Arc::clone(record)).await?).clone())
     }
 
     /// The versions of an object, the oldest first.
@@ -217,52 +213,88 @@ impl DeepCopy {
         let lacks_parent = self.lacks_parent(record, &snapshots);
         let snapshots = snapshots.into_iter().zip(&record.snapshots);
         let snapshots = snapshots.map(|(parents, (_, id))| (parents, Some(*id), u64::MAX));
-        let mut found = Vec::new();
+        let mut sources = Vec::new();
         for (parents, snapshot, limit) in snapshots.chain([(Arc::clone(head), None, head_size)]) {
             let source = parents.get(1).ok_or(Restart::ParentMoved)?;
             // The last sector of an encrypted image is whole in its object, also behind the end.
             let size =
                 source.size().unsigned_abs().min(limit).next_multiple_of(self.state.data().sector_size());
-            let origin = self.origin(rq, source, parents.get(2), size, object).await?;
             let overlap = i64::try_from(size).unwrap_or(i64::MAX);
-            found.push((Ancestry { overlap, parents: Some(parents) }, snapshot, origin));
+            sources.push((Ancestry { overlap, parents: Some(parents) }, snapshot));
         }
+        let found = self.origins(rq, sources.iter().map(|(ancestry, _)| ancestry), object).await?;
         // A flatten skips an object that exists. So, as after a copyup, one version with the object means that none needs the parent there.
-        let copies_parent = lacks_parent || found.iter().any(|(_, _, origin)| !origin.objects.is_empty());
-        let mut versions: Vec<Version> = Vec::new();
-        for (ancestry, snapshot, origin) in found {
+        let copies_parent = lacks_parent || found.iter().any(|found| found.has_objects);
+        let (mut versions, mut has_content) = (Vec::<Version>::new(), false);
+        for ((ancestry, snapshot), Found { has_objects, inherited, is_same }) in
+            sources.into_iter().zip(found)
+        {
             let before = versions.last();
+            let existed = before.is_some_and(|before| before.exists);
             let mut version = Version {
                 ancestry,
                 snapshot,
                 seq: before.and_then(|before| before.snapshot).unwrap_or(0),
-                exists: !origin.objects.is_empty(),
-                origin,
+                inherited,
+                exists: if is_same { existed } else { has_objects },
                 differs: false,
                 content: None,
             };
-            let same = before.filter(|before| before.origin == version.origin);
-            if let Some(same) = same {
-                version.exists = same.exists;
-            } else if copies_parent && !version.exists && version.origin.inherited > 0 {
-                version.content = Some(self.read(rq, &version, object).await?);
-                version.exists = version.content.as_ref().is_some_and(|content| !content.is_empty());
+            if !is_same && copies_parent && !has_objects && inherited > 0 {
+                let content = self.read(rq, &version, object).await?;
+                version.exists = !content.is_empty();
+                version.content = (version.exists && !has_content).then_some(content);
+                has_content |= version.exists;
             }
-            version.differs =
-                same.is_none() && (version.exists || before.is_some_and(|before| before.exists));
+            version.differs = !is_same && (version.exists || existed);
             versions.push(version);
         }
         Ok(versions)
+    }
+
+    /// Compares the origins of an object in the versions of the source, the oldest first. About a window of operations is in flight.
+    async fn origins(
+        &self,
+        rq: &Request,
+        versions: impl Iterator<Item = &Ancestry>,
+        object: u64,
+    ) -> Result<Vec<Found>, Error> {
+        let versions = versions.map(|ancestry| {
+            let parents = ancestry.parents.as_ref()?;
+            Some((parents.get(1)?, parents.get(2), ancestry.overlap.unsigned_abs()))
+        });
+        let versions: Vec<_> = versions.collect::<Option<_>>().ok_or(Restart::ParentMoved)?;
+        let largest = versions.iter().max_by_key(|(_, _, size)| *size);
+        let most = largest.map_or(0, |(source, _, size)| self.objects_of(source, *size, object).len());
+        let (mut found, mut before) = (Vec::new(), None);
+        for some in versions.chunks(WINDOW.checked_div(most).unwrap_or(WINDOW).max(1)) {
+            let ask = async |rq: &Request, (source, parent, size)| {
+                self.origin(rq, source, parent, size, object).await
+            };
+            for origin in rq.join_all(some.iter().copied(), ask).await {
+                let origin = origin?;
+                let is_same = before.as_ref() == Some(&origin);
+                found.push(Found {
+                    has_objects: !origin.objects.is_empty(),
+                    inherited: origin.inherited,
+                    is_same,
+                });
+                before = Some(origin);
+            }
+        }
+        Ok(found)
     }
 
     /// Whether the target will show less of the source's parent than the source does. `snapshots` are those of [`DeepCopy::snapshots`].
     // DIVERGES: snapshots that `rbd migration prepare` has detached from their parent get its data; with librbd they lose it.
     fn lacks_parent(&self, record: &Source, snapshots: &[Arc<Parents>]) -> bool {
         let own = self.state.snapshots();
+        let detached: BTreeSet<u64> =
+            own.iter().filter(|own| own.parent_overlap.is_none()).map(|own| own.info.id).collect();
         let is_detached = |(parents, (_, id)): (&Arc<Parents>, &(u64, u64))| {
             let shown =
                 parents.get(1).zip(parents.get(2)).map_or(0, |(source, parent)| source.overlap(parent));
-            shown > 0 && own.iter().any(|own| own.info.id == *id && own.parent_overlap.is_none())
+            shown > 0 && detached.contains(id)
         };
         record.flatten || snapshots.iter().zip(&record.snapshots).any(is_detached)
     }
@@ -280,6 +312,12 @@ impl DeepCopy {
         layout.image_ranges(object, 0, layout.object_length(object, size))
     }
 
+    /// The source's objects that have bytes of an object of the target, below `size`.
+    fn objects_of(&self, source: &Parent, size: u64, object: u64) -> BTreeSet<u64> {
+        let ranges = self.ranges(object, size).flat_map(|range| source.data().layout().objects(range));
+        ranges.map(|range| range.object).collect()
+    }
+
     /// Asks for the source's objects that have bytes of an object of the target, below `size`.
     async fn origin(
         &self,
@@ -289,9 +327,7 @@ impl DeepCopy {
         size: u64,
         object: u64,
     ) -> Result<Origin, Errno> {
-        let data = source.data();
-        let numbers = self.ranges(object, size).flat_map(|range| data.layout().objects(range));
-        let numbers: BTreeSet<u64> = numbers.map(|range| range.object).collect();
+        let (data, numbers) = (source.data(), self.objects_of(source, size, object));
         let possible: Vec<u64> =
             numbers.iter().copied().filter(|number| !source.is_absent(*number)).collect();
         let mut origin = Origin::default();
@@ -312,7 +348,7 @@ impl DeepCopy {
     async fn read(&self, rq: &Request, version: &Version, object: u64) -> Result<Vec<u8>, Error> {
         let (data, size) = (self.state.data(), version.ancestry.overlap.unsigned_abs());
         // Source and target have one key, and old snapshots may be from before the encryption. A parent may have another key.
-        let is_raw = version.origin.inherited == 0 || data.is_header(object);
+        let is_raw = version.inherited == 0 || data.is_header(object);
         let length = as_len(data.layout().object_length(object, size));
         let mut buffer = Buffer::with_length(length)?;
         let lent = buffer.lend();
@@ -354,7 +390,7 @@ impl DeepCopy {
             // The changes of a snapshot that was removed from the target count for the next one.
             differs |= version.differs;
             let ids: Vec<u64> = version.snapshot.map_or_else(|| later.clone(), |id| vec![id]);
-            for id in ids.into_iter().filter(|id| context.snap_context.ids().contains(id)) {
+            for id in ids.into_iter().filter(|id| context.snap_context.has(*id)) {
                 snapshots.extend(version.exists.then_some((id, differs)));
                 differs = false;
             }

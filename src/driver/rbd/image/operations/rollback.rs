@@ -78,7 +78,7 @@ async fn open_parents(
         |link: &ParentLink| state.data().crypto.is_some() || link.overlap.unsigned_abs() > chain.overlap();
     let link = ParentLink::new(context.parent.as_ref(), snapshot.parent_overlap);
     let Some(link) = link.filter(is_read) else { return Ok(Ancestry::default()) };
-    let parents = Parents::open(rq, state.header(), state.data(), &link, chain.crypto()).await?;
+    let parents = Parents::open(rq, state.header(), state.data(), &link, chain.crypto(), &mut 0).await?;
     if !parents.is_empty() {
         return Ok(Ancestry::new(state.data(), &link, Arc::new(parents)));
     }
