@@ -30,6 +30,7 @@ impl Allowance {
     ///
     /// # Errors
     /// If the list exceeds a limit with them.
+    // DIVERGES: lists in the cluster have limits.
     pub fn take(&mut self, entries: usize, bytes: usize) -> Result<(), FormatError> {
         self.entries = self.entries.saturating_add(entries);
         self.bytes = self.bytes.saturating_add(bytes);
