@@ -251,6 +251,41 @@ TEST(rbd_goto_has_many_objects_under_way)
     rbd_close(&bs);
 }
 
+/* Answers the reads of the id, the identity and the state, and the queries of the snapshots only when all three are in flight. */
+static void *answer_open(void *unused)
+{
+    for (unsigned i = 0; i < 3; i++) {
+        ceph_wait_for_held(1);
+        CHECK(ceph_release(0));
+    }
+    ceph_wait_for_held(3);
+    ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
+    ceph_release_all();
+    return unused;
+}
+
+TEST(rbd_open_reads_many_snapshots_in_one_round_trip)
+{
+    enum { COUNT = 130 };
+    BlockDriverState bs = { 0 };
+    QEMUSnapshotInfo *table = NULL;
+    pthread_t thread;
+    char name[16];
+
+    ceph_image(IMAGE, OBJECT, ORDER, 0);
+    for (unsigned i = 0; i < COUNT; i++) {
+        snprintf(name, sizeof(name), "s%u", i);
+        ceph_snapshot(IMAGE, name);
+    }
+    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+    CHECK(!pthread_create(&thread, NULL, answer_open, NULL));
+    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
+    pthread_join(thread, NULL);
+    CHECK_INT(rbd.snapshot_list(&bs, &table), COUNT);
+    table_free(table);
+    rbd_close(&bs);
+}
+
 TEST(rbd_goto_without_threads_takes_one_object_after_the_other)
 {
     BlockDriverState bs = { 0 };

@@ -25,6 +25,8 @@ use crate::range::as_u64;
 
 /// How many snapshots one operation queries.
 const SNAPSHOTS_AT_A_TIME: usize = 64;
+/// How many of these operations are in flight. librbd has one operation for all snapshots, and so one round trip.
+const QUERIES_AT_A_TIME: usize = 16;
 
 /// How often the header is read again because a snapshot was removed meanwhile.
 const MAX_TRIES: u32 = 10;
@@ -318,14 +320,20 @@ impl Lookup<'_> {
         let (mut snapshots, mut allowance) = (Vec::new(), Allowance::new("snapshots of the image"));
         allowance.take(context.ids().len(), 0)?;
         let wanted: Vec<u64> = context.ids().iter().copied().filter(|id| is_wanted(*id)).collect();
-        for ids in wanted.chunks(SNAPSHOTS_AT_A_TIME) {
+        let query = async |rq: &Request, ids: &[u64]| {
             let calls: Vec<Call> = ids.iter().flat_map(|id| Snapshot::calls(*id)).collect();
-            let replies = self.ask(header, &calls).await?;
-            for (index, id) in ids.iter().enumerate() {
-                let first = index.saturating_mul(4);
-                let member = |number| replies.bytes(first.saturating_add(number));
-                allowance.take(0, member(0).len())?;
-                snapshots.push(Snapshot::decode(*id, [member(0), member(1), member(2), member(3)])?);
+            Lookup { rq, pool: self.pool }.ask(header, &calls).await
+        };
+        for some in wanted.chunks(SNAPSHOTS_AT_A_TIME * QUERIES_AT_A_TIME) {
+            let queries = some.chunks(SNAPSHOTS_AT_A_TIME);
+            for (ids, replies) in queries.clone().zip(self.rq.join_all(queries, query).await) {
+                let replies = replies?;
+                for (index, id) in ids.iter().enumerate() {
+                    let first = index.saturating_mul(4);
+                    let member = |number| replies.bytes(first.saturating_add(number));
+                    allowance.take(0, member(0).len())?;
+                    snapshots.push(Snapshot::decode(*id, [member(0), member(1), member(2), member(3)])?);
+                }
             }
         }
         snapshots.reverse();
