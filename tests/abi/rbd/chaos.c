@@ -11,7 +11,8 @@
  * Readers stay open on snapshots and on their clones meanwhile; those of clones from before 'prepare' until after 'commit' or 'abort'.
  *
  * The trials "rbd_scan" are about the read-ahead of the image's own data: a guest owns the lock most of the time, and reads sequentially just
- * behind and ahead of its own changes, while the second client writes there now and then.
+ * behind and ahead of its own changes, while the second client writes there now and then. Between the steps all that the guest reads is
+ * compared with the cluster, and in the end an operator removes the lock.
  */
 
 #include <pthread.h>
@@ -100,6 +101,8 @@ static bool has_journal;
 /* The guests scan; the sector that they read next. */
 static bool scans;
 static atomic_uint cursor;
+/* One guest scans, and nothing but the steps of the trial ends its tenure of the lock. So a block that is outdated stays until it is found. */
+static bool is_quiet;
 /* The image needs the source of its migration; the source is still there. Only the thread of the trial changes these. */
 static bool is_migrating, has_source;
 /* The migration flattens the image. */
@@ -156,12 +159,12 @@ static bool succeeded(const char *what, int64_t ret)
 
 /*
  * A step of a trial takes less than a second. The replay of a long journal hardly ever succeeds while every tenth operation fails, so a slow
- * step gets no more failures. If it still doesn't end, it hangs.
+ * step gets no more failures. If it still doesn't end, it hangs. An overloaded host leaves a trial a few percent of a CPU.
  */
 static void begin_step(void)
 {
     failures_end = test_now() + 3;
-    alarm(30);
+    alarm(120);
 }
 
 static const char *image_options(void)
@@ -348,8 +351,9 @@ static void request(struct node *node)
 }
 
 /* Writes all over the image, so that a flush has many objects to write. In a coroutine. */
-static void write_all_over(struct node *node)
+static void write_all_over(void *opaque)
 {
+    struct node *node = opaque;
     struct tracked tracked;
     unsigned sector;
 
@@ -670,6 +674,58 @@ static void check_snapshot(struct snapshot *snapshot)
     go_on();
 }
 
+/* Reads the whole image in pieces of that many sectors. The caller frees the bytes. */
+static unsigned char *read_all(BlockDriverState *bs, unsigned piece)
+{
+    unsigned char *bytes = malloc(sectors * SECTOR + 1);
+
+    for (unsigned sector = 0; sector < sectors; sector += piece) {
+        QEMUIOVector *qiov = qiov_flat((piece < sectors - sector ? piece : sectors - sector) * SECTOR);
+
+        CHECK_INT(rbd_read(bs, (int64_t)sector * SECTOR, qiov), 0);
+        qiov_copy_out(qiov, bytes + sector * SECTOR);
+        qiov_free(qiov);
+    }
+    return bytes;
+}
+
+/*
+ * While nothing changes, a guest reads exactly what a node without the lock reads. The history is less strict: it allows the old and the new
+ * bytes of a change that has failed. With a journal a replay could make that change at any time.
+ */
+static void compare_with_cluster(void)
+{
+    BlockDriverState bs = { .name = "witness" };
+    unsigned char *read, *stored;
+
+    if (has_journal && (rarity || !is_quiet)) {
+        return;
+    }
+    begin_step();
+    hold_all();
+    calm();
+    if (clients > 1 || succeeded("a flush", rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = &nodes[0].bs }))) {
+        if (rarity) {
+            /* The guest could read ahead just before a change arrives that has timed out. */
+            free(read_all(&nodes[0].bs, 8));
+            ceph_do_delayed();
+        }
+        read = read_all(&nodes[0].bs, 8);
+        rbd_open_ok(&bs, image_options(), 0);
+        stored = read_all(&bs, sectors);
+        rbd.close(&bs);
+        for (unsigned sector = 0; sector < sectors; sector++) {
+            if (memcmp(read + sector * SECTOR, stored + sector * SECTOR, SECTOR)) {
+                test_fail(__FILE__, __LINE__, "the guest reads other bytes in sector %u than the cluster has", sector);
+            }
+        }
+        free(read);
+        free(stored);
+    }
+    go_on();
+    let_all_go();
+}
+
 /* --- An operator's requests -------------------------------------------------------------------------------------------------- */
 
 /* Whether the owner has done it. It may have lost the lock, or the request may not fit the image, or be a repetition. */
@@ -932,7 +988,7 @@ static void *trouble(void *opaque)
         if (has_journal) {
             ceph_mirror_play(chaos_below(100));
         }
-        switch (chaos_below(7)) {
+        switch (is_quiet ? 3 + chaos_below(4) : chaos_below(7)) {
         case 0 ... 1:
             talk();
             break;
@@ -1030,7 +1086,7 @@ static void make_image(bool migrates)
         ceph_inspect(is_encrypted);
     }
     /* Only the lock keeps two writers apart. */
-    clients = features & CEPH_EXCLUSIVE_LOCK ? 1 + chaos_below(CLIENTS) : 1;
+    clients = (features & CEPH_EXCLUSIVE_LOCK) && !is_quiet ? 1 + chaos_below(CLIENTS) : 1;
 }
 
 /* Gives the image a history, which a migration has to copy. */
@@ -1043,8 +1099,13 @@ static void make_history(void)
     nodes[0].sectors = sectors;
     nodes[0].bs.serialise = serialise;
     while (versions--) {
+        begin_step();
         if (chaos_one_in(3)) {
             resize();
+        }
+        if (is_quiet) {
+            /* Each deep copy has several steps then. */
+            co_run(write_all_over, nodes);
         }
         for (i = chaos_below(20); i; i--) {
             co_join(co_start(loop_default(), one_request, &nodes[0]));
@@ -1061,7 +1122,7 @@ static void make_history(void)
 static void begin_deep_copies(void *opaque)
 {
     struct node *node = opaque;
-    unsigned end = chaos_below(12) * object_sectors, sector;
+    unsigned end = (is_quiet ? 24 : chaos_below(12)) * object_sectors, sector;
 
     for (sector = 0; sector < end && sector < sectors; sector += object_sectors) {
         if (chaos_one_in(3)) {
@@ -1083,6 +1144,7 @@ static void prepare_migration(void)
     }
     ceph_change_id(IMAGE, "source");
     open_first_readers("source");
+    begin_step();
     /* The data of an encrypted image begins at a set of objects. */
     if (chaos_one_in(2) && !data_start) {
         target.order = 12 + chaos_below(3);
@@ -1094,7 +1156,7 @@ static void prepare_migration(void)
     flattens = target.flatten = chaos_one_in(3) && (!data_start || !snapshot_count);
     ceph_create_target(IMAGE, "source", target);
     is_migrating = has_source = true;
-    if (chaos_one_in(2)) {
+    if (is_quiet || chaos_one_in(2)) {
         rbd_open_ok(&nodes[0].bs, image_options(), QBR_O_RDWR | QBR_O_NOCACHE);
         co_run(begin_deep_copies, &nodes[0]);
         rbd.close(&nodes[0].bs);
@@ -1146,6 +1208,87 @@ static void check_all(void)
     qiov_free(qiov);
 }
 
+/* The monitors change the size of the read-ahead's blocks, which a client notices within a second. The lock stays where it is. */
+static void change_blocks(void)
+{
+    begin_step();
+    ceph_monitor_setting("rbd_readahead_max_bytes", "16384");
+    usleep(1200000);
+    compare_with_cluster();
+}
+
+static void read_first_sector(void *opaque)
+{
+    for (unsigned i = 0; i < 4; i++) {
+        read_sectors(opaque, 0, 1);
+    }
+}
+
+/* Overwrites a set of objects. The first operation times out, and arrives later. */
+static void write_late(void *opaque)
+{
+    unsigned set = stripe_count * object_sectors;
+
+    if (sectors >= set) {
+        ceph_delay_object("rbd_data." IMAGE ".", CEPH_WRITE, 0, 1, ETIMEDOUT);
+        write_sectors(opaque, chaos_below(sectors / set) * set, set, ++last_value);
+        ceph_pass_objects();
+    }
+}
+
+static void write_last_sector(void *opaque)
+{
+    write_sectors(opaque, sectors - 1, 1, ++last_value);
+}
+
+static void write_first_sector(void *opaque)
+{
+    struct node *node = opaque;
+
+    write_sectors(node, 0, 1, ++last_value);
+    CHECK_INT(rbd.co_flush_to_disk(&node->bs), 0);
+}
+
+/*
+ * An operator removes the lock of a client that reads, and another client writes. If the first client is notified, it reads no old bytes.
+ * If not, it reads none after the longest lease.
+ */
+static void break_lock(void)
+{
+    bool is_notified = !chaos_one_in(4);
+    const unsigned char *stored;
+    unsigned char *bytes;
+    uint32_t value;
+    uint64_t begun;
+    size_t length;
+
+    for (unsigned i = 0; i < READERS; i++) {
+        close_reader(&seats[i]);
+    }
+    begin_step();
+    co_run(write_first_sector, nodes);
+    co_run(read_first_sector, nodes);
+    ceph_lock_as(IMAGE, 0, "", "");
+    if (is_notified) {
+        ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
+        /* Often the refresh has ended by then. */
+        usleep(chaos_below(5000));
+        co_run(read_first_sector, nodes);
+    }
+    stored = ceph_bytes(ceph_data(IMAGE, 0), &length);
+    bytes = memcpy(malloc(length), stored, length);
+    value = ++last_value;
+    history_fill(bytes, 0, 1, value);
+    begun = history_begin(0, 1, value);
+    ceph_put(ceph_data(IMAGE, 0), bytes, length);
+    history_end(0, 1, begun, true);
+    free(bytes);
+    if (!is_notified) {
+        sleep(1);
+    }
+    co_run(read_first_sector, nodes);
+}
+
 static void trial(void)
 {
     static void (*const changes[])(void) = { resize, create_snapshot, create_snapshot, goto_snapshot, delete_snapshot, reopen, migrate, ask_size,
@@ -1153,7 +1296,7 @@ static void trial(void)
     struct loop *loops[LOOPS];
     struct co *workers[CLIENTS][WORKERS];
     pthread_t troublemaker, operator;
-    bool has_operator = chaos_one_in(2), migrates = chaos_one_in(3), aborts;
+    bool has_operator = !is_quiet && chaos_one_in(2), migrates = chaos_one_in(is_quiet ? 2 : 3), aborts;
     unsigned i, j, steps = chaos_below(12);
     unsigned next_rarity;
 
@@ -1185,7 +1328,7 @@ static void trial(void)
     ceph_configure("rbd_atime_update_interval", "60");
     ceph_configure("rbd_mtime_update_interval", "60");
     ceph_configure("rbd_clone_copy_on_read", chaos_one_in(3) ? "true" : "false");
-    ceph_configure("rbd_readahead_max_bytes", !scans && chaos_one_in(4) ? "0" : chaos_one_in(2) ? "8192" : "524288");
+    ceph_monitor_setting("rbd_readahead_max_bytes", !scans && chaos_one_in(4) ? "0" : chaos_one_in(2) ? "8192" : "524288");
     has_parent_cache = chaos_one_in(2);
     if (has_parent_cache) {
         daemon_start(DAEMON_WARM);
@@ -1203,14 +1346,25 @@ static void trial(void)
         prepare_migration();
     }
     /* librbd has no journal for an encrypted image. */
-    if ((features & CEPH_EXCLUSIVE_LOCK) && !data_start && chaos_one_in(2)) {
+    if ((features & CEPH_EXCLUSIVE_LOCK) && !data_start && chaos_one_in(is_quiet ? 4 : 2)) {
         make_journal();
     }
     open_first_readers(IMAGE);
     for (i = 0; i < clients; i++) {
-        rbd_open_ok(&nodes[i].bs, image_options(), QBR_O_RDWR);
+        /* A cache would repeat a write that has timed out. */
+        rbd_open_ok(&nodes[i].bs, image_options(), QBR_O_RDWR | (is_quiet && chaos_one_in(2) ? QBR_O_NOCACHE : 0));
         nodes[i].sectors = sectors;
         nodes[i].bs.serialise = serialise;
+    }
+    if (is_quiet && sectors) {
+        /* The guest begins with all of the image read ahead. */
+        co_run(write_last_sector, nodes);
+        compare_with_cluster();
+        if (is_migrating) {
+            begin_step();
+            co_run(write_all_over, nodes);
+            compare_with_cluster();
+        }
     }
     rarity = next_rarity;
     for (i = 0; i < clients; i++) {
@@ -1226,10 +1380,17 @@ static void trial(void)
     for (i = 0; i < steps; i++) {
         begin_step();
         usleep(chaos_below(scans ? 20000 : 3000));
-        if (scans && chaos_one_in(4)) {
+        if (is_quiet && rarity && chaos_one_in(4)) {
+            hold_all();
+            co_run(write_late, nodes);
+            let_all_go();
+        } else if (scans && chaos_one_in(4)) {
             (snapshot_count ? goto_snapshot : create_snapshot)();
         } else {
             changes[chaos_below(sizeof(changes) / sizeof(changes[0]))]();
+        }
+        if (is_quiet || (scans && chaos_one_in(4))) {
+            compare_with_cluster();
         }
         if (has_source && chaos_one_in(4)) {
             operator_migrate();
@@ -1243,6 +1404,9 @@ static void trial(void)
         if (chaos_one_in(4)) {
             replace_reader();
         }
+    }
+    if (is_quiet && chaos_one_in(10)) {
+        change_blocks();
     }
     begin_step();
     trial_over = true;
@@ -1264,6 +1428,10 @@ static void trial(void)
         operator_migrate();
         operator_migrate();
         check_all();
+    }
+    /* A copy-on-read, or the commit of a journal, would go on without the lock. */
+    if (scans && sectors && !has_source && !has_journal && !data_start && !ceph_image_overlap(IMAGE)) {
+        break_lock();
     }
     CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
     for (i = 0; i < clients; i++) {
@@ -1300,5 +1468,6 @@ CHAOS(rbd)
 CHAOS(rbd_scan)
 {
     scans = true;
+    is_quiet = chaos_one_in(2);
     trial();
 }
