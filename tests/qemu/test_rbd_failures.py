@@ -2,6 +2,8 @@
 """Daemons that die, hang or refuse: no acknowledged write is lost, the monitor of QEMU answers, errors come when they were asked for."""
 
 import contextlib
+import os
+import signal
 import threading
 import time
 
@@ -180,10 +182,13 @@ def guest_that_is_cut_off_soon_gets_nothing_that_was_read_ahead(t):
     make(t, "a", SIZE, ceph=ceph)
     with Served(t, ceph=ceph, cache={"direct": True}) as client:
         client.write(0, b"w" * 4096)
+        osds = [ceph.osd_pid(number) for number in range(3)]
         for _ in range(1000):
             client.read(0, 4096)
-        ceph.stop_osds()
         try:
+            # stop_osds() takes longer than a lease.
+            for pid in osds:
+                os.kill(pid, signal.SIGSTOP)
             begin = last = time.monotonic()
             while last < begin + 15:
                 sent = time.monotonic()
