@@ -68,6 +68,7 @@ static struct {
     { "rbd_validate_pool", "true" },
     { "rbd_discard_granularity_bytes", "65536" },
     { "rbd_skip_partial_discard", "true" },
+    { "rbd_sparse_read_threshold_bytes", "65536" },
 };
 
 #define DEFAULTS (sizeof(defaults) / sizeof(defaults[0]))
@@ -90,24 +91,36 @@ static int default_of(const char *key)
     return -1;
 }
 
+/* The same for a key that a test names. One that is missing above is a fault of the test. */
+static int known_default_of(const char *key)
+{
+    int index = default_of(key);
+
+    if (index < 0) {
+        fprintf(stderr, "the fake librados has no setting %s\n", key);
+        abort();
+    }
+    return index;
+}
+
 void ceph_setting(const char *key, const char *value)
 {
     ceph_acquire();
-    snprintf(defaults[default_of(key)].value, sizeof(defaults[0].value), "%s", value);
+    snprintf(defaults[known_default_of(key)].value, sizeof(defaults[0].value), "%s", value);
     ceph_release_lock();
 }
 
 void ceph_configure(const char *key, const char *value)
 {
     ceph_acquire();
-    snprintf(configured[default_of(key)], sizeof(configured[0]), "%s", value);
+    snprintf(configured[known_default_of(key)], sizeof(configured[0]), "%s", value);
     ceph_release_lock();
 }
 
 void ceph_monitor_setting(const char *key, const char *value)
 {
     ceph_acquire();
-    snprintf(central[default_of(key)], sizeof(central[0]), "%s", value);
+    snprintf(central[known_default_of(key)], sizeof(central[0]), "%s", value);
     ceph_release_lock();
 }
 
