@@ -222,7 +222,7 @@ static const char *own_value(const struct client *client, const char *option, bo
 
 static const char *ceph_value(const struct client *client, const char *option)
 {
-    int index = default_of(option);
+    int index = known_default_of(option);
     const char *value = own_value(client, option, true, defaults[index].value);
 
     value = client->connected && *central[index] ? central[index] : value;
