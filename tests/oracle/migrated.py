@@ -135,6 +135,8 @@ class Migrated:
         self.check(False)
 
     def _abort_migration(self):
+        # No driver takes part in an abort. So a difference that appears only afterwards is the tool's.
+        self.check(True)
         layout, self.copied, self.is_thinned = self.migration.layout, self.migration.copied, self.migration.is_thinned
         self.migration = None
         self._replace_image(layout, "abort")
