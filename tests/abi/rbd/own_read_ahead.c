@@ -268,6 +268,28 @@ TEST(rbd_zeroes_and_discards_replace_what_was_read_ahead)
     rbd_close(&bs);
 }
 
+/* The zeroes are sent again in another form. */
+TEST(rbd_zeroes_that_a_full_pool_has_refused_replace_what_was_read_ahead_meanwhile)
+{
+    BlockDriverState bs = { 0 };
+    struct rbd_request *zeroes;
+
+    make_image();
+    open_owner(&bs, QBR_O_NOCACHE);
+    ceph_fail_object(ceph_data(IMAGE, 1), CEPH_WRITE_OP, 0, 1, ENOSPC);
+    ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
+    zeroes = rbd_start(loop_default(), (struct rbd_request) { .op = R_ZERO, .bs = &bs, .offset = OBJECT + BLOCK, .bytes = PAGE });
+    ceph_wait_for_held(1);
+    CHECK(ceph_release(0));
+    ceph_wait_for_held(1);
+    read_ahead(&bs, 1);
+    ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(zeroes), 0);
+    check_hole(&bs, OBJECT + BLOCK, 512);
+    rbd_close(&bs);
+}
+
 TEST(rbd_shrink_drops_what_was_read_ahead_also_for_another_client)
 {
     BlockDriverState bs = { 0 };
