@@ -16,6 +16,7 @@ use crate::abi::{
 use crate::driver::gluster::{self, Access, Error as GlusterError, Gluster, Preallocation, Truncate};
 use crate::host::options::{from_create_options, take_from_qdict, CreateOpts};
 use crate::host::qemu::Bs;
+use crate::host::stats::{RequestKind, Stats};
 use crate::host::Flags;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
@@ -69,10 +70,11 @@ pub unsafe extern "C" fn qbr_gluster_open(
             let members = unsafe { take_from_qdict(dict, &RUNTIME_OPTIONS) };
             map.extend(members);
         }
-        let state = gluster::open(map, access(flags), |reason| bs.apply_auto_read_only(reason))?;
+        let stats = Stats::new("gluster", &bs.name());
+        let state = gluster::open(map, access(flags), &stats, |reason| bs.apply_auto_read_only(reason))?;
         bs.set_flags(Flags { write: QBR_REQ_FUA, zero: QBR_REQ_FUA, truncate: 0 });
         // SAFETY: the slot belongs to the node, and is NULL before open.
-        unsafe { guard::store(bs.state(), state) };
+        unsafe { guard::store(bs.state(), state, stats) };
         Ok(())
     };
     // SAFETY: the block layer passes a valid node, and its errp.
@@ -124,7 +126,7 @@ pub unsafe extern "C" fn qbr_gluster_reopen_abort(state: *mut BDRVReopenState) {
 pub unsafe extern "C" fn qbr_gluster_close(bs: *mut BlockDriverState) {
     let body = |bs: Bs| {
         // SAFETY: open stored a node of this type, and no request uses it any more.
-        let node = unsafe { guard::take::<Gluster>(bs.state()) };
+        let node = unsafe { guard::take_to_close::<Gluster>(bs.state()) };
         if let Some(node) = node {
             node.into_state().close(|| bs.name());
         }
@@ -259,7 +261,7 @@ pub unsafe extern "C" fn qbr_gluster_co_preadv(
         state.read(rq, &iov, range).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::request(c"qbr_gluster_co_preadv", bs, body) }
+    unsafe { guard::io(c"qbr_gluster_co_preadv", bs, (RequestKind::Read, bytes), body) }
 }
 
 /// `.bdrv_co_pwritev`. Writes @bytes bytes of @qiov from @offset on; durably if @flags has `BDRV_REQ_FUA`. Coroutine. 0 or -errno.
@@ -281,7 +283,7 @@ pub unsafe extern "C" fn qbr_gluster_co_pwritev(
         state.write(rq, &iov, range, flags & QBR_REQ_FUA != 0).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::request(c"qbr_gluster_co_pwritev", bs, body) }
+    unsafe { guard::io(c"qbr_gluster_co_pwritev", bs, (RequestKind::Write, bytes), body) }
 }
 
 /// `.bdrv_co_pwrite_zeroes`. Writes @bytes zero bytes from @offset on; durably if @flags has `BDRV_REQ_FUA`. Coroutine. 0 or -errno.
@@ -299,7 +301,7 @@ pub unsafe extern "C" fn qbr_gluster_co_pwrite_zeroes(
         state.write_zeroes(rq, ByteRange::new(offset, bytes)?, flags & QBR_REQ_FUA != 0).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::request(c"qbr_gluster_co_pwrite_zeroes", bs, body) }
+    unsafe { guard::io(c"qbr_gluster_co_pwrite_zeroes", bs, (RequestKind::Zero, bytes), body) }
 }
 
 /// `.bdrv_co_pdiscard`. Discards @bytes bytes from @offset on. Coroutine. 0 or -errno.
@@ -316,7 +318,7 @@ pub unsafe extern "C" fn qbr_gluster_co_pdiscard(
         state.discard(rq, ByteRange::new(offset, bytes)?).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::request(c"qbr_gluster_co_pdiscard", bs, body) }
+    unsafe { guard::io(c"qbr_gluster_co_pdiscard", bs, (RequestKind::Discard, bytes), body) }
 }
 
 /// `.bdrv_co_flush_to_disk`. Makes acknowledged writes durable. Coroutine. 0 or -errno; once an acknowledged write may be lost,
@@ -331,7 +333,7 @@ pub unsafe extern "C" fn qbr_gluster_co_flush_to_disk(bs: *mut BlockDriverState)
         state.flush(rq, || unsafe { name(bs) }).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::request(c"qbr_gluster_co_flush_to_disk", bs, body) }
+    unsafe { guard::io(c"qbr_gluster_co_flush_to_disk", bs, (RequestKind::Flush, 0), body) }
 }
 
 /// `.bdrv_co_flush_to_os`. Fails if an acknowledged write may be lost; does no I/O. Coroutine. 0 or -errno.

@@ -12,21 +12,31 @@ use std::sync::atomic::{AtomicBool, AtomicPtr, Ordering};
 use super::arg;
 use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::{self, Bs};
+use crate::host::stats::{Gauge, RequestKind, Stats};
 use crate::host::unwind::{self, Panicked};
-use crate::host::{block_on, set_error, HostError, Request};
+use crate::host::{block_on, block_on_measured, set_error, HostError, Request};
 use crate::sys::host::{BlockDriverState, Error, QDict};
 
 /// A driver's state in a node.
 #[derive(Debug)]
 pub(super) struct Node<T> {
     poisoned: AtomicBool,
+    stats: Stats,
     state: T,
 }
 
 impl<T> Node<T> {
     /// Moves a state to the heap, and returns the pointer for C.
-    fn into_raw(state: T) -> *mut c_void {
-        Box::into_raw(Box::new(Self { poisoned: AtomicBool::new(false), state })).cast()
+    fn into_raw(state: T, stats: Stats) -> *mut c_void {
+        Box::into_raw(Box::new(Self { poisoned: AtomicBool::new(false), stats, state })).cast()
+    }
+
+    /// Refuses all further requests, after a panic. Logs the events that have led to it.
+    #[cold]
+    fn poison(&self) {
+        self.poisoned.store(true, Ordering::Release);
+        // A second panic must not escape.
+        drop(unwind::catch(|| self.stats.log_last_events()));
     }
 
     /// Unwraps the state of a node that is being closed.
@@ -50,10 +60,10 @@ impl<T> Node<T> {
 ///
 /// # Safety
 /// `slot` is NULL or valid for writes.
-pub(super) unsafe fn store<T>(slot: *mut *mut c_void, state: T) {
+pub(super) unsafe fn store<T>(slot: *mut *mut c_void, state: T, stats: Stats) {
     // SAFETY: the caller's promise.
     if let Some(slot) = unsafe { slot.as_mut() } {
-        *slot = Node::into_raw(state);
+        *slot = Node::into_raw(state, stats);
     }
 }
 
@@ -78,6 +88,15 @@ pub(super) unsafe fn take<T>(slot: *mut *mut c_void) -> Option<Box<Node<T>>> {
     let raw = NonNull::new(std::mem::replace(slot, ptr::null_mut()))?;
     // SAFETY: the pointer came from `Box::into_raw` in `into_raw`, and the slot no longer holds it.
     Some(unsafe { Box::from_raw(raw.cast::<Node<T>>().as_ptr()) })
+}
+
+/// As [`take`], for the close of a driver that may go on in the background. The statistics say so from now on.
+///
+/// # Safety
+/// As for [`take`].
+pub(super) unsafe fn take_to_close<T>(slot: *mut *mut c_void) -> Option<Box<Node<T>>> {
+    // SAFETY: the caller's promise.
+    unsafe { take::<T>(slot) }.inspect(|node| node.stats.set(Gauge::Closed, 1))
 }
 
 /// The state of a node, poisoned or not, for its close and for what that waits for.
@@ -131,7 +150,7 @@ pub(super) unsafe fn call_with_bs<T>(
 unsafe fn poison<T>(bs: *mut BlockDriverState) {
     // SAFETY: the caller's promise.
     if let Ok(node) = unsafe { usable_node::<T>(bs) } {
-        node.poisoned.store(true, Ordering::Release);
+        node.poison();
     }
 }
 
@@ -156,19 +175,46 @@ pub(super) unsafe fn request<T, E: ToErrno>(
     finish(export, Some(node), result)
 }
 
-/// Runs a request without a future. The request may only sleep in operations on children, which run in its own coroutine.
+/// Like [`request`], for a request of `bytes` bytes that the node's statistics count.
+///
+/// # Safety
+/// As for `request`.
+pub(super) unsafe fn io<T, E: ToErrno>(
+    export: &'static CStr,
+    bs: *mut BlockDriverState,
+    (kind, bytes): (RequestKind, i64),
+    body: impl AsyncFnOnce(&Request, &T) -> Result<c_int, E>,
+) -> c_int {
+    // SAFETY: the caller's promise.
+    let Ok(bs) = (unsafe { arg::bs(bs) }) else { return Errno::EINVAL.to_ret() };
+    // SAFETY: as above.
+    let Some(node) = (unsafe { Node::<T>::borrow(bs.state()) }) else { return Errno::ENOMEDIUM.to_ret() };
+    node.stats.measure(kind, bytes.unsigned_abs(), |meter| {
+        if node.poisoned.load(Ordering::Acquire) {
+            return Errno::EIO.to_ret();
+        }
+        let result = block_on_measured(meter, async |rq| {
+            panic_if_armed(export);
+            body(rq, &node.state).await
+        });
+        finish(export, Some(node), result)
+    })
+}
+
+/// Like [`io`], without a future. The request may only sleep in operations on children, which run in its own coroutine.
 ///
 /// # Safety
 /// As for `request`.
 pub(super) unsafe fn direct<T, E: ToErrno>(
     export: &'static CStr,
     bs: *mut BlockDriverState,
+    size: (RequestKind, i64),
     body: impl FnOnce(&T) -> Result<c_int, E>,
 ) -> c_int {
     // SAFETY: the caller's promise.
     let Ok(bs) = (unsafe { arg::bs(bs) }) else { return Errno::EINVAL.to_ret() };
     // SAFETY: as above.
-    unsafe { direct_at(export, bs.state(), body) }
+    unsafe { direct_at(export, bs.state(), size, body) }
 }
 
 /// Like [`direct`], for the node whose state is in `*slot`.
@@ -179,19 +225,22 @@ pub(super) unsafe fn direct<T, E: ToErrno>(
 pub(super) unsafe fn direct_at<T, E: ToErrno>(
     export: &'static CStr,
     slot: *mut *mut c_void,
+    (kind, bytes): (RequestKind, i64),
     body: impl FnOnce(&T) -> Result<c_int, E>,
 ) -> c_int {
     // SAFETY: the caller's promise.
-    let node = match unsafe { usable_at::<T>(slot) } {
-        Ok(node) => node,
-        Err(errno) => return errno.to_ret(),
-    };
-    if is_armed() {
-        if let Err(panicked) = panic_ordered(export) {
-            return finish::<T, E>(export, Some(node), Err(panicked));
+    let Some(node) = (unsafe { Node::<T>::borrow(slot) }) else { return Errno::ENOMEDIUM.to_ret() };
+    node.stats.measure(kind, bytes.unsigned_abs(), |_| {
+        if node.poisoned.load(Ordering::Acquire) {
+            return Errno::EIO.to_ret();
         }
-    }
-    finish(export, Some(node), unwind::catch(|| body(&node.state)))
+        if is_armed() {
+            if let Err(panicked) = panic_ordered(export) {
+                return finish::<T, E>(export, Some(node), Err(panicked));
+            }
+        }
+        finish(export, Some(node), unwind::catch(|| body(&node.state)))
+    })
 }
 
 /// Injects and catches the panic that a test has armed. A separate function keeps this out of the fast path.
@@ -364,7 +413,7 @@ pub(super) unsafe fn query<T, R>(
     }) {
         Ok(value) => value,
         Err(panicked) => {
-            node.poisoned.store(true, Ordering::Release);
+            node.poison();
             report(export, panicked);
             fallback(Errno::EIO)
         }
@@ -395,7 +444,7 @@ fn finish<T, E: ToErrno>(
         Ok(Err(error)) => error.errno().to_ret(),
         Err(panicked) => {
             if let Some(node) = node {
-                node.poisoned.store(true, Ordering::Release);
+                node.poison();
             }
             report(export, panicked);
             Errno::EIO.to_ret()
@@ -411,17 +460,7 @@ unsafe fn usable_node<'a, T>(bs: *mut BlockDriverState) -> Result<&'a Node<T>, E
     // SAFETY: the caller's promise.
     let bs = unsafe { arg::bs(bs) }?;
     // SAFETY: the caller's promise.
-    unsafe { usable_at(bs.state()) }
-}
-
-/// The node in `*slot`, if it is open and not poisoned.
-///
-/// # Safety
-/// As for `Node::borrow`.
-#[inline]
-unsafe fn usable_at<'a, T>(slot: *mut *mut c_void) -> Result<&'a Node<T>, Errno> {
-    // SAFETY: the caller's promise.
-    let node = unsafe { Node::<T>::borrow(slot) }.ok_or(Errno::ENOMEDIUM)?;
+    let node = unsafe { Node::<T>::borrow(bs.state()) }.ok_or(Errno::ENOMEDIUM)?;
     if node.poisoned.load(Ordering::Acquire) {
         return Err(Errno::EIO);
     }
@@ -435,6 +474,15 @@ unsafe fn usable_at<'a, T>(slot: *mut *mut c_void) -> Result<&'a Node<T>, Errno>
 pub(super) unsafe fn state<'a, T>(bs: *mut BlockDriverState) -> Result<&'a T, Errno> {
     // SAFETY: the caller's promise.
     unsafe { usable_node::<T>(bs) }.map(|node| &node.state)
+}
+
+/// The statistics of a node, for the state that replaces its own.
+///
+/// # Safety
+/// As for `request`.
+pub(super) unsafe fn stats<T>(bs: *mut BlockDriverState) -> Result<Stats, Errno> {
+    // SAFETY: the caller's promise.
+    unsafe { usable_node::<T>(bs) }.map(|node| node.stats.clone())
 }
 
 /// Reports which export panicked. The panic hook has already printed the panic's message.

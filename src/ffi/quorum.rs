@@ -16,6 +16,7 @@ use crate::errno::{Errno, ToErrno};
 use crate::host::graph::{gather_children_options, Child, NewLength, Permissions};
 use crate::host::options::{array_entries, take_from_qdict};
 use crate::host::qemu::Bs;
+use crate::host::stats::{RequestKind, Stats};
 use crate::host::HostError;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
@@ -59,10 +60,11 @@ pub unsafe extern "C" fn qbr_quorum_open(
         // SAFETY: as above.
         let mut map = unsafe { take_from_qdict(dict, &RUNTIME_OPTIONS) };
         let (options, action) = (Options::parse(&mut map, count)?, Action::parse(&mut map)?);
-        let quorum = Quorum::new(bs, options, Settings::from_environment()?);
+        let stats = Stats::new("quorum", &bs.name());
+        let quorum = Quorum::new(bs, options, Settings::from_environment()?, stats.clone());
         // The block layer calls `child_perm` while it attaches the children, so the state must be stored first.
         // SAFETY: the slot belongs to the node, and is NULL before open.
-        unsafe { guard::store(bs.state(), quorum) };
+        unsafe { guard::store(bs.state(), quorum, stats) };
         // SAFETY: stored just now.
         let opened = unsafe { open_children(bs, dict, count.unwrap_or(0), action) };
         if opened.is_err() {
@@ -217,7 +219,7 @@ pub unsafe extern "C" fn qbr_quorum_co_preadv(
         quorum.read(rq, &iov, range).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::request(c"qbr_quorum_co_preadv", bs, body) }
+    unsafe { guard::io(c"qbr_quorum_co_preadv", bs, (RequestKind::Read, bytes), body) }
 }
 
 /// `.bdrv_co_pwritev`. Writes @bytes bytes of @qiov from @offset on to all children. Coroutine. 0 or -errno.
@@ -239,7 +241,7 @@ pub unsafe extern "C" fn qbr_quorum_co_pwritev(
         quorum.write(rq, &iov, range, flags).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::request(c"qbr_quorum_co_pwritev", bs, body) }
+    unsafe { guard::io(c"qbr_quorum_co_pwritev", bs, (RequestKind::Write, bytes), body) }
 }
 
 /// `.bdrv_co_pwrite_zeroes`. Writes @bytes zero bytes from @offset on to all children. Coroutine. 0 or -errno.
@@ -257,7 +259,7 @@ pub unsafe extern "C" fn qbr_quorum_co_pwrite_zeroes(
         quorum.write_zeroes(rq, ByteRange::new(offset, bytes)?, flags).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::request(c"qbr_quorum_co_pwrite_zeroes", bs, body) }
+    unsafe { guard::io(c"qbr_quorum_co_pwrite_zeroes", bs, (RequestKind::Zero, bytes), body) }
 }
 
 /// `.bdrv_co_pdiscard`. Discards @bytes bytes from @offset on, on all children. Coroutine. 0 or -errno.
@@ -270,7 +272,7 @@ pub unsafe extern "C" fn qbr_quorum_co_pdiscard(bs: *mut BlockDriverState, offse
         quorum.discard(rq, ByteRange::new(offset, bytes)?).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::request(c"qbr_quorum_co_pdiscard", bs, body) }
+    unsafe { guard::io(c"qbr_quorum_co_pdiscard", bs, (RequestKind::Discard, bytes), body) }
 }
 
 /// `.bdrv_co_flush`. Flushes all children. Coroutine. 0 or -errno.
@@ -282,7 +284,7 @@ pub unsafe extern "C" fn qbr_quorum_co_flush(bs: *mut BlockDriverState) -> c_int
     let body =
         async |rq: &_, quorum: &Quorum| -> Result<c_int, QuorumError> { quorum.flush(rq).await.map(|()| 0) };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::request(c"qbr_quorum_co_flush", bs, body) }
+    unsafe { guard::io(c"qbr_quorum_co_flush", bs, (RequestKind::Flush, 0), body) }
 }
 
 /// `.bdrv_co_block_status`. The status at @offset, which holds for @pnum bytes. Coroutine. @mode is `BDRV_WANT_*` of QEMU 10.1

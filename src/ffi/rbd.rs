@@ -23,6 +23,7 @@ use crate::host::image::{
 };
 use crate::host::options::{from_create_options, put_into_qdict, take_from_qdict, CreateOpts};
 use crate::host::qemu::{report_error, Bs, DrainedSection};
+use crate::host::stats::{RequestKind, Stats};
 use crate::host::{set_error, Flags, HostError};
 use crate::iov::GuestIov;
 use crate::options::OptionMap;
@@ -129,7 +130,8 @@ pub unsafe extern "C" fn qbr_rbd_open(
             let name = unsafe { take_from_qdict(dict, &[c"filename"]) };
             map.extend(name);
         }
-        let state = rbd::open(map, mode(flags), secret, |reason| bs.apply_auto_read_only(reason))?;
+        let stats = Stats::new("rbd", &bs.name());
+        let state = rbd::open(map, mode(flags), &stats, secret, |reason| bs.apply_auto_read_only(reason))?;
         if flags & QBR_O_INACTIVE != 0 {
             state.begin_inactive();
         }
@@ -138,7 +140,7 @@ pub unsafe extern "C" fn qbr_rbd_open(
         }
         bs.set_flags(flags_of(&state));
         // SAFETY: the slot belongs to the node, and is NULL before open.
-        unsafe { guard::store(bs.state(), state) };
+        unsafe { guard::store(bs.state(), state, stats) };
         Ok(())
     };
     // SAFETY: the block layer passes a valid node, and its errp.
@@ -189,7 +191,7 @@ pub unsafe extern "C" fn qbr_rbd_reopen_abort(state: *mut BDRVReopenState) {
 pub unsafe extern "C" fn qbr_rbd_close(bs: *mut BlockDriverState) {
     let body = |bs: Bs| {
         // SAFETY: open stored a node of this type, and no request uses it any more.
-        if let Some(node) = unsafe { guard::take::<Rbd>(bs.state()) } {
+        if let Some(node) = unsafe { guard::take_to_close::<Rbd>(bs.state()) } {
             node.into_state().close();
         }
     };
@@ -366,7 +368,7 @@ pub unsafe extern "C" fn qbr_rbd_co_preadv(
         state.read(rq, node, &iov, range).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::request(c"qbr_rbd_co_preadv", bs, body) }
+    unsafe { guard::io(c"qbr_rbd_co_preadv", bs, (RequestKind::Read, bytes), body) }
 }
 
 /// `.bdrv_co_pwritev`. Writes @bytes bytes of @qiov from @offset on. Coroutine. 0 or -errno.
@@ -396,7 +398,7 @@ pub unsafe extern "C" fn qbr_rbd_co_pwritev(
         state.write(rq, node, &iov, range, is_durable).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::request(c"qbr_rbd_co_pwritev", bs, body) }
+    unsafe { guard::io(c"qbr_rbd_co_pwritev", bs, (RequestKind::Write, bytes), body) }
 }
 
 /// `.bdrv_co_pwrite_zeroes`. Zeroes @bytes bytes from @offset on, and deallocates their space. Coroutine. 0 or -errno; -ENOTSUP
@@ -418,7 +420,7 @@ pub unsafe extern "C" fn qbr_rbd_co_pwrite_zeroes(
         state.write_zeroes(rq, node, ByteRange::new(offset, bytes)?, may_unmap).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::request(c"qbr_rbd_co_pwrite_zeroes", bs, body) }
+    unsafe { guard::io(c"qbr_rbd_co_pwrite_zeroes", bs, (RequestKind::Zero, bytes), body) }
 }
 
 /// `.bdrv_co_pdiscard`. Discards @bytes bytes from @offset on. Coroutine. 0 or -errno.
@@ -433,7 +435,7 @@ pub unsafe extern "C" fn qbr_rbd_co_pdiscard(bs: *mut BlockDriverState, offset: 
         state.discard(rq, node, ByteRange::new(offset, bytes)?).await.map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::request(c"qbr_rbd_co_pdiscard", bs, body) }
+    unsafe { guard::io(c"qbr_rbd_co_pdiscard", bs, (RequestKind::Discard, bytes), body) }
 }
 
 /// `.bdrv_co_flush_to_disk`. Makes acknowledged writes durable. Coroutine. 0 or -errno.
@@ -444,7 +446,7 @@ pub unsafe extern "C" fn qbr_rbd_co_pdiscard(bs: *mut BlockDriverState, offset: 
 pub unsafe extern "C" fn qbr_rbd_co_flush_to_disk(bs: *mut BlockDriverState) -> c_int {
     let body = async |rq: &_, state: &Rbd| -> Result<c_int, RbdError> { state.flush(rq).await.map(|()| 0) };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::request(c"qbr_rbd_co_flush_to_disk", bs, body) }
+    unsafe { guard::io(c"qbr_rbd_co_flush_to_disk", bs, (RequestKind::Flush, 0), body) }
 }
 
 /// `.bdrv_co_block_status`. The status at @offset, which holds for @pnum bytes; they are stored at @map in @file. Coroutine.

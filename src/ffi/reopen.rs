@@ -31,9 +31,11 @@ pub(super) unsafe fn prepare<T, E: ToErrno + Explain + From<Errno>>(
         let bs = reopen.bs().ok_or(Errno::EINVAL)?;
         // SAFETY: the node of a reopen is open, and drained.
         let old = unsafe { guard::state::<T>(bs.as_ptr()) }?;
+        // SAFETY: as above.
+        let stats = unsafe { guard::stats::<T>(bs.as_ptr()) }?;
         let new = open(old, reopen.flags())?;
         // SAFETY: the slot belongs to this reopen, and is NULL before prepare.
-        unsafe { guard::store(reopen.state(), new) };
+        unsafe { guard::store(reopen.state(), new, stats) };
         Ok::<_, E>(0)
     };
     // SAFETY: the caller's promise.

@@ -14,6 +14,7 @@ use crate::driver::replication::{permissions, Error as ReplicationError, Mode, O
 use crate::errno::Errno;
 use crate::host::options::take_from_qdict;
 use crate::host::qemu::Bs;
+use crate::host::stats::{RequestKind, Stats};
 use crate::host::{Flags, HostError};
 use crate::iov::GuestPart;
 use crate::range::ByteRange;
@@ -57,11 +58,12 @@ pub unsafe extern "C" fn qbr_replication_open(
         let options = Options::parse(&mut map)?;
         // SAFETY: as above.
         let file = unsafe { bs.open_filtered(dict) }.map_err(ReplicationError::Host)?;
-        let replication = Replication::new(options, file);
+        let stats = Stats::new("replication", &bs.name());
+        let replication = Replication::new(options, file, stats.clone());
         replication.set_registration(bs.register_replication());
         bs.set_flags(FLAGS);
         // SAFETY: the slot belongs to the node, and is NULL before open.
-        unsafe { guard::store(bs.state(), replication) };
+        unsafe { guard::store(bs.state(), replication, stats) };
         Ok(())
     };
     // SAFETY: the block layer passes a valid node, and its errp.
@@ -147,7 +149,7 @@ pub unsafe extern "C" fn qbr_replication_co_preadv_part(
         replication.read(part, range).map(|()| 0)
     };
     // SAFETY: the adapter passes the state slot of a valid node.
-    unsafe { guard::direct_at(c"qbr_replication_co_preadv_part", state, body) }
+    unsafe { guard::direct_at(c"qbr_replication_co_preadv_part", state, (RequestKind::Read, bytes), body) }
 }
 
 /// `.bdrv_co_pwritev_part` of the node whose state is at @state. Writes @bytes bytes at @offset from @qiov, starting at byte
@@ -171,7 +173,7 @@ pub unsafe extern "C" fn qbr_replication_co_pwritev_part(
         replication.write(part, range, flags).map(|()| 0)
     };
     // SAFETY: the adapter passes the state slot of a valid node.
-    unsafe { guard::direct_at(c"qbr_replication_co_pwritev_part", state, body) }
+    unsafe { guard::direct_at(c"qbr_replication_co_pwritev_part", state, (RequestKind::Write, bytes), body) }
 }
 
 /// `.bdrv_co_pwrite_zeroes`. Writes @bytes zero bytes from @offset on. Coroutine. 0 or -errno.
@@ -189,7 +191,7 @@ pub unsafe extern "C" fn qbr_replication_co_pwrite_zeroes(
         replication.write_zeroes(ByteRange::new(offset, bytes)?, flags).map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::direct(c"qbr_replication_co_pwrite_zeroes", bs, body) }
+    unsafe { guard::direct(c"qbr_replication_co_pwrite_zeroes", bs, (RequestKind::Zero, bytes), body) }
 }
 
 /// `.bdrv_co_pdiscard`. Discards @bytes bytes from @offset on. Coroutine. 0 or -errno.
@@ -206,7 +208,7 @@ pub unsafe extern "C" fn qbr_replication_co_pdiscard(
         replication.discard(ByteRange::new(offset, bytes)?).map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::direct(c"qbr_replication_co_pdiscard", bs, body) }
+    unsafe { guard::direct(c"qbr_replication_co_pdiscard", bs, (RequestKind::Discard, bytes), body) }
 }
 
 /// `.bdrv_co_flush`. Makes what was written durable on all disks. Coroutine. 0 or -errno.
@@ -221,7 +223,7 @@ pub unsafe extern "C" fn qbr_replication_co_flush(bs: *mut BlockDriverState) -> 
         replication.flush(bs).map(|()| 0)
     };
     // SAFETY: the block layer passes a valid node.
-    unsafe { guard::direct(c"qbr_replication_co_flush", bs, body) }
+    unsafe { guard::direct(c"qbr_replication_co_flush", bs, (RequestKind::Flush, 0), body) }
 }
 
 /// `.bdrv_child_perm`. The permissions that the node takes on a child, and those that it shares. Main loop.

@@ -71,9 +71,23 @@ impl<T> InFlight<T> {
         });
         selected.max_by_key(|(_, age)| *age)
     }
+
+    /// Calls `look` with each item. No item leaves the table meanwhile.
+    pub fn for_each(&self, mut look: impl FnMut(&T)) {
+        for slot in &self.0.lock().slots {
+            if let Slot::Used(item, _) = slot {
+                look(item);
+            }
+        }
+    }
 }
 
 impl<T, R: Deref<Target = InFlight<T>>> InFlightEntry<T, R> {
+    /// The reference to the table.
+    pub fn table(&self) -> &R {
+        &self.table
+    }
+
     /// Changes the item, which keeps its age.
     pub fn update(&self, change: impl FnOnce(&mut T)) {
         let mut state = self.table.0.lock();

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The services that drivers get from the host program: waiting in coroutines, threads for blocking calls, options, messages.
+//! The services that drivers get from the host program: waiting in coroutines, threads for blocking calls, options, messages, statistics.
 //!
 //! A coroutine sleeps in [`block_on`], or in an operation on a child that runs in the request's own coroutine.
 
@@ -26,10 +26,12 @@ mod timer;
 mod token;
 mod yield_now;
 
+pub mod clock;
 pub mod graph;
 pub mod image;
 pub mod options;
 pub mod qemu;
+pub mod stats;
 pub mod unwind;
 
 #[cfg(any(test, feature = "fuzzing"))]
@@ -46,7 +48,7 @@ pub use pool::{Pool, PoolGuard, Pooled};
 pub use qemu::Flags;
 pub use random::random;
 pub use range_lock::{RangeGuard, RangeLock};
-pub use request::{block_on, Request};
+pub use request::{block_on, block_on_measured, Request};
 pub use rw_lock::{ReadGuard, ReadShare, RwLock, WriteGuard};
 pub use thread::{run_at_idle_priority, run_parallel, spawn as spawn_thread};
 pub use timer::{Alarm, Ticker};

@@ -15,6 +15,7 @@ use std::task::{Context, Poll, Waker};
 use std::thread::{self, Thread};
 
 use super::park::Park;
+use super::stats::{Meter, Wait, Waiting};
 use super::unwind::{self, Panicked};
 use crate::sys::host::{
     qbr_host_co_self, qbr_host_co_wake, qbr_host_co_yield, qbr_host_in_coroutine, QbrTask,
@@ -31,6 +32,8 @@ pub struct Request {
     /// Whether the next park lasts until all operations have completed. Only the owner accesses this.
     waits_for_all: AtomicBool,
     owner: Owner,
+    /// NULL, or a meter that outlives the request.
+    meter: AtomicPtr<Meter<'static>>,
 }
 
 /// What a completion has to wake.
@@ -54,13 +57,20 @@ impl Request {
         } else {
             Owner::Thread(thread::current())
         };
-        Self { park: Park::new(), waits_for_all: AtomicBool::new(false), owner }
+        Self { park: Park::new(), waits_for_all: AtomicBool::new(false), owner, meter: AtomicPtr::default() }
     }
 
     /// Creates a sub-request.
     pub(super) fn sub_request(&self) -> Self {
         let parent = Owner::Parent(AtomicPtr::new(ptr::from_ref(self).cast_mut()));
-        Self { park: Park::new(), waits_for_all: AtomicBool::new(false), owner: parent }
+        let meter = AtomicPtr::new(self.meter.load(Ordering::Relaxed));
+        Self { park: Park::new(), waits_for_all: AtomicBool::new(false), owner: parent, meter }
+    }
+
+    /// Counts the time until the result is dropped as a wait in the node's statistics, if this is a guest's request.
+    pub fn wait_for(&self, wait: Wait) -> Waiting<'_> {
+        // SAFETY: `block_on_measured` borrows the meter for longer than the request and its sub-requests exist.
+        Waiting::begin(unsafe { self.meter.load(Ordering::Relaxed).as_ref() }, wait)
     }
 
     /// The parent, if this is a sub-request.
@@ -176,7 +186,19 @@ impl Request {
 /// # Errors
 /// [`Panicked`] if the future panicked.
 pub fn block_on<T>(start: impl AsyncFnOnce(&Request) -> T) -> Result<T, Panicked> {
+    block_on_measured(None, start)
+}
+
+/// As [`block_on`], for a request whose waits `meter` counts.
+///
+/// # Errors
+/// [`Panicked`] if the future panicked.
+pub fn block_on_measured<T>(
+    meter: Option<&Meter<'_>>,
+    start: impl AsyncFnOnce(&Request) -> T,
+) -> Result<T, Panicked> {
     let request = Request::new();
+    request.meter.store(meter.map_or(ptr::null(), ptr::from_ref).cast_mut().cast(), Ordering::Relaxed);
     let mut future = pin!(start(&request));
     let mut context = Context::from_waker(Waker::noop());
     let result = loop {

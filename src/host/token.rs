@@ -16,6 +16,7 @@ use std::ptr;
 use std::sync::atomic::{AtomicI64, AtomicPtr, AtomicU32, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
+use super::clock;
 use super::mutex::Mutex;
 use super::request::Request;
 use crate::errno::Errno;
@@ -42,6 +43,8 @@ const CHUNK: usize = 64;
 struct Slot {
     state: AtomicU32,
     result: AtomicI64,
+    /// When the result was stored, by [`clock::coarse`].
+    ended: AtomicU64,
     /// Valid while the operation is in flight: `host::block_on` waits for it.
     request: AtomicPtr<Request>,
 }
@@ -68,6 +71,7 @@ impl Slot {
         chunk.resize_with(CHUNK, || Self {
             state: AtomicU32::new(0),
             result: AtomicI64::new(0),
+            ended: AtomicU64::new(0),
             request: AtomicPtr::new(ptr::null_mut()),
         });
         free.extend(chunk.leak().iter());
@@ -118,6 +122,7 @@ impl Token {
         }
         let request = slot.request.load(Ordering::Relaxed);
         slot.result.store(result, Ordering::Relaxed);
+        slot.ended.store(clock::coarse(), Ordering::Relaxed);
         let before = slot.state.fetch_xor(CLAIMED | DONE, Ordering::AcqRel);
         if before & ABANDONED != 0 {
             slot.release();
@@ -199,8 +204,19 @@ enum Stage {
     Failed(Errno),
     /// The operation is in flight, or its result is in the slot.
     Submitted(&'static Slot),
-    /// The future has returned the result.
-    Consumed,
+    /// The future has returned the result, which had arrived at this time.
+    Consumed(u64),
+}
+
+impl Completion {
+    /// When the operation ended, by [`clock::coarse`]; `None` until the future has returned its result.
+    #[must_use]
+    pub fn ended(&self) -> Option<u64> {
+        match self.0 {
+            Stage::Consumed(time) => Some(time),
+            Stage::Failed(_) | Stage::Submitted(_) => None,
+        }
+    }
 }
 
 impl Request {
@@ -238,13 +254,13 @@ impl Future for Completion {
     fn poll(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Self::Output> {
         match self.0 {
             Stage::Failed(errno) => Poll::Ready(Err(errno)),
-            Stage::Consumed => Poll::Ready(Err(Errno::EIO)),
+            Stage::Consumed(_) => Poll::Ready(Err(Errno::EIO)),
             Stage::Submitted(slot) => {
                 if slot.state.load(Ordering::Acquire) & DONE == 0 {
                     return Poll::Pending;
                 }
                 let result = slot.result.load(Ordering::Relaxed);
-                self.0 = Stage::Consumed;
+                self.0 = Stage::Consumed(slot.ended.load(Ordering::Relaxed));
                 slot.release();
                 Poll::Ready(Ok(result))
             }

@@ -19,6 +19,7 @@
 #include "chaos.h"
 #include "host/child.h"
 #include "host/stack-switch.h"
+#include "stats.h"
 #include "../backends/gfapi/fake.h"
 #include "../backends/rados/fake.h"
 
@@ -70,6 +71,7 @@ void test_fail(const char *file, int line, const char *format, ...)
     va_start(args, format);
     vsnprintf(text + used, MAX_TEXT - used, format, args);
     va_end(args);
+    stats_print_events();
     _exit(1);
 }
 

@@ -9,13 +9,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use super::pending::{PendingOperations, Unanswered};
+use super::pending::{PendingOperations, Slow, Unanswered};
 use super::queue::SubmitQueue;
 use crate::errno::Errno;
 use crate::sys::rados::{
-    rados_blocklist_add, rados_conf_get, rados_conf_parse_argv, rados_conf_read_file, rados_conf_set,
-    rados_connect, rados_create, rados_get_instance_id, rados_get_min_compatible_osd, rados_pool_list,
-    rados_shutdown, rados_t, rados_wait_for_latest_osdmap,
+    rados_blocklist_add, rados_buffer_free, rados_conf_get, rados_conf_parse_argv, rados_conf_read_file,
+    rados_conf_set, rados_connect, rados_create, rados_get_instance_id, rados_get_min_compatible_osd,
+    rados_mon_command, rados_pool_list, rados_pool_reverse_lookup, rados_shutdown, rados_t,
+    rados_wait_for_latest_osdmap,
 };
 
 /// The settings that make the library block the submitting thread; 0 means no limit. The library reads them once, when it connects.
@@ -157,6 +158,11 @@ impl Cluster {
         self.pending.oldest(now, is_wanted)
     }
 
+    /// The slow operations on objects that `is_wanted` accepts: those that wait now, and those that have ended since the last call.
+    pub fn take_slow(&self, is_wanted: impl Fn(&CStr) -> bool) -> Vec<Slow> {
+        self.pending.take_slow(is_wanted)
+    }
+
     /// Whether reads from replicas are safe: the cluster requires OSDs of Ceph 15 or later. Does not block once a pool has been opened.
     #[must_use]
     pub fn has_replica_reads(&self) -> bool {
@@ -218,6 +224,51 @@ impl Cluster {
             }
             names = vec![0; needed];
         }
+    }
+
+    /// The name of a pool. Blocks on a monitor if the client doesn't know the pool.
+    ///
+    /// # Errors
+    /// `ENOENT`; `ERANGE` for a name of more than 511 bytes.
+    pub fn pool_name(&self, id: i64) -> Result<CString, Errno> {
+        let mut name = [0_u8; 512];
+        // SAFETY: the cluster is valid (type invariant), and the library writes at most `name.len()` bytes.
+        let ret =
+            unsafe { rados_pool_reverse_lookup(self.raw.as_ptr(), id, name.as_mut_ptr().cast(), name.len()) };
+        Errno::check(ret.into())?;
+        CStr::from_bytes_until_nul(&name).map(CStr::to_owned).map_err(|_| Errno::EIO)
+    }
+
+    /// Sends a command in JSON to a monitor, and returns its output. Blocks as long as no monitor answers.
+    ///
+    /// # Errors
+    /// The monitor's; `EACCES` without the capability.
+    pub fn mon_command(&self, command: &CStr) -> Result<Vec<u8>, Errno> {
+        let (mut commands, mut output, mut length) = ([command.as_ptr()], ptr::null_mut(), 0);
+        let (raw, list, no_status) = (self.raw.as_ptr(), commands.as_mut_ptr(), ptr::null_mut());
+        // SAFETY: the cluster is valid (type invariant), the command is copied, the places are local variables, and those of the status may be NULL.
+        let ret = unsafe {
+            rados_mon_command(
+                raw,
+                list,
+                1,
+                c"".as_ptr(),
+                0,
+                &raw mut output,
+                &raw mut length,
+                no_status,
+                ptr::null_mut(),
+            )
+        };
+        let mut bytes = Vec::new();
+        if !output.is_null() {
+            bytes.resize(length, 0);
+            // SAFETY: the library has stored `length` bytes there.
+            unsafe { bytes.as_mut_ptr().copy_from_nonoverlapping(output.cast(), length) };
+            // SAFETY: the output belongs to the caller, and is not used again.
+            unsafe { rados_buffer_free(output) };
+        }
+        Errno::check(ret.into()).map(|_| bytes)
     }
 
     /// The raw handle, for the other modules of this wrapper.

@@ -14,7 +14,7 @@ use super::pending::{Effect, Entry};
 use super::pool::PoolHandle;
 use super::queue::SubmitQueue;
 use crate::errno::Errno;
-use crate::host::{unwind, Completion, Request, Token};
+use crate::host::{clock, unwind, Completion, Request, Token};
 use crate::iov::Span;
 use crate::sys::rados::{
     rados_aio_create_completion2, rados_aio_get_return_value, rados_aio_get_version, rados_aio_read,
@@ -72,7 +72,9 @@ impl Operation {
 
 impl Drop for Operation {
     fn drop(&mut self) {
-        self.untrack();
+        if let Some((pending, ended)) = self.pending.take().zip(self.landing.ended()) {
+            pending.end(ended);
+        }
         let completion = self.completion;
         if completion.is_null() {
             return;
@@ -176,8 +178,9 @@ impl PoolHandle {
         let pending = unsafe { self.cluster().pending().add(object, effect, ptr::null_mut()) };
         let context = self.context();
         let ended = move |result| {
+            pending.end(clock::coarse());
             // The caller keeps the connection until `ended` has run, so the connection never ends on a thread of the library.
-            drop((pending, context));
+            drop(context);
             ended(result);
         };
         self.submit_with_callback(object, canceller, ended, call)

@@ -21,7 +21,7 @@ pub use cancel::Canceller;
 pub use cluster::Cluster;
 pub use io::Operation;
 pub use op::{AllocHint, Answers, Compression, ReadOp, Replica, Replies, WriteOp};
-pub use pending::{Effect, Unanswered};
+pub use pending::{Effect, Slow, Unanswered};
 pub use pool::PoolHandle;
 pub use read::ReadMode;
 pub use watch::{Ack, Watch, Watcher};

@@ -1,17 +1,23 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The operations of a client that no server has answered yet. Only messages about requests that wait for long need them.
+//! The operations of a client that no server has answered yet, and the last ones that were slow. Only messages and statistics need them.
 
+use std::collections::VecDeque;
 use std::ffi::{CStr, CString};
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::host::{InFlight, InFlightEntry};
+use crate::host::{clock, InFlight, InFlightEntry, Mutex};
 use crate::sys::rados::{rados_aio_is_complete, rados_completion_t};
 
 /// How many bytes of an object's name are kept.
 const NAME_SIZE: usize = 64;
+/// An operation is slow from this latency on, in nanoseconds.
+const SLOW: u64 = 200_000_000;
+/// How many slow operations are kept after their end.
+const KEPT: usize = 64;
 
 /// What an operation does to its object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,17 +38,105 @@ pub(super) struct Record {
     name: [u8; NAME_SIZE],
     effect: Effect,
     completion: rados_completion_t,
+    /// By [`clock::coarse`].
+    begun: u64,
 }
 
 // SAFETY: a completion may be used on any thread.
 unsafe impl Send for Record {}
 
+impl Record {
+    fn object(&self) -> &CStr {
+        CStr::from_bytes_until_nul(&self.name).unwrap_or_default()
+    }
+
+    fn is_complete(&self) -> bool {
+        // SAFETY: a record exists only in the table, so a completion is valid (type invariant).
+        !self.completion.is_null() && unsafe { rados_aio_is_complete(self.completion) } != 0
+    }
+
+    fn slow(&self, seen: u64, is_answered: bool) -> Slow {
+        Slow {
+            name: self.name,
+            effect: self.effect,
+            seen,
+            latency: seen.saturating_sub(self.begun),
+            is_answered,
+        }
+    }
+}
+
 /// Keeps an operation in the table.
-pub(super) type Entry = InFlightEntry<Record, Arc<InFlight<Record>>>;
+#[derive(Debug)]
+pub(super) struct Entry {
+    entry: InFlightEntry<Record, PendingOperations>,
+    begun: u64,
+}
+
+impl Entry {
+    /// Takes an operation out of the table that has ended at this time, by [`clock::coarse`]. Does not allocate.
+    pub(super) fn end(self, ended: u64) {
+        if ended.saturating_sub(self.begun) >= SLOW {
+            self.entry.update(|record| {
+                let mut kept = self.entry.table().0.ended.lock();
+                if kept.len() == KEPT {
+                    kept.pop_front();
+                }
+                kept.push_back(record.slow(ended, true));
+            });
+        }
+    }
+}
 
 /// The table.
-#[derive(Debug, Default)]
-pub(super) struct PendingOperations(Arc<InFlight<Record>>);
+#[derive(Debug, Clone)]
+pub(super) struct PendingOperations(Arc<Table>);
+
+/// Lock order: first `in_flight`, then `ended`.
+#[derive(Debug)]
+struct Table {
+    in_flight: InFlight<Record>,
+    ended: Mutex<VecDeque<Slow>>,
+}
+
+impl Default for PendingOperations {
+    fn default() -> Self {
+        Self(Arc::new(Table {
+            in_flight: InFlight::default(),
+            ended: Mutex::new(VecDeque::with_capacity(KEPT)),
+        }))
+    }
+}
+
+impl Deref for PendingOperations {
+    type Target = InFlight<Record>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0.in_flight
+    }
+}
+
+/// An operation that has taken 200 ms or longer.
+#[derive(Debug, Clone, Copy)]
+pub struct Slow {
+    name: [u8; NAME_SIZE],
+    /// What it does.
+    pub effect: Effect,
+    /// When it ended, or else the time of the search, by [`clock::coarse`].
+    pub seen: u64,
+    /// Up to that time, in nanoseconds.
+    pub latency: u64,
+    /// Whether it has ended.
+    pub is_answered: bool,
+}
+
+impl Slow {
+    /// The name of its object.
+    #[must_use]
+    pub fn object(&self) -> &CStr {
+        CStr::from_bytes_until_nul(&self.name).unwrap_or_default()
+    }
+}
 
 /// An operation without an answer.
 #[derive(Debug)]
@@ -64,19 +158,34 @@ impl PendingOperations {
         let (mut name, object) = ([0; NAME_SIZE], object.to_bytes());
         let object = object.get(..NAME_SIZE - 1).unwrap_or(object);
         name.get_mut(..object.len()).unwrap_or_default().copy_from_slice(object);
+        let begun = clock::coarse();
         // INVARIANT: the caller's promise.
-        InFlight::add(Arc::clone(&self.0), Record { name, effect, completion })
+        Entry { entry: InFlight::add(self.clone(), Record { name, effect, completion, begun }), begun }
+    }
+
+    /// See [`Cluster::take_slow`](super::Cluster::take_slow).
+    pub(super) fn take_slow(&self, is_wanted: impl Fn(&CStr) -> bool) -> Vec<Slow> {
+        let (mut slow, now) = (Vec::new(), clock::coarse());
+        self.0.in_flight.for_each(|record| {
+            if now.saturating_sub(record.begun) >= SLOW && is_wanted(record.object()) && !record.is_complete()
+            {
+                slow.push(record.slow(now, false));
+            }
+        });
+        self.0.ended.lock().retain(|ended| {
+            let is_taken = is_wanted(ended.object());
+            slow.extend(is_taken.then_some(*ended));
+            !is_taken
+        });
+        slow
     }
 
     /// See [`Cluster::oldest_unanswered`](super::Cluster::oldest_unanswered).
     pub(super) fn oldest(&self, now: Instant, is_wanted: impl Fn(&CStr) -> bool) -> Option<Unanswered> {
         let select = |record: &Record| {
-            let object = CStr::from_bytes_until_nul(&record.name).ok().filter(|name| is_wanted(name))?;
-            // SAFETY: the record is in the table, so a completion is valid (type invariant).
-            let is_complete =
-                !record.completion.is_null() && unsafe { rados_aio_is_complete(record.completion) } != 0;
-            (!is_complete).then(|| (object.to_owned(), record.effect))
+            (is_wanted(record.object()) && !record.is_complete())
+                .then(|| (record.object().to_owned(), record.effect))
         };
-        self.0.oldest(now, select).map(|((object, effect), age)| Unanswered { object, effect, age })
+        self.0.in_flight.oldest(now, select).map(|((object, effect), age)| Unanswered { object, effect, age })
     }
 }

@@ -11,6 +11,7 @@ use super::resize::is_whole;
 use super::state::Gluster;
 use crate::backend::gfapi::{self, Connection, File, VolumeSpec};
 use crate::errno::{Errno, ToErrno};
+use crate::host::stats::Stats;
 use crate::options::OptionMap;
 
 /// The mode in which a node opens its file.
@@ -45,9 +46,12 @@ impl Access {
 pub fn open(
     mut map: OptionMap,
     access: Access,
+    stats: &Stats,
     allow_read_only: impl Fn(&str) -> Result<(), Errno>,
 ) -> Result<Gluster, Error> {
     let options = Options::parse(&mut map)?;
+    let path = options.path.to_string_lossy();
+    stats.set_image(format_args!("{}/{}", options.volume.to_string_lossy(), path.trim_start_matches('/')));
     let open = |connection: &Connection| match open_file(connection, &options, access) {
         Err(error) if access.writable && is_read_only(error.errno()) => {
             // The first error is the one to report if the user wants no read-only node.
@@ -58,7 +62,7 @@ pub fn open(
         result => Ok((result?, access)),
     };
     let (_connection, (file, access)) = through_connection(&options, Connection::acquire, open)?;
-    node(file, options, access)
+    node(file, options, access, stats)
 }
 
 /// Opens the file of `old` again with another access mode, and returns the node that replaces `old`.
@@ -70,7 +74,7 @@ pub fn reopen(old: &Gluster, access: Access) -> Result<Gluster, Error> {
     old.check_usable()?;
     let file = open_file(old.file.connection(), &old.options, access)?;
     let length = file.length()?;
-    let new = node(file, old.options.clone(), access)?;
+    let new = node(file, old.options.clone(), access, &old.stats)?;
     check_sectors(old.alignment, new.alignment, length, access.writable)?;
     Ok(new)
 }
@@ -148,11 +152,11 @@ fn open_file(connection: &Connection, options: &Options, access: Access) -> Resu
 }
 
 /// Makes the node for an open file, and probes the alignment for `cache.direct=on`.
-fn node(file: Arc<File>, options: Options, access: Access) -> Result<Gluster, Error> {
+fn node(file: Arc<File>, options: Options, access: Access, stats: &Stats) -> Result<Gluster, Error> {
     // This call also caches the size on disk, for `File::allocated`.
     file.length()?;
     let alignment = if access.direct { direct_alignment(&file) } else { 1 };
-    Ok(Gluster::new(file, options, alignment, access.no_flush))
+    Ok(Gluster::new(file, options, alignment, access.no_flush, stats.clone()))
 }
 
 /// Probes the request alignment, in bytes, that the bricks need when they bypass their page cache.

@@ -10,7 +10,8 @@ use super::error::Error;
 use super::options::Options;
 use crate::backend::gfapi::File;
 use crate::errno::{Errno, ToErrno};
-use crate::host::{qemu, RwLock};
+use crate::host::stats::Stats;
+use crate::host::RwLock;
 
 /// An open node. Requests on all threads share it; a reopen replaces it.
 #[derive(Debug)]
@@ -31,14 +32,16 @@ pub struct Gluster {
     pub(super) data_after_hole: RwLock<i64>,
     /// Whether a loss of acknowledged writes was reported.
     is_loss_reported: AtomicBool,
+    pub(super) stats: Stats,
 }
 
 /// The end of the message about lost writes, if the node stays open.
 const NO_MORE_REQUESTS: &str = "; the node takes no more requests";
 
 /// Reports that acknowledged writes may be lost.
-fn report_loss(name: &str, options: &Options, work: &str, errno: Errno, consequence: &str) {
-    qemu::report_error(&format!(
+fn report_loss(stats: &Stats, name: &str, options: &Options, work: &str, errno: Errno, consequence: &str) {
+    stats.set_state("writes lost");
+    stats.error(&format!(
         "gluster node '{name}': {work} '{}' failed: {errno}. Data written since the last successful flush may be \
          lost{consequence}",
         options.path.to_string_lossy(),
@@ -47,7 +50,13 @@ fn report_loss(name: &str, options: &Options, work: &str, errno: Errno, conseque
 
 impl Gluster {
     /// A node that has just been opened.
-    pub(super) fn new(file: Arc<File>, options: Options, alignment: u32, no_flush: bool) -> Self {
+    pub(super) fn new(
+        file: Arc<File>,
+        options: Options,
+        alignment: u32,
+        no_flush: bool,
+        stats: Stats,
+    ) -> Self {
         Self {
             file,
             options,
@@ -56,6 +65,7 @@ impl Gluster {
             is_write_through: AtomicBool::new(false),
             data_after_hole: RwLock::new(-1),
             is_loss_reported: AtomicBool::new(false),
+            stats,
         }
     }
 
@@ -79,14 +89,14 @@ impl Gluster {
     /// A thread that refreshes the size on disk may still hold the file open. If all acknowledged changes are durable, that thread
     /// closes the file later: nothing can be lost, and its call may take long while a brick is down.
     fn end(self, name: impl FnOnce() -> String, consequence: &str) -> Option<Errno> {
-        let Self { file, options, is_loss_reported, .. } = self;
+        let Self { file, options, is_loss_reported, stats, .. } = self;
         let lost = file.lost();
         // DIVERGES: an error of closing counts as a loss, because it means that writes which the client held back have failed. The C
         // driver ignores the error.
         let closed = if file.is_at_risk() { file.close() } else { Ok(()) };
         let errno = lost.or_else(|| Some(closed.err()?.errno()))?;
         if !is_loss_reported.into_inner() {
-            report_loss(&name(), &options, "closing", errno, consequence);
+            report_loss(&stats, &name(), &options, "closing", errno, consequence);
         }
         Some(errno)
     }
@@ -94,7 +104,7 @@ impl Gluster {
     /// Reports a loss of acknowledged writes, once.
     pub(super) fn report_loss(&self, name: impl FnOnce() -> String, work: &str, errno: Errno) {
         if !self.is_loss_reported.swap(true, Ordering::Relaxed) {
-            report_loss(&name(), &self.options, work, errno, NO_MORE_REQUESTS);
+            report_loss(&self.stats, &name(), &self.options, work, errno, NO_MORE_REQUESTS);
         }
     }
 

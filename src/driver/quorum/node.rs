@@ -17,7 +17,8 @@ use super::settings::Settings;
 use crate::abi::QBR_REQ_FUA;
 use crate::errno::Errno;
 use crate::host::graph::{Child, ChildReport, GraphLocked, NewLength, Permissions, ScrubReport};
-use crate::host::qemu::{report_warning, Bs};
+use crate::host::qemu::Bs;
+use crate::host::stats::Stats;
 use crate::host::{Flags, HostError, Request};
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
@@ -39,13 +40,13 @@ pub struct Quorum {
 impl Quorum {
     /// The state of the node `bs`, which has no children yet. Main loop.
     #[must_use]
-    pub fn new(bs: Bs, options: Options, settings: Settings) -> Self {
+    pub fn new(bs: Bs, options: Options, settings: Settings, stats: Stats) -> Self {
         Self {
             commands: Commands::default(),
             resync: Resync::default(),
             colo: Colo::default(),
             report: Report::default(),
-            requests: Requests::new(Metadata::new(Fanout::new(Mirror::new(bs, options), settings))),
+            requests: Requests::new(Metadata::new(Fanout::new(Mirror::new(bs, options, stats), settings))),
         }
     }
 
@@ -86,7 +87,7 @@ impl Quorum {
             if !is_set || children < threshold || action.is_some() || is_in_use {
                 return Err(Error::Child(error));
             }
-            report_warning(&format!(
+            mirror.stats().warning(&format!(
                 "quorum node '{}': {name} can't be opened, and is left out: {error}",
                 mirror.bs().name()
             ));
@@ -99,7 +100,13 @@ impl Quorum {
             self.announce_set();
         }
         mirror.members().iter().for_each(|member| self.report.warn_of_reconnects(mirror, member));
+        self.publish();
         Ok(())
+    }
+
+    /// Shows the states of the children in the node's statistics. Main loop.
+    fn publish(&self) {
+        report::publish(self.mirror(), &self.report());
     }
 
     /// Reads the superblocks again when the node becomes active. In a coroutine.
@@ -281,6 +288,7 @@ impl Quorum {
         self.colo.note_addition(member);
         self.resync.note_command();
         self.report.warn_of_reconnects(mirror, member);
+        self.publish();
     }
 
     /// Checks that `child` may be removed.
@@ -301,6 +309,7 @@ impl Quorum {
             self.mirror().note_removal(member);
         }
         self.resync.note_command();
+        self.publish();
     }
 
     /// Whether a copy of this node may replace the child's image: not that of a member, as the copy has no superblock. The block layer
@@ -347,6 +356,7 @@ impl Quorum {
         if metadata.is_ready() || !self.mirror().has_superblocks() {
             self.report.announce_changes(metadata, self.resync.is_searching());
         }
+        self.publish();
         if self.resync.prepare(metadata) {
             return true;
         }

@@ -7,7 +7,7 @@ use super::ledger::{ChildId, Event, Health};
 use super::metadata::{Metadata, Missing, Role};
 use super::mirror::{Member, Mirror};
 use crate::host::graph::ChildReport;
-use crate::host::qemu::{report_info, report_warning};
+use crate::host::stats::{ChildState, Gauge, CHILDREN};
 use crate::host::Mutex;
 use crate::range::ByteRange;
 
@@ -79,6 +79,24 @@ pub(super) fn status(metadata: &Metadata, resynced: impl Fn(&Member) -> Resynced
     present.chain(missing).collect()
 }
 
+/// Shows the result of [`status`] in the node's statistics.
+pub(super) fn publish(mirror: &Mirror, reports: &[ChildReport]) {
+    let (present, missing) = reports.split_at_checked(mirror.members().len()).unwrap_or_default();
+    let mut missing = missing.iter();
+    for row in 0..CHILDREN {
+        let own = mirror.members().iter().zip(present).find(|(member, _)| member.row == row);
+        let child = own.map(|(_, report)| report).or_else(|| missing.next()).map(|report| ChildState {
+            node: &report.node,
+            state: report.state,
+            missing_bytes: report.missing_bytes.unsigned_abs(),
+        });
+        mirror.stats().set_child(row, child);
+    }
+    let is_degraded = reports.iter().any(|report| !["in-sync", "assumed-equal"].contains(&report.state));
+    mirror.stats().set(Gauge::Degraded, is_degraded.into());
+    mirror.stats().set_state(if is_degraded { "degraded" } else { "healthy" });
+}
+
 /// Why a warning is due for a child; `None` if the child is in sync, or only waits for a flush or for its identification.
 fn problem(metadata: &Metadata, member: &Member) -> Option<String> {
     let (role, whole) = (metadata.role(member.id), metadata.mirror().whole());
@@ -125,7 +143,7 @@ pub(super) fn warn_of_stale_children(mirror: &Mirror) {
         };
         let bytes = mirror.ledger().lacking_bytes(child, range);
         if bytes > 0 {
-            report_warning(&format!(
+            mirror.stats().warning(&format!(
                 "quorum node '{name}': {label} lacks {bytes} bytes at the close; {advice}"
             ));
         }
@@ -161,7 +179,7 @@ impl Report {
         for Missing { id, node, .. } in missing.iter().filter(|missing| missing.name.is_empty()) {
             if !said.missing.contains(id) {
                 said.missing.push(*id);
-                report_warning(&format!(
+                mirror.stats().warning(&format!(
                     "quorum node '{name}' is degraded: the member {node} is missing; add it when it is back, or give it up with 'qom-set \
                      /quorum/{name} resync lost:{node}'"
                 ));
@@ -171,12 +189,12 @@ impl Report {
             if said.children.contains(&member.id) {
                 if is_in_sync(metadata, member) && !is_searching {
                     said.children.retain(|child| *child != member.id);
-                    report_info(&format!("quorum node '{name}': {} {is_back}", member.label()));
+                    mirror.stats().info(&format!("quorum node '{name}': {} {is_back}", member.label()));
                 }
             } else if let Some(problem) = problem(metadata, member) {
                 said.children.push(member.id);
                 let bytes = mirror.ledger().lacking_bytes(member.id, whole);
-                report_warning(&format!(
+                mirror.stats().warning(&format!(
                     "quorum node '{name}' is degraded: {} {problem}, and lacks {bytes} bytes so far",
                     member.label()
                 ));
@@ -185,7 +203,7 @@ impl Report {
         let are_in_sync = mirror.members().iter().all(|member| is_in_sync(metadata, member));
         let is_degraded = !said.children.is_empty() || !missing.is_empty();
         if said.is_degraded && !is_degraded && are_in_sync {
-            report_info(&format!("quorum node '{name}' is whole again: all children {are_back}"));
+            mirror.stats().info(&format!("quorum node '{name}' is whole again: all children {are_back}"));
             said.is_degraded = false;
         }
         said.is_degraded |= is_degraded;
@@ -207,7 +225,8 @@ impl Report {
         } else {
             format!("all flushed data is on: {}", safe.join(", "))
         };
-        report_warning(&format!(
+        mirror.stats().log_events();
+        mirror.stats().warning(&format!(
             "quorum node '{name}': no child is known to have the newest data of {bytes} bytes; reads of them and all flushes fail until \
              you choose a child with 'qom-set /quorum/{name} resync source:CHILD'; {advice}"
         ));
@@ -217,8 +236,8 @@ impl Report {
     pub(super) fn announce_removal(&self, metadata: &Metadata, member: &Member) {
         self.0.lock().children.retain(|child| *child != member.id);
         if problem(metadata, member).is_some() {
-            let name = metadata.mirror().bs().name();
-            report_info(&format!(
+            let (mirror, name) = (metadata.mirror(), metadata.mirror().bs().name());
+            mirror.stats().info(&format!(
                 "quorum node '{name}': {} was removed, and is stale from now on",
                 member.label()
             ));
@@ -233,7 +252,7 @@ impl Report {
             && !said.reconnecting.contains(&member.id)
         {
             said.reconnecting.push(member.id);
-            report_warning(&format!(
+            mirror.stats().warning(&format!(
                 "quorum node '{}': {} has a reconnect-delay, which hides a crash of its server from the quorum, and with it the loss of \
                  unflushed writes; set reconnect-delay=0",
                 mirror.bs().name(),

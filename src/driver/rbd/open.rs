@@ -24,6 +24,7 @@ use super::trash::remove_orphans;
 use crate::backend::crypto::{CryptoError, Secret};
 use crate::backend::rados::PoolHandle;
 use crate::errno::{Errno, ToErrno};
+use crate::host::stats::Stats;
 use crate::host::{qemu, Request};
 use crate::options::OptionMap;
 
@@ -46,6 +47,7 @@ pub fn parse_filename(name: &[u8]) -> Result<OptionMap, Error> {
 pub fn open(
     mut map: OptionMap,
     mode: Mode,
+    stats: &Stats,
     secret: impl Fn(&CStr) -> Result<CString, Error>,
     allow_read_only: impl Fn(&str) -> Result<(), Errno>,
 ) -> Result<Rbd, Error> {
@@ -53,6 +55,7 @@ pub fn open(
     if options.is_legacy {
         qemu::report_warning(LEGACY_WARNING);
     }
+    stats.set_image(spec(&options));
     let mut mode = mode;
     if let Some(snapshot) = options.snapshot.as_ref().filter(|_| mode.access == Access::Write) {
         allow_read_only("rbd snapshots are read-only")
@@ -61,13 +64,13 @@ pub fn open(
     }
     let key = options.key_secret.as_deref().map(&secret).transpose()?.map(Key);
     let encryption = Keys::Passphrases(passphrases(&options, secret)?);
-    match connect_and_open(&options, key.clone(), &encryption, mode) {
+    match connect_and_open(&options, key.clone(), &encryption, mode, stats) {
         Err(error @ Error::Encryption { .. }) => Err(error),
         // DIVERGES: an image that may only be read is opened read-only, where its user allows that.
         Err(error) if mode.access == Access::Write && is_read_only(error.errno()) => {
             // The first error is the one to report if the user wants no read-only node.
             let Ok(()) = allow_read_only("the image can only be read") else { return Err(error) };
-            connect_and_open(&options, key, &encryption, Mode { access: Access::Read, ..mode })
+            connect_and_open(&options, key, &encryption, Mode { access: Access::Read, ..mode }, stats)
         }
         opened => opened,
     }
@@ -93,10 +96,17 @@ pub fn reopen(old: &Rbd, mode: Mode) -> Result<Rbd, Error> {
     // Flush through the old connection: only the old image has the dirty data.
     run(async |rq| old.image.flush(rq).await)?;
     let encryption = Keys::Known(Arc::clone(&old.image));
-    let new = connect_and_open(options, key.clone(), &encryption, mode)?;
+    let new = connect_and_open(options, key.clone(), &encryption, mode, old.image.state().stats())?;
     // QEMU need not ask for the length again.
     new.image.take_over(&old.image);
     Ok(new)
+}
+
+/// The image as the `rbd` tool spells it.
+fn spec(options: &Options) -> String {
+    let parts = [&options.pool, &options.namespace, &options.image];
+    let parts: Vec<_> = parts.into_iter().filter(|part| !part.is_empty()).map(|part| text(part)).collect();
+    parts.join("/") + &options.snapshot.as_ref().map(|name| format!("@{}", text(name))).unwrap_or_default()
 }
 
 /// The passphrases in the secret objects that the options name.
@@ -119,11 +129,12 @@ fn connect_and_open(
     key: Option<Key>,
     encryption: &Keys,
     mode: Mode,
+    stats: &Stats,
 ) -> Result<Rbd, Error> {
     let access = mode.access;
     let find_through = |connection: Connection| {
         let image = pool(connection.cluster(), options)
-            .and_then(|pool| run(async |rq| find(rq, &pool, options, encryption, access).await))
+            .and_then(|pool| run(async |rq| find(rq, &pool, options, encryption, access, stats).await))
             .inspect_err(|error| connection.record_error(error.errno()))?;
         let is_claimed = connection.claim(image.state().header());
         Ok::<_, Error>((connection, image, is_claimed))
@@ -172,12 +183,13 @@ async fn find(
     options: &Options,
     encryption: &Keys,
     access: Access,
+    stats: &Stats,
 ) -> Result<Image, Error> {
     let name = &options.image;
     let attempt = async || {
         let meta = enter_namespace(rq, pool, options).await?;
         let kind = Lookup { rq, pool: &meta }.find(name).await?;
-        let header = Header::new(name.clone(), kind, meta)?;
+        let header = Header::new(name.clone(), kind, meta)?.with_stats(stats);
         load(rq, header, options.snapshot.as_deref(), encryption, access).await
     };
     match attempt().await {
@@ -223,8 +235,10 @@ mod tests {
             map.insert((*key).to_owned(), value.as_bytes().to_vec());
         }
         let secret = |_: &CStr| Err(Error::Errno(Errno::EIO));
-        open(map, Mode { access: Access::Write, is_cached: false }, secret, |_| Err(Errno::EACCES))
-            .unwrap_err()
+        open(map, Mode { access: Access::Write, is_cached: false }, &Stats::default(), secret, |_| {
+            Err(Errno::EACCES)
+        })
+        .unwrap_err()
     }
 
     #[test]

@@ -7,13 +7,15 @@
 //! end through [`Replication::backup_ended`] and [`Replication::commit_ended`], possibly from within a cancel.
 
 use super::error::Error;
-use super::machine::{Action, Mode, StageError, Status};
+use super::machine::{Action, Mode, Stage, StageError, Status};
 use super::options::Options;
 use super::state::{Held, Replication};
 use crate::errno::{Errno, ToErrno};
+use crate::host::clock;
 use crate::host::graph::replication::{Disks, Job};
 use crate::host::graph::Child;
-use crate::host::qemu::{report_error, report_warning, Bs};
+use crate::host::qemu::Bs;
+use crate::host::stats::Gauge;
 
 impl Replication {
     /// Starts the replication as `wanted`.
@@ -68,12 +70,14 @@ impl Replication {
     /// If the stage forbids a checkpoint, or the disks can't be emptied.
     pub fn checkpoint(&self, bs: Bs) -> Result<(), Error> {
         let has_backup = self.held().backup.is_some();
-        if self.status.now().checkpoint(has_backup)? == Action::Ignore {
-            return Ok(());
+        if self.status.now().checkpoint(has_backup)? == Action::Perform {
+            check_writable(bs)?;
+            self.do_checkpoint(self.check_chain(bs)?)?;
         }
-        check_writable(bs)?;
-        let hidden = self.check_chain(bs)?;
-        self.do_checkpoint(hidden)
+        if self.status.now().stage == Stage::Running {
+            self.status.stats().set(Gauge::Checkpoint, clock::now());
+        }
+        Ok(())
     }
 
     /// Returns the hidden disk, if it is still the backing file of the active disk.
@@ -161,7 +165,9 @@ impl Replication {
     /// the status, but not returned: after an error QEMU's replication core would skip all other nodes.
     fn fail_over(&self, bs: Bs) {
         if let Err(error) = self.begin_failover(bs) {
-            report_error(&format!("replication node '{}': its failover can't begin: {error}", bs.name()));
+            self.status
+                .stats()
+                .error(&format!("replication node '{}': its failover can't begin: {error}", bs.name()));
         }
     }
 
@@ -239,7 +245,7 @@ impl Replication {
         }
         // If the reopen fails, the disks stay writable. This node no longer writes to them.
         if let Err(error) = bs.reopen_disks(hidden_was, secondary_was, false) {
-            report_warning(&format!(
+            self.status.stats().warning(&format!(
                 "replication node '{}': can't make its disks read-only again: {error}",
                 bs.name()
             ));

@@ -10,6 +10,7 @@ use super::options::Options;
 use super::status::SharedStatus;
 use crate::host::graph::replication::{Blocker, Job, Registration};
 use crate::host::graph::Child;
+use crate::host::stats::Stats;
 use crate::host::{Mutex, RwLock};
 
 /// The resources of a started secondary. Only the main loop accesses them, with one exception: after a failed failover requests
@@ -41,8 +42,8 @@ pub struct Replication {
 impl Replication {
     /// A node that is not started.
     #[must_use]
-    pub fn new(options: Options, file: Child) -> Self {
-        let status = SharedStatus::new(options.mode());
+    pub fn new(options: Options, file: Child, stats: Stats) -> Self {
+        let status = SharedStatus::new(options.mode(), stats);
         let splitting = RwLock::new(());
         Self { options, file, registration: Mutex::default(), status, splitting, held: Mutex::default() }
     }

@@ -6,8 +6,9 @@
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use super::machine::{DiskAccess, Mode, Stage, Status};
+use super::machine::{DiskAccess, End, Mode, Stage, Status};
 use crate::errno::Errno;
+use crate::host::stats::Stats;
 
 /// A [`Status`] in one atomic word. Each transition is a compare-and-swap, so it applies to exactly the status from which it was
 /// computed, whatever other threads do.
@@ -15,12 +16,38 @@ use crate::errno::Errno;
 pub(super) struct SharedStatus {
     mode: Mode,
     word: AtomicU32,
+    stats: Stats,
 }
 
 impl SharedStatus {
     /// The status of a node that is not started.
-    pub(super) fn new(mode: Mode) -> Self {
-        Self { mode, word: AtomicU32::new(Word::new(Stage::None, None).0) }
+    pub(super) fn new(mode: Mode, stats: Stats) -> Self {
+        let status = Self { mode, word: AtomicU32::new(Word::new(Stage::None, None).0), stats };
+        status.publish();
+        status
+    }
+
+    /// The node's statistics.
+    pub(super) fn stats(&self) -> &Stats {
+        &self.stats
+    }
+
+    /// Shows the current status in the statistics, and records it as an event.
+    fn publish(&self) {
+        let Status { mode, stage, error } = self.now();
+        let mode = if mode == Mode::Primary { "primary" } else { "secondary" };
+        let stage = match stage {
+            Stage::None => "not started",
+            Stage::Running => "running",
+            Stage::Failover => "failing over",
+            Stage::FailoverFailed => "failover failed",
+            Stage::Done(End::Stopped) => "stopped",
+            Stage::Done(End::Missed) => "stopped, writes missed",
+            Stage::Done(End::FailedOver) => "failed over",
+        };
+        let error = error.map(|errno| format!(", {errno}")).unwrap_or_default();
+        self.stats.set_state(format_args!("{mode}, {stage}{error}"));
+        self.stats.event(format_args!("the replication is now: {mode}, {stage}{error}"));
     }
 
     /// The current status.
@@ -52,7 +79,11 @@ impl SharedStatus {
             let next = next(self.with(Word(word)))?;
             let next = Word::new(next.stage, next.error);
             match self.word.compare_exchange_weak(word, next.0, Ordering::AcqRel, Ordering::Acquire) {
-                Ok(_) => return Ok(()),
+                Ok(_) if next.0 == word => return Ok(()),
+                Ok(_) => {
+                    self.publish();
+                    return Ok(());
+                }
                 Err(now) => word = now,
             }
         }
@@ -93,7 +124,7 @@ impl Word {
 
 #[cfg(test)]
 mod tests {
-    use super::super::machine::{Action, End, StageError};
+    use super::super::machine::{Action, StageError};
     use super::*;
     use std::cell::Cell;
 
@@ -109,7 +140,7 @@ mod tests {
 
     #[test]
     fn step_that_is_overtaken_is_decided_anew() {
-        let status = SharedStatus::new(Mode::Secondary);
+        let status = SharedStatus::new(Mode::Secondary, Stats::default());
         status.step(Status::started);
         let seen = Cell::new(None);
         status.step(|now| {
@@ -123,7 +154,7 @@ mod tests {
     }
     /// A primary that is stopped.
     fn stopped() -> SharedStatus {
-        let status = SharedStatus::new(Mode::Primary);
+        let status = SharedStatus::new(Mode::Primary, Stats::default());
         status.step(Status::started);
         status.step(Status::stopped);
         status

@@ -10,7 +10,7 @@
 use std::cell::UnsafeCell;
 use std::mem::{self, ManuallyDrop};
 use std::ptr::{self, NonNull};
-use std::sync::atomic::{AtomicI64, AtomicPtr, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicPtr, AtomicU64, AtomicUsize, Ordering};
 use std::sync::Arc;
 
 use super::child::Child;
@@ -18,9 +18,11 @@ use super::event::QuorumEvent;
 use super::failures::{FailedOp, Failure, Failures};
 use super::watchlist::{Latch, Watchlist};
 use crate::errno::Errno;
+use crate::host::clock;
 use crate::host::memory::Memory;
 use crate::host::pool::Pooled;
 use crate::host::request::Request;
+use crate::host::stats::Stats;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::host::{
@@ -73,8 +75,8 @@ pub enum Target {
     Skipped,
     /// The operation fails with this error, without reaching the child.
     Refused(Errno),
-    /// The child runs the operation.
-    Chosen,
+    /// The child runs the operation. Has the child's row in the node's statistics.
+    Chosen(usize),
 }
 
 /// One child's operation.
@@ -86,6 +88,8 @@ struct Slot {
     result: AtomicI64,
     /// For how many bytes a block status holds.
     reach: AtomicI64,
+    /// See [`Target::Chosen`].
+    row: AtomicUsize,
     /// Valid while the operation is in flight.
     group: AtomicPtr<Group>,
     /// The next slot in the queue of operations that have not started.
@@ -100,6 +104,10 @@ struct Group {
     event: UnsafeCell<Option<QuorumEvent>>,
     /// Gets the operations that fail. Written only while no operation is in flight.
     failures: Option<Arc<Failures>>,
+    /// Counts the operations. Written together with `failures`.
+    stats: Stats,
+    /// When the operations were started, by [`clock::now`].
+    begun: AtomicU64,
     /// The head of the queue of operations to be started.
     queued: AtomicPtr<Slot>,
     /// The slot whose operation was started last, while `start` is running. If a completion finds its own slot here, its
@@ -131,11 +139,12 @@ unsafe impl Send for ChildOperations {}
 unsafe impl Sync for ChildOperations {}
 
 impl ChildOperations {
-    /// Makes all later operations report their failures to `failures`. Only the first call counts, as a pool belongs to one node.
+    /// Makes all later operations report to `failures` and `stats`. Only the first call counts, as a pool belongs to one node.
     #[inline]
-    pub fn report_to(&mut self, failures: &Arc<Failures>) {
+    pub fn report_to(&mut self, failures: &Arc<Failures>, stats: &Stats) {
         if let Some(inner) = self.0.as_deref_mut().filter(|inner| inner.group.failures.is_none()) {
             inner.group.failures = Some(Arc::clone(failures));
+            inner.group.stats = stats.clone();
         }
     }
 
@@ -168,6 +177,7 @@ impl ChildOperations {
             let (own, queued) = inner.queue(children, job, runs_last_here, target);
             inner.group.latch.request.store(ptr::from_ref(rq).cast_mut(), Ordering::Relaxed);
             inner.group.latch.pending.begin(queued);
+            inner.group.begun.store(clock::now(), Ordering::Relaxed);
             running.stage = Stage::Awake;
             inner.group.start();
             if let Some(own) = own {
@@ -249,6 +259,8 @@ impl Pooled for ChildOperations {
             latch: Latch::new(),
             event: UnsafeCell::new(None),
             failures: None,
+            stats: Stats::default(),
+            begun: AtomicU64::new(0),
             queued: AtomicPtr::default(),
             starting: AtomicPtr::default(),
         };
@@ -291,7 +303,11 @@ impl Inner {
             let refusal = match target(index) {
                 Target::Skipped => continue,
                 Target::Refused(errno) => Some(errno),
-                Target::Chosen => None,
+                Target::Chosen(row) => {
+                    slot.row.store(row, Ordering::Relaxed);
+                    self.group.stats.child_asked(row);
+                    None
+                }
             };
             let from = if let Op::Copy { from, .. } = job.op { from } else { index };
             let io = describe(job.op, *child, job.range, self.buffer(from).cast(), slot.reach.as_ptr());
@@ -350,6 +366,8 @@ impl Group {
     /// Stores the result of a slot's operation, and reports a failure.
     #[inline]
     fn end(&self, slot: &Slot, result: i64) {
+        let latency = clock::now().saturating_sub(self.begun.load(Ordering::Relaxed));
+        self.stats.child_answered(slot.row.load(Ordering::Relaxed), latency);
         match Errno::check(result) {
             Ok(_) => slot.result.store(result, Ordering::Release),
             Err(errno) => self.fail(slot, errno, true),

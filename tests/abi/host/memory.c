@@ -10,6 +10,7 @@
 #include <stdlib.h>
 #include <sys/mman.h>
 
+#include "../stats.h"
 #include "../test.h"
 
 /* Less than that is always there. */
@@ -94,7 +95,7 @@ void *archive_mmap(void *address, size_t length, int protection, int flags, int 
     if (!none_left) {
         memory = mmap(address, length, protection, flags, fd, offset);
     }
-    if (memory != MAP_FAILED) {
+    if (memory != MAP_FAILED && length != sizeof(struct stats)) {
         pthread_mutex_lock(&lock);
         mappings++;
         mapped += length;
@@ -114,7 +115,7 @@ int archive_munmap(void *address, size_t length)
 {
     int ret = munmap(address, length);
 
-    if (!ret) {
+    if (!ret && length != sizeof(struct stats)) {
         pthread_mutex_lock(&lock);
         mapped -= length;
         used -= length;

@@ -9,7 +9,7 @@
 /* Allocations and mappings since the program began. */
 unsigned memory_allocations(void);
 unsigned memory_mappings(void);
-/* Bytes that are mapped now, and the most there were. */
+/* Bytes that are mapped now, and the most there were. The statistics of nodes do not count. */
 size_t memory_mapped(void);
 size_t memory_peak(void);
 /* From now on the test fails if the archive has more than that on the heap and in mappings together, touched or not. */

@@ -371,6 +371,39 @@ int rados_pool_list(rados_t cluster, char *buf, size_t len)
     return needed + 1;
 }
 
+int rados_pool_reverse_lookup(rados_t cluster, int64_t id, char *buf, size_t maxlen)
+{
+    unsigned i;
+
+    (void)cluster;
+    ceph_blocks("a callback asks for the name of a pool");
+    for (i = 0; i < sizeof(pools) / sizeof(pools[0]); i++) {
+        if (pools[i].id == id) {
+            return strlen(pools[i].name) < maxlen ? sprintf(buf, "%s", pools[i].name) : -ERANGE;
+        }
+    }
+    return -ENOENT;
+}
+
+int rados_mon_command(rados_t cluster, const char **cmd, size_t cmdlen, const char *inbuf, size_t inbuflen, char **outbuf,
+                      size_t *outbuflen, char **outs, size_t *outslen)
+{
+    int ret;
+
+    (void)cluster, (void)inbuf, (void)inbuflen, (void)outs, (void)outslen;
+    ceph_blocks("a callback asks a monitor");
+    ret = ceph_begin(CEPH_MON_COMMAND);
+    if (ret || cmdlen != 1 || !strstr(cmd[0], "\"prefix\":\"osd map\"")) {
+        return ret ? ret : -EINVAL;
+    }
+    *outbuf = strdup("{\"pgid\":\"2.1f\",\"acting\":[4,1,2],\"acting_primary\":4}");
+    *outbuflen = strlen(*outbuf);
+    ceph_acquire();
+    ceph_count_alive(1);
+    ceph_release_lock();
+    return 0;
+}
+
 static int open_pool(struct client *client, struct pool *pool, rados_ioctx_t *ioctx)
 {
     int ret = ceph_begin(CEPH_POOL);

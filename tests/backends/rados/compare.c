@@ -1124,6 +1124,26 @@ static void journal(void)
     ask_journal();
 }
 
+static void placement(const char *pool_name)
+{
+    static const char *const keys[] = { "\"pgid\":\"", "\"acting\":[", "\"acting_primary\":" };
+    char name[100] = "", command[300], *answer = NULL;
+    const char *commands[] = { command };
+    size_t length = 0;
+    unsigned i;
+    int ret = rados_pool_reverse_lookup(cluster, pool, name, sizeof(name));
+
+    printf("name of the pool = %d\n", ret >= 0 && !strcmp(name, pool_name));
+    printf("name without room = %d\n", rados_pool_reverse_lookup(cluster, pool, name, 1));
+    printf("name of no pool = %d\n", rados_pool_reverse_lookup(cluster, pool + 100000, name, sizeof(name)));
+    snprintf(command, sizeof(command), "{\"prefix\":\"osd map\",\"format\":\"json\",\"pool\":\"%s\",\"nspace\":\"\",\"object\":\"one\"}", pool_name);
+    printf("osd map = %d\n", rados_mon_command(cluster, commands, 1, "", 0, &answer, &length, NULL, NULL));
+    for (i = 0; i < 3; i++) {
+        printf("%s %d\n", keys[i], answer && memmem(answer, length, keys[i], strlen(keys[i])));
+    }
+    rados_buffer_free(answer);
+}
+
 int main(int argc, char **argv)
 {
     static const char *const left[] = { "one", "two", "header", "flagged", "id", "dir", "info", "a.rbd", "watched", "locked", MAP,
@@ -1172,6 +1192,7 @@ int main(int argc, char **argv)
     locks();
     maps();
     watches();
+    placement(argv[1]);
     for (i = 0; i < sizeof(left) / sizeof(left[0]); i++) {
         do_remove(io, left[i], true);
     }

@@ -23,7 +23,6 @@ use super::superblock::DATA_OFFSET;
 use super::vote;
 use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, Job, Op, Running, Target};
-use crate::host::qemu::report_warning;
 use crate::host::{Pool, PoolGuard, Request};
 
 /// The way to the children of a node. Any thread.
@@ -152,14 +151,13 @@ impl Fanout {
         stands_in: fn(&Member) -> bool,
     ) -> Result<(), Errno> {
         let members = self.mirror.members();
-        let target = |index: usize| match members.get(index).filter(|_| wanted(index)).map(&refusal) {
+        let target = |index: usize| match members.get(index).filter(|_| wanted(index)) {
             None => Target::Skipped,
-            Some(Some(errno)) => Target::Refused(errno),
-            Some(None) => Target::Chosen,
+            Some(member) => refusal(member).map_or(Target::Chosen(member.row), Target::Refused),
         };
         // A request that waits for all children anyway runs the last operation in its own coroutine.
         let needs_all = !self.has_timeout();
-        operations.report_to(self.mirror.failures());
+        operations.report_to(self.mirror.failures(), self.mirror.stats());
         let mut running =
             operations.start(rq, self.mirror.children().get().list(), job, needs_all, target)?;
         if running.has_ended() {
@@ -294,7 +292,7 @@ impl Fanout {
         for member in self.mirror.members() {
             member.refresh_location();
             if member.is_silent() && self.mirror.node().is_quiesced() && member.yank() {
-                report_warning(&format!(
+                self.mirror.stats().warning(&format!(
                     "quorum node '{}': {} is silent, and QEMU has to wait for all requests, so its NBD connection was ended; to use \
                      the child again, restart its server, remove the child, and add a new node for it",
                     self.mirror.bs().name(),

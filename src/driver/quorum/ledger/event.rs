@@ -74,3 +74,38 @@ pub(crate) enum Event<'a> {
     /// Another open takes over, which learns only what each child lacks.
     HandedOver,
 }
+
+impl Event<'_> {
+    /// The child, and what has happened to it, for the flight recorder. `None` for events that come with each step of a resync, or concern no
+    /// single child.
+    pub(crate) fn describe(&self) -> Option<(ChildId, String)> {
+        let bytes = |ranges: &Ranges| ranges.bytes_within(ByteRange::ALL);
+        Some(match *self {
+            Self::Failed { child, errno, has_lost_cache } => {
+                let loss = if has_lost_cache { ", and may have lost its cache" } else { "" };
+                (child, format!("has failed ({errno}){loss}"))
+            }
+            Self::TimedOut { child, suspends } => {
+                (child, format!("has timed out{}", if suspends { ", and is suspended" } else { "" }))
+            }
+            Self::Answered(child) => (child, "has answered late".to_owned()),
+            Self::Readmitted(child) => (child, "is no longer suspended".to_owned()),
+            Self::Recovered { child, .. } => (child, "has passed a probe".to_owned()),
+            Self::Added { child, origin, .. } => (child, format!("is attached: {origin:?}")),
+            Self::Removed(child) => (child, "has left the node".to_owned()),
+            Self::Replaced(child) => (child, "has a copy of the node as its image".to_owned()),
+            Self::Lacks { child, ranges } => (child, format!("lacks {} more bytes", bytes(ranges))),
+            Self::Distrusted { child, ranges, .. } => {
+                (child, format!("is to be overwritten in {} bytes", bytes(ranges)))
+            }
+            Self::Chosen { child, .. } => (child, "is the operator's choice of a source".to_owned()),
+            Self::Copied { .. }
+            | Self::Restored { .. }
+            | Self::Forgotten(_)
+            | Self::Resized { .. }
+            | Self::Assigned { .. }
+            | Self::Trusted { .. }
+            | Self::HandedOver => return None,
+        })
+    }
+}

@@ -12,7 +12,6 @@ use crate::driver::quorum::ledger::{ChildId, Event};
 use crate::driver::quorum::mirror::{Member, Mirror};
 use crate::driver::quorum::superblock::DATA_OFFSET;
 use crate::errno::Errno;
-use crate::host::qemu::report_warning;
 use crate::host::{Mutex, Request, RwLock};
 
 /// The doubts of a node without superblocks about its children. Any thread.
@@ -138,7 +137,7 @@ impl Plain {
         let is_news = !is_decided && !state.has_warned && mirror.members().iter().any(may_be_blank);
         if let Some((suspect, _)) = suspect.filter(|_| is_news) {
             state.has_warned = true;
-            report_warning(&format!(
+            mirror.stats().warning(&format!(
                 "quorum node '{}': {} may have a superblock, and the children that can be read are blank, so all requests fail; bring that \
                  child back, or leave it out",
                 mirror.bs().name(),
@@ -154,7 +153,7 @@ impl Plain {
         if is_member && self.state.lock().members.insert(member.id) {
             mirror.note_lack(member.id, mirror.whole());
             let (name, node) = (mirror.bs().name(), member.child.node_name());
-            report_warning(&format!(
+            mirror.stats().warning(&format!(
                 "quorum node '{name}': {} has a superblock, and is not used, as the other children have none; check all of them with \
                  'qemu-block-rs quorum examine'; to overwrite that child, remove it, run 'qom-set /quorum/{name} resync new:{node}', and add it",
                 member.label()

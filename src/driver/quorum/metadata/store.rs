@@ -15,7 +15,6 @@ use crate::driver::quorum::mirror::{Member, Mirror};
 use crate::driver::quorum::superblock::{Membership, Standing, Uuid, DATA_OFFSET};
 use crate::errno::Errno;
 use crate::host::graph::{Job, NewLength, Op, QuorumEvent};
-use crate::host::qemu::report_warning;
 use crate::host::{random, Mutex, Request, RwLock};
 use crate::range::ByteRange;
 
@@ -231,7 +230,7 @@ impl Metadata {
         }
         if !was_stuck && self.is_ready() {
             let name = mirror.bs().name();
-            report_warning(&format!(
+            self.mirror().stats().warning(&format!(
                 "quorum node '{name}': too few members can store their superblock, so writes and flushes fail; bring the others back, or \
                  give up those that are lost for good with 'qom-set /quorum/{name} resync lost:CHILD'"
             ));
@@ -373,13 +372,13 @@ impl Metadata {
                 errno: Errno::EMEDIUMTYPE,
                 has_lost_cache: false,
             });
-            report_warning(&format!(
+            self.mirror().stats().warning(&format!(
                 "quorum node '{name}': {label} {reason}, and is neither read nor written; to overwrite it with the quorum's data, run \
                  'qom-set /quorum/{name} resync new:{}'",
                 member.child.node_name()
             ));
         } else if standing == Some(Standing::Older) && !self.mirror().bs().is_inactive() {
-            report_warning(&format!(
+            self.mirror().stats().warning(&format!(
                 "quorum node '{name}': {label} is an older copy of a member, and gets all data again"
             ));
         }
@@ -396,7 +395,7 @@ impl Metadata {
             return Ok(());
         }
         if mirror.ledger().error(member.id) != Some(Errno::EFBIG) {
-            report_warning(&format!(
+            self.mirror().stats().warning(&format!(
                 "quorum node '{}': {} has {} bytes and can't grow, but a member needs {bytes}",
                 mirror.bs().name(),
                 member.label(),

@@ -52,7 +52,8 @@ impl Children {
     /// Adds a child that was attached under [`Children::next_name`].
     pub fn add(&mut self, child: Child) {
         self.list.push(child);
-        self.members.push(Member::new(child));
+        let row = (0..=self.members.len()).find(|row| self.members.iter().all(|member| member.row != *row));
+        self.members.push(Member::new(child, row.unwrap_or_default()));
         self.next_index = self.next_index.saturating_add(1);
     }
 

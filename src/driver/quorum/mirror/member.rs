@@ -29,6 +29,10 @@ pub(crate) fn new_id() -> ChildId {
 pub(crate) struct Member {
     pub(crate) id: ChildId,
     pub(crate) child: Child,
+    /// The child's name, such as "children.0".
+    pub(super) name: String,
+    /// The child's row in the node's statistics.
+    pub(crate) row: usize,
     /// The file name of the child's image when it was attached.
     pub(super) key: String,
     /// Copies of the ledger's answers; see [`Member::publish`].
@@ -61,10 +65,12 @@ struct History {
 
 impl Member {
     /// A child that works. Main loop.
-    pub(super) fn new(child: Child) -> Self {
+    pub(super) fn new(child: Child, row: usize) -> Self {
         Self {
             id: new_id(),
             child,
+            name: child.name(),
+            row,
             key: child.filename(),
             refusal: AtomicI32::new(0),
             works: AtomicBool::new(true),

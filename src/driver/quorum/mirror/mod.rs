@@ -29,6 +29,7 @@ use crate::abi::QBR_REQ_FUA;
 use crate::errno::Errno;
 use crate::host::graph::{Child, FailedOp, Failure, Failures, GraphLocked, ImageId, QuorumNode};
 use crate::host::qemu::Bs;
+use crate::host::stats::Stats;
 use crate::host::Mutex;
 use crate::range::ByteRange;
 
@@ -50,6 +51,7 @@ pub(crate) struct Mirror {
     /// Whether a round of the resync is scheduled or running.
     has_round: AtomicBool,
     node: QuorumNode,
+    stats: Stats,
 }
 
 #[derive(Debug)]
@@ -74,7 +76,7 @@ impl Deref for LedgerGuard<'_> {
 
 impl Mirror {
     /// The mirror of the node `bs`, which has no children yet. Main loop.
-    pub(crate) fn new(bs: Bs, options: Options) -> Self {
+    pub(crate) fn new(bs: Bs, options: Options, stats: Stats) -> Self {
         let ledger = Ledger::new(Rules {
             threshold: options.threshold,
             is_fifo: options.pattern == ReadPattern::Fifo,
@@ -89,12 +91,18 @@ impl Mirror {
             size: AtomicI64::new(-1),
             has_round: AtomicBool::new(false),
             node: QuorumNode::register(bs),
+            stats,
         }
     }
 
     #[inline]
     pub(crate) fn options(&self) -> &Options {
         &self.options
+    }
+
+    #[inline]
+    pub(crate) fn stats(&self) -> &Stats {
+        &self.stats
     }
 
     /// The node's timers.
@@ -258,7 +266,16 @@ impl Mirror {
 
     /// Gives the ledger an event.
     pub(crate) fn apply(&self, event: Event<'_>) {
-        self.change(|state| state.ledger.apply(event));
+        self.change(|state| self.record(&mut state.ledger, event));
+    }
+
+    /// Gives the locked ledger an event, and the flight recorder, too.
+    fn record(&self, ledger: &mut Ledger, event: Event<'_>) {
+        if let Some((child, what)) = event.describe() {
+            let name = self.member_by_id(child).map_or("a detached child", |member| &member.name);
+            self.stats.event(format_args!("{name} {what}"));
+        }
+        ledger.apply(event);
     }
 
     /// Gives the ledger several events, which may depend on its answers.
@@ -280,7 +297,7 @@ impl Mirror {
             let can = state.ledger.can_do_without(&ids, usable, self.whole());
             for member in late.iter().filter(|_| can) {
                 let suspends = !member.is_silent() && member.count_timeout(timeout);
-                state.ledger.apply(Event::TimedOut { child: member.id, suspends });
+                self.record(&mut state.ledger, Event::TimedOut { child: member.id, suspends });
             }
             can
         })
@@ -290,11 +307,10 @@ impl Mirror {
     pub(crate) fn note_open(&self) {
         let mut state = self.lock();
         for member in self.members() {
-            state.ledger.apply(Event::Added {
-                child: member.id,
-                origin: Origin::Open,
-                whole: ByteRange::EMPTY,
-            });
+            self.record(
+                &mut state.ledger,
+                Event::Added { child: member.id, origin: Origin::Open, whole: ByteRange::EMPTY },
+            );
         }
     }
 
@@ -304,8 +320,8 @@ impl Mirror {
             let earlier = state.vacancies.note_addition(member.id, &member.key);
             let origin =
                 if is_blank { Origin::Blank } else { earlier.map_or(Origin::Copy, Origin::Returned) };
-            state.ledger.apply(Event::Added { child: member.id, origin, whole: self.whole() });
-            earlier.into_iter().for_each(|child| state.ledger.apply(Event::Forgotten(child)));
+            self.record(&mut state.ledger, Event::Added { child: member.id, origin, whole: self.whole() });
+            earlier.into_iter().for_each(|child| self.record(&mut state.ledger, Event::Forgotten(child)));
         });
     }
 
@@ -320,9 +336,9 @@ impl Mirror {
             node: child.node_name(),
         });
         self.change(|state| {
-            state.ledger.apply(Event::Removed(id));
+            self.record(&mut state.ledger, Event::Removed(id));
             let forgotten = vacancy.map_or(Some(id), |vacancy| state.vacancies.note_removal(vacancy));
-            forgotten.into_iter().for_each(|child| state.ledger.apply(Event::Forgotten(child)));
+            forgotten.into_iter().for_each(|child| self.record(&mut state.ledger, Event::Forgotten(child)));
         });
     }
 
@@ -388,7 +404,7 @@ impl Mirror {
                 |child| [Event::Replaced(child), Event::Readmitted(child), Event::Recovered { child, began }];
             let events: Vec<Event<'_>> =
                 replaced.into_iter().flat_map(|(member, _)| renew(member.id)).chain(events).collect();
-            events.iter().for_each(|event| state.ledger.apply(*event));
+            events.iter().for_each(|event| self.record(&mut state.ledger, *event));
             if !events.is_empty() {
                 self.publish(&state.ledger);
             }

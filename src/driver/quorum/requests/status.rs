@@ -14,7 +14,6 @@ use crate::driver::quorum::options::{Options, ReadPattern};
 use crate::driver::quorum::vote;
 use crate::errno::Errno;
 use crate::host::graph::{Job, Op, QuorumEvent, QuorumOp};
-use crate::host::qemu::report_warning;
 use crate::host::Request;
 use crate::range::ByteRange;
 
@@ -64,7 +63,7 @@ impl Requests {
         let Some(length) = self.length_from(lengths) else { return };
         for member in members.iter().filter(|member| member.child.known_length() != length) {
             self.note_other_length(member, length);
-            report_warning(&format!(
+            self.mirror().stats().warning(&format!(
                 "quorum node '{}': {} has {} bytes, and the quorum has {length}; to make them equal, resize the quorum to {length} bytes",
                 bs.name(),
                 member.label(),

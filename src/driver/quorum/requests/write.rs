@@ -13,7 +13,6 @@ use crate::driver::quorum::metadata::{FlushFailure, Retries};
 use crate::driver::quorum::superblock::LABEL_MAGIC;
 use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, Job, Op, QuorumEvent, QuorumOp};
-use crate::host::qemu::report_warning;
 use crate::host::Request;
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
@@ -159,7 +158,7 @@ impl Requests {
                 }
                 Err(FlushFailure::NoCompleteMember) => {
                     let name = self.mirror().bs().name();
-                    report_warning(&format!("quorum node '{name}': a flush fails, as no member has all data until the resync has ended"));
+                    self.mirror().stats().warning(&format!("quorum node '{name}': a flush fails, as no member has all data until the resync has ended"));
                     return Err(self.fail(Errno::EIO, event));
                 }
                 Err(FlushFailure::Children(errno)) => errno,

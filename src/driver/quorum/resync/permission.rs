@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::abi::{QBR_PERM_CONSISTENT_READ, QBR_PERM_RESIZE, QBR_PERM_WRITE, QBR_PERM_WRITE_UNCHANGED};
 use crate::driver::quorum::mirror::{Member, Mirror};
 use crate::host::graph::{Child, Permissions};
-use crate::host::qemu::report_warning;
 
 /// The resync's permission to write.
 #[derive(Debug, Default)]
@@ -67,7 +66,7 @@ impl Permission {
                 self.give_back(mirror);
                 if !self.is_refusal_reported.swap(true, Ordering::Relaxed) {
                     let name = mirror.bs().name();
-                    report_warning(&format!(
+                    mirror.stats().warning(&format!(
                         "quorum node '{name}': the resync can't write; it goes on trying: {error}"
                     ));
                 }

@@ -14,7 +14,7 @@ use crate::driver::quorum::metadata::Metadata;
 use crate::driver::quorum::mirror::Mirror;
 use crate::driver::quorum::vote;
 use crate::host::graph::{ChildOperations, Job, Op, QuorumEvent, QuorumOp, ScrubReport};
-use crate::host::qemu::{report_info, report_warning};
+use crate::host::stats::Stats;
 use crate::host::{Mutex, Request};
 use crate::range::ByteRange;
 
@@ -287,8 +287,8 @@ impl Pass {
         let end = if state == State::Stopped { "was stopped" } else { "has finished" };
         let first =
             self.first_difference.map(|offset| format!("; the first difference is at offset {offset}"));
-        let report = if differing > 0 || unchecked > 0 { report_warning } else { report_info };
-        report(&format!(
+        let report = if differing > 0 || unchecked > 0 { Stats::warning } else { Stats::info };
+        report(mirror.stats(), &format!(
             "quorum node '{}': the scrub {end} after {cursor} bytes: {differing} bytes differ, {repaired} were repaired, {undecided} have no \
              majority, {unchecked} could not be compared on all children{}",
             mirror.bs().name(),

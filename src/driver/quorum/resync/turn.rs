@@ -12,7 +12,6 @@ use super::progress::Progress;
 use super::steps::{halve, Outcome, Reason, Target, SECTOR};
 use crate::driver::quorum::ledger::{Ranges, Section};
 use crate::driver::quorum::mirror::Mirror;
-use crate::host::qemu::report_warning;
 use crate::host::Request;
 use crate::range::ByteRange;
 
@@ -205,7 +204,7 @@ impl Turn<'_> {
     }
 
     fn warn(&self, range: ByteRange, reason: &str) {
-        report_warning(&format!(
+        self.mirror().stats().warning(&format!(
             "quorum node '{}': the resync of {} can't get {} bytes at offset {}, and goes on trying: children that are in sync there {reason}",
             self.mirror().bs().name(),
             self.target.member.label(),

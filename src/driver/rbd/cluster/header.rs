@@ -6,6 +6,7 @@
 //! The handle also notices that the cluster has blocklisted this client.
 
 use std::ffi::{CStr, CString};
+use std::fmt::Display;
 use std::sync::Arc;
 
 use super::lookup::{Kind, Lookup};
@@ -22,7 +23,8 @@ use crate::driver::rbd::format::notify::{ClientId, Message};
 use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::format::replies::Pairs;
 use crate::errno::Errno;
-use crate::host::{qemu, Request};
+use crate::host::stats::Stats;
+use crate::host::Request;
 
 /// The handle of a header.
 #[derive(Debug)]
@@ -37,6 +39,8 @@ pub(crate) struct Header {
     pub(crate) pool: Arc<PoolHandle>,
     /// Whether writes may go out.
     pub(crate) readiness: Readiness,
+    /// Those of the node, if this is the image that it has open.
+    pub(crate) stats: Stats,
 }
 
 impl Header {
@@ -46,7 +50,26 @@ impl Header {
     /// If the image's name makes no valid object name.
     pub(crate) fn new(name: CString, kind: Kind, pool: PoolHandle) -> Result<Self, Error> {
         let object = kind.header()?;
-        Ok(Self { name, kind, object, pool: Arc::new(pool), readiness: Readiness::default() })
+        Ok(Self {
+            name,
+            kind,
+            object,
+            pool: Arc::new(pool),
+            readiness: Readiness::default(),
+            stats: Stats::default(),
+        })
+    }
+
+    /// Makes this the header of the image that a node has open.
+    pub(crate) fn with_stats(self, stats: &Stats) -> Self {
+        Self { stats: stats.clone(), ..self }
+    }
+
+    /// Drops the result of a best-effort step, whose failure changes nothing for the caller. The flight recorder gets a failure.
+    pub(crate) fn ignore<T>(&self, step: impl Display, result: Result<T, impl Display>) {
+        if let Err(error) = result {
+            self.stats.event(format_args!("{step} has failed, which is ignored: {error}"));
+        }
     }
 
     /// The header of the image that a clone names as its parent. Blocks on a monitor if the pool isn't known.
@@ -197,7 +220,7 @@ impl Header {
         if errno.code() == libc::ESHUTDOWN {
             self.pool.cluster().mark_blocklisted();
             if !self.readiness.set(Reason::Blocklisted, true) {
-                qemu::report_error(&Error::Blocklisted(self.text()).to_string());
+                self.stats.error(&Error::Blocklisted(self.text()).to_string());
             }
         }
         errno

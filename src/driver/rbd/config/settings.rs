@@ -19,7 +19,8 @@ use crate::driver::rbd::cluster::lookup::Lookup;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::replies::Pairs;
 use crate::errno::ToErrno;
-use crate::host::{qemu, Mutex, Request};
+use crate::host::stats::Stats;
+use crate::host::{Mutex, Request};
 
 /// The setting at the monitors in which `rbd config pool set` stores the time, in seconds since 1970.
 const POOL_TIMESTAMP: &CStr = c"rbd_config_pool_override_update_timestamp";
@@ -33,6 +34,7 @@ const NEW_TIMESTAMP: Duration = Duration::from_secs(5);
 pub(crate) struct Settings {
     /// The name of the image, for messages.
     name: String,
+    stats: Stats,
     /// The image's pool, in the default namespace.
     pool: PoolHandle,
     /// Lock order: first `sources`, then `config`.
@@ -71,8 +73,13 @@ impl Settings {
             sources.pool_due = Instant::now().checked_add(SAME_TIMESTAMP);
         }
         let (config, warnings) = sources.resolve(&pool, None);
-        let settings =
-            Self { name, pool, sources: Mutex::new(sources), config: Mutex::new(Arc::new(config)) };
+        let settings = Self {
+            name,
+            stats: header.stats.clone(),
+            pool,
+            sources: Mutex::new(sources),
+            config: Mutex::new(Arc::new(config)),
+        };
         settings.warn(&warnings);
         Ok(settings)
     }
@@ -135,7 +142,7 @@ impl Settings {
     fn warn(&self, warnings: &[String]) {
         warnings
             .iter()
-            .for_each(|warning| qemu::report_warning(&format!("rbd image '{}': {warning}", self.name)));
+            .for_each(|warning| self.stats.warning(&format!("rbd image '{}': {warning}", self.name)));
     }
 }
 

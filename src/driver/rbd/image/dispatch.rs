@@ -24,7 +24,8 @@ use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::requests::{Io, Kind, Tracked};
 use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::Errno;
-use crate::host::qemu::{self, Bs};
+use crate::host::qemu::Bs;
+use crate::host::stats::{Count, Wait};
 use crate::host::Request;
 use crate::iov::{GuestIov, ReadMemory};
 use crate::range::ByteRange;
@@ -43,27 +44,43 @@ impl Image {
         attempt: impl AsyncFn() -> Result<T, Error>,
     ) -> Result<T, Error> {
         for left in (0..MAX_RESTARTS).rev() {
-            match attempt().await {
-                Err(Error::Restart(restart)) if left == 0 => self.report_restarts(restart),
+            let restart = match attempt().await {
+                Ok(value) => return Ok(value),
+                Err(Error::Restart(restart)) => restart,
+                Err(error) => return Err(self.failed(error)),
+            };
+            self.state.stats().add(Count::Restarts, 1);
+            self.state.stats().event(format_args!("a request starts again, as {restart}"));
+            match restart {
+                _ if left == 0 => self.report_restarts(restart),
                 // Rare branches are on the heap, which keeps the future of a request small.
-                Err(Error::Restart(Restart::ParentMoved)) => {
-                    Box::pin(self.refresh.reopen_parents(rq)).await?
-                }
-                Err(Error::Restart(Restart::ReplayDue)) => {
+                Restart::ParentMoved => Box::pin(self.refresh.reopen_parents(rq)).await?,
+                Restart::ReplayDue => {
+                    let _waiting = rq.wait_for(Wait::Lock);
                     Box::pin(self.operations.replay().run(rq, || true))
                         .await
-                        .map_err(|error| self.state.header().check_error(error))?;
+                        .map_err(|error| self.failed(error))?;
                 }
-                Err(error) if error.is_restart() => {}
-                result => return result.map_err(|error| self.state.header().check_error(error)),
+                Restart::LockLost | Restart::Again(_) => {}
             }
         }
         Err(Errno::EIO.into())
     }
 
+    /// Passes the error of a request on. Logs the node's events if the cluster has answered what the driver can't use, or with `EIO`, which
+    /// tells the user nothing.
+    #[cold]
+    fn failed(&self, error: Error) -> Error {
+        if matches!(error, Error::Format(_) | Error::Errno(Errno::EIO)) {
+            self.state.stats().event(format_args!("a request fails: {error}"));
+            self.state.stats().log_events();
+        }
+        self.state.header().check_error(error)
+    }
+
     #[cold]
     fn report_restarts(&self, last: Restart) {
-        qemu::report_error(&format!(
+        self.state.stats().error(&format!(
             "rbd image '{}': a request fails after {MAX_RESTARTS} attempts; the last one ended because {last}",
             self.state.header().text()
         ));
@@ -104,7 +121,9 @@ impl Image {
             self.throttle(rq, node, io, &tracked).await?;
         }
         let dirty = self.cache.read(rq, range).await?;
-        if !dirty.covers(range.len()) {
+        if dirty.covers(range.len()) {
+            self.state.stats().add(Count::CacheHitBytes, range.bytes().unsigned_abs());
+        } else {
             let (replay, chain) = (self.operations.replay(), &self.chain);
             let attempt = async || {
                 let read = async || chain.read(rq, range, ReadMemory::Guest(iov), &config).await;
@@ -144,7 +163,10 @@ impl Image {
                 if may_cache.get() { self.cache.write(&guard, iov, range) } else { Admission::WriteThrough };
             may_cache.set(admission != Admission::WriteThrough);
             match admission {
-                Admission::Accepted => return Ok(()),
+                Admission::Accepted => {
+                    self.state.stats().add(Count::CachedWriteBytes, range.bytes().unsigned_abs());
+                    return Ok(());
+                }
                 Admission::NoRoom => {
                     drop(guard);
                     self.cache.wait_for_room(rq).await?;
@@ -357,7 +379,12 @@ impl Image {
                 result => result.map(Ok),
             }
         };
+        state.stats().event(format_args!("{operation} begins"));
         let result = self.restart(rq, attempt).await.and_then(|result| result);
+        match &result {
+            Ok(_) => state.stats().event(format_args!("{operation} is done")),
+            Err(error) => state.stats().event(format_args!("{operation} has failed: {error}")),
+        }
         match operation {
             // QEMU knows nothing of it.
             _ if requester.is_some() => {}

@@ -17,7 +17,7 @@ use super::objects::Objects;
 use super::refresh::Refresh;
 use super::state::{ExclusiveGuard, ImageState, Purpose, SharedGuard, WriteContext};
 use crate::driver::rbd::cluster::readiness::Reason;
-use crate::driver::rbd::error::{ignore, Error};
+use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::notify::Message;
 use crate::driver::rbd::jobs::Job;
@@ -29,7 +29,8 @@ use crate::driver::rbd::owner::Owner;
 use crate::driver::rbd::refusal::{self, Access};
 use crate::driver::rbd::restart::Restart;
 use crate::errno::Errno;
-use crate::host::{qemu, Mutex, Request};
+use crate::host::stats::{Count, Wait};
+use crate::host::{Mutex, Request};
 
 /// How long the main loop waits for another client to release the lock. The time that the cluster takes to answer does not count. A request in
 /// a coroutine waits as long as the owner lives.
@@ -93,6 +94,7 @@ impl ExclusiveLock {
         let readiness = &self.state.header().readiness;
         // Without a watch no notification arrives, so every write has to refresh once.
         let mut has_refreshed = false;
+        let _waiting = rq.wait_for(Wait::Lock);
         while is_needed() {
             self.state.header().check_not_blocklisted()?;
             let guard = self.state.context().shared(rq, purpose).await?;
@@ -232,7 +234,7 @@ impl ExclusiveLock {
         let text = error.to_string();
         let mut last = self.reported.lock();
         if last.as_ref() != Some(&text) {
-            qemu::report_error(&text);
+            self.state.stats().error(&text);
             *last = Some(text);
         }
     }
@@ -286,6 +288,7 @@ impl ExclusiveLock {
     /// Reads the header and the object map as the last owner has left them, and then allows writes.
     async fn post_acquire(&self, rq: &Request, context: &mut WriteContext) -> Result<Next, Error> {
         self.ownership.fetch_add(1, Ordering::AcqRel);
+        self.state.stats().add(Count::LockAcquisitions, 1);
         context.journal.iter().for_each(|journal| journal.abandon());
         // This may take long, so the cookie is unlocked meanwhile. The lock has to name a new watch soon, or other clients take this one for dead.
         let loaded = self.load(rq, context).await;
@@ -410,7 +413,10 @@ impl ExclusiveLock {
         let seen = owner.watcher.lock_notifications();
         if is_due(owner.lock.state()) && self.unlock(rq, &mut guard).await {
             owner.notify_lock(rq, Message::ReleasedLock).await;
-            ignore(owner.watcher.wait_for_lock_notification(rq, seen, grace).await);
+            owner.header.ignore(
+                "the wait for the next owner",
+                owner.watcher.wait_for_lock_notification(rq, seen, grace).await,
+            );
         }
         Ok(())
     }
@@ -426,7 +432,7 @@ impl ExclusiveLock {
             // The position of an earlier ownership would undo the commits of other clients.
             if was_owner && !self.state.needs_replay() {
                 // After an error the next owner replays some more entries.
-                ignore(journal.commit(rq).await.map(drop));
+                owner.header.ignore("the commit of the journal", journal.commit(rq).await);
             }
             journal.abandon();
             timed_out = timed_out.and(journal.settle(rq).await);

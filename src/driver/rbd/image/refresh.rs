@@ -167,6 +167,7 @@ impl Refresh {
             && ancestry.has_link(state.data(), self.parent_link(&header, &snapshots).as_ref())
             && ancestry.parents.as_ref().is_none_or(|parents| !parents.is_outdated());
         if is_unchanged {
+            state.stats().event("the header is read, and is unchanged");
             state.settings().set_image_overrides(overrides);
             self.applied.store(announced, Ordering::Release);
             // Only now: without the exclusive guard nothing else keeps writes out.
@@ -243,6 +244,11 @@ impl Refresh {
         if !self.has_snapshot(&snapshots) {
             state.set_removed();
         }
+        state.stats().event(format_args!(
+            "the header is read: {} bytes, {} snapshots",
+            header.size,
+            snapshots.len()
+        ));
         state.set_snapshots(snapshots);
         let has_lock = header.features.contains(Features::EXCLUSIVE_LOCK);
         state.owner().transition(if has_lock { Event::Enabled } else { Event::Disabled });

@@ -18,7 +18,8 @@ use crate::driver::rbd::format::journal::header::{self, Client, Layout, Position
 use crate::driver::rbd::format::names::ImageId;
 use crate::driver::rbd::refusal::FeatureError;
 use crate::errno::Errno;
-use crate::host::{qemu, Request};
+use crate::host::stats::Stats;
+use crate::host::Request;
 use crate::range::as_u64;
 
 /// How long the readers of the journal have to acknowledge a notification, in milliseconds. They get it also if they are slower.
@@ -31,6 +32,7 @@ const REMOVED_AT_A_TIME: u64 = 1024;
 pub(crate) struct JournalHeader {
     /// The name of the image, for messages.
     name: String,
+    stats: Stats,
     image: ImageId,
     object: CString,
     pool: Arc<PoolHandle>,
@@ -59,7 +61,7 @@ impl JournalHeader {
     pub(crate) fn of(header: &Header) -> Result<Self, Errno> {
         let Kind::Format2(image) = &header.kind else { return Err(Errno::EINVAL) };
         let (object, pool) = (header::object(image), Arc::clone(&header.pool));
-        Ok(Self { name: header.text(), image: image.clone(), object, pool })
+        Ok(Self { name: header.text(), stats: header.stats.clone(), image: image.clone(), object, pool })
     }
 
     fn lookup<'a>(&'a self, rq: &'a Request) -> Lookup<'a> {
@@ -182,7 +184,7 @@ impl JournalHeader {
                 && active_set.saturating_sub(sets().next().unwrap_or(0)) > max_sets
             {
                 self.call(rq, &header::disconnect(&client.id)).await?;
-                qemu::report_warning(&format!(
+                self.stats.warning(&format!(
                     "rbd image '{}': the mirror '{}' is disconnected from the journal, as it lags by more than rbd_journal_max_concurrent_object_sets",
                     self.name,
                     client.id.escape_ascii()

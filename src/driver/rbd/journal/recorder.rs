@@ -24,6 +24,7 @@ use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::owner::Owner;
 use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
+use crate::host::stats::Wait;
 use crate::host::{Completion, Mutex, RangeLock, Request, Signal};
 use crate::range::{as_u64, ByteRange};
 
@@ -186,6 +187,7 @@ impl Journal {
             events.try_for_each(|event| state.queue.push(&event.parts()))?;
             (first, state.queue.end())
         };
+        let _waiting = rq.wait_for(Wait::Journal);
         loop {
             self.send();
             match self.step(rq, end) {

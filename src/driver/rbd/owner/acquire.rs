@@ -18,7 +18,7 @@ use crate::driver::rbd::format::lock::{self, Info, Locker};
 use crate::driver::rbd::format::notify::{decode_response, ClientId, Message, Reply};
 use crate::driver::rbd::jobs::{self, Job};
 use crate::errno::{Errno, ToErrno};
-use crate::host::{qemu, spawn_blocking, Request};
+use crate::host::{spawn_blocking, Request};
 
 /// How long the other clients have to answer `RequestLock`, in milliseconds.
 const REQUEST_TIMEOUT: u64 = 5000;
@@ -47,6 +47,10 @@ impl Owner {
     /// Applies an event to the lock's state, and schedules the release of a lock that becomes stale. Returns the previous state.
     pub(crate) fn transition(&self, event: Event) -> State {
         let (before, after) = self.lock.transition(event, &self.header.readiness);
+        if after != before {
+            self.header.stats.event(format_args!("the exclusive lock is {}", after.name()));
+            self.header.stats.set_state(format_args!("lock {}", after.name()));
+        }
         if after.is_stale() && !before.is_stale() {
             if before == State::Releasing {
                 // A release has just failed, so pause before the next attempt.
@@ -61,7 +65,7 @@ impl Owner {
     /// Records that another client owns the lock, or claims to. This client writes nothing until it has acquired the lock again.
     pub(crate) fn lose_lock(&self) {
         if self.transition(Event::Claim) == State::Locked {
-            qemu::report_warning(&format!(
+            self.header.stats.warning(&format!(
                 "rbd image '{}' has lost its exclusive lock to another client, and takes it again before the next write",
                 self.header.text()
             ));
@@ -102,6 +106,7 @@ impl Owner {
             return Ok(Next::Acquired);
         }
         let client = self.header.client(watch);
+        self.header.stats.event(format_args!("the lock is requested from {}", describe(owner)));
         let answers = self.header.notify(rq, &Message::RequestLock(client), REQUEST_TIMEOUT).await;
         let reply = Reply::decode(answers.bytes())?;
         if !reply.was_watching(client) {
@@ -172,6 +177,9 @@ impl Owner {
         if self.header.lock_info(rq).await? != *seen {
             return Ok(Next::Again);
         }
+        self.header
+            .stats
+            .event(format_args!("{} has no watch: blocklisting it, to break its lock", describe(owner)));
         // The blocklist fences the owner's writes that are still in flight.
         let address = CString::new(owner.address.to_string()).map_err(|_| Errno::EIO)?;
         let cluster = Arc::clone(self.header.pool.cluster());

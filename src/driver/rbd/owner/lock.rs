@@ -90,6 +90,19 @@ impl State {
         }
     }
 
+    /// The state for the operator, behind "the lock is".
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Disabled => "disabled",
+            Self::Unlocked => "not owned",
+            Self::Acquiring => "being acquired",
+            Self::Locked => "owned",
+            Self::Releasing => "being released",
+            Self::Unknown => "in doubt",
+            Self::Claimed => "claimed by another client",
+        }
+    }
+
     /// Whether the lock permits this client to write.
     pub(crate) fn allows_writes(self) -> bool {
         matches!(self, Self::Disabled | Self::Locked)

@@ -19,13 +19,14 @@ use super::Owner;
 use crate::backend::rados::WriteOp;
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
-use crate::driver::rbd::error::{ignore, Error};
+use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::calls;
 use crate::driver::rbd::format::features::Flags;
 use crate::driver::rbd::format::lock;
 use crate::driver::rbd::format::object_map::{self, ObjectMap, State};
 use crate::driver::rbd::restart::Restart;
 use crate::errno::Errno;
+use crate::host::stats::Wait;
 use crate::host::{RangeLock, Request};
 
 /// The number of counters for writes in flight: enough that few requests share a counter.
@@ -126,7 +127,10 @@ impl LockedMap {
             Err(errno) if errno.code() == libc::ESHUTDOWN => Err(errno.into()),
             Err(_) => {
                 // A client that rebuilds the map may need the map's lock.
-                ignore(header.call_object(rq, &object, &lock::unlock(b"")).await);
+                header.ignore(
+                    "the unlock of the object map",
+                    header.call_object(rq, &object, &lock::unlock(b"")).await,
+                );
                 Ok(None)
             }
         }
@@ -134,7 +138,10 @@ impl LockedMap {
 
     /// Releases the map's lock.
     pub(crate) async fn unlock(&self, owner: &Owner, rq: &Request) {
-        ignore(owner.header.call_object(rq, &self.object, &lock::unlock(b"")).await);
+        owner.header.ignore(
+            "the unlock of the object map",
+            owner.header.call_object(rq, &self.object, &lock::unlock(b"")).await,
+        );
     }
 
     /// A read guard of the states.
@@ -169,6 +176,7 @@ impl LockedMap {
         rq: &Request,
         range: Range<u64>,
     ) -> Result<(), Error> {
+        let _waiting = rq.wait_for(Wait::ObjectMap);
         let _range_guard = self.changing.lock(rq, range.clone()).await?;
         self.update(owner, rq, &range, State::Exists, None).await
     }
@@ -277,6 +285,7 @@ impl LockedMap {
             let end = range.end.min(start.saturating_add(CHUNK));
             let needed = (start..end).any(|object| changes(self.states().state(object), new, current));
             if needed {
+                let _waiting = rq.wait_for(Wait::ObjectMap);
                 let call = object_map::update(start, end, new, current);
                 self.guarded(owner, rq, &call).await?;
                 let mut states = self.states_mut();
@@ -296,7 +305,12 @@ impl LockedMap {
     pub(crate) async fn guarded(&self, owner: &Owner, rq: &Request, call: &calls::Call) -> Result<(), Error> {
         match self.locked(owner, rq, call).await? {
             Ok(()) => Ok(()),
-            Err(_) => self.invalidate(owner, rq).await,
+            Err(errno) => {
+                owner.header.stats.event(format_args!(
+                    "the object map is flagged as invalid, as an update has failed: {errno}"
+                ));
+                self.invalidate(owner, rq).await
+            }
         }
     }
 

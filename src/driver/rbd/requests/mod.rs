@@ -5,11 +5,13 @@
 
 mod bucket;
 mod io;
+mod slow;
 mod stalls;
 mod throttle;
 mod timestamps;
 
 pub(crate) use io::{Io, Kind};
+pub(crate) use slow::SlowObjects;
 pub(crate) use stalls::{Cause, StallLog};
 
 use std::time::{Duration, Instant};
@@ -17,6 +19,7 @@ use std::time::{Duration, Instant};
 use super::config::{Limit, Qos, Settings};
 use crate::errno::Errno;
 use crate::host::qemu::Bs;
+use crate::host::stats::Wait;
 use crate::host::{InFlight, InFlightEntry, Request};
 use throttle::Throttle;
 use timestamps::Timestamps;
@@ -50,6 +53,7 @@ impl Requests {
         io: Io,
         tracked: &Tracked<'_>,
     ) -> Result<(), Errno> {
+        let _waiting = rq.wait_for(Wait::Qos);
         let waits_for = |limit: &Limit| tracked.update(|io| io.limit = Some(limit.name));
         self.throttle.wait(rq, io, || settings.config().qos, || node.is_draining(), waits_for).await?;
         tracked.update(|io| io.limit = None);

@@ -11,12 +11,13 @@ use std::mem::{discriminant, Discriminant};
 use std::time::{Duration, Instant};
 
 use super::io::Io;
+use crate::driver::rbd::cluster::placement::Placement;
 
 /// What a request waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// An operation on this object.
-    Object(String),
+    /// An operation on this object, which has this placement if a monitor has told.
+    Object(String, Option<Placement>),
     /// A change of this object that librados holds back.
     Space(String),
     /// The exclusive lock, whose owner this is.
@@ -32,7 +33,13 @@ pub(crate) enum Cause {
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Object(name) => write!(f, "the object {name}, whose OSD does not answer"),
+            Self::Object(name, placement) => {
+                write!(f, "the object {name}, whose OSD does not answer")?;
+                let Some(Placement { group, osds }) = placement else { return Ok(()) };
+                write!(f, " (placement group {group}, on")?;
+                osds.iter().try_for_each(|osd| write!(f, " osd.{osd}"))?;
+                f.write_str(if osds.is_empty() { " no OSD)" } else { ")" })
+            }
             Self::Space(name) => {
                 write!(
                     f,
@@ -121,7 +128,7 @@ mod tests {
 
     #[test]
     fn long_stall_gets_two_lines() {
-        let cause = |second| (10..5000).contains(&second).then(|| Cause::Object(format!("{second}")));
+        let cause = |second| (10..5000).contains(&second).then(|| Cause::Object(format!("{second}"), None));
         assert_eq!(lines(6000, cause), [10, 5000]);
     }
 

@@ -17,7 +17,8 @@ use crate::driver::rbd::image::objects::{Change, Needs, Objects};
 use crate::driver::rbd::image::state::{ImageState, SharedGuard};
 use crate::driver::rbd::jobs::Job;
 use crate::errno::Errno;
-use crate::host::{qemu, Mutex, Request};
+use crate::host::stats::Wait;
+use crate::host::{Mutex, Request};
 use crate::iov::{GuestIov, Span};
 use crate::range::{as_len, ByteRange};
 
@@ -220,6 +221,7 @@ impl Cache {
     /// # Errors
     /// Why the worker can't write anything back.
     pub(crate) async fn wait_for_room(&self, rq: &Request) -> Result<(), Errno> {
+        let _waiting = rq.wait_for(Wait::FullCache);
         let room = self.dirty.wait_for_room(rq);
         self.request_room();
         Errno::check(room.await?).map(drop)
@@ -291,7 +293,7 @@ impl Cache {
     }
 
     /// The dirty bytes and those of write-arounds in flight.
-    fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.dirty.bytes().saturating_add(self.arounds.bytes())
     }
 
@@ -352,7 +354,7 @@ impl Cache {
         let Some(loss) = self.arounds.loss() else { return Ok(()) };
         let errno = self.state.header().check(loss.errno);
         if loss.is_new {
-            qemu::report_error(&format!(
+            self.state.stats().error(&format!(
                 "rbd image '{}': {} bytes of acknowledged writes are lost, as the cluster has refused them: {errno}",
                 self.state.header().text(),
                 loss.bytes
@@ -366,7 +368,9 @@ impl Cache {
         let bytes = self.bytes();
         if bytes > 0 && !self.is_reported.swap(true, Ordering::Relaxed) {
             let name = self.state.header().text();
-            qemu::report_error(&format!("rbd image '{name}': {bytes} bytes of acknowledged writes {what}"));
+            self.state
+                .stats()
+                .error(&format!("rbd image '{name}': {bytes} bytes of acknowledged writes {what}"));
         }
     }
 

@@ -15,11 +15,12 @@ use std::sync::Arc;
 use super::dirty::{Next, Sending, MAX_DETACHED_OPS};
 use super::store::Cache;
 use crate::driver::rbd::cluster::window::WINDOW;
-use crate::driver::rbd::error::{ignore, Error};
+use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::objects::{Change, Extents, Journaled};
 use crate::driver::rbd::image::state::{SharedGuard, WriteContext};
 use crate::errno::Errno;
+use crate::host::stats::Wait;
 use crate::host::Request;
 use crate::range::ByteRange;
 
@@ -90,6 +91,8 @@ impl<'a> WriteBack<'a> {
             Next::Nothing => return Ok(true),
             Next::Write(waiting) => self.write(rq, &guard, &waiting).await?,
             Next::Wait(ended) => {
+                let _waiting =
+                    now.iter().any(|object| needs(object).copies()).then(|| rq.wait_for(Wait::Copyup));
                 drop(guard);
                 ended.await?;
             }
@@ -137,7 +140,10 @@ impl<'a> WriteBack<'a> {
     fn detach(&self, guard: &SharedGuard<'_>, objects: &[u64]) {
         for sending in self.cache.dirty().take_detached(objects, self.last, || guard.share()) {
             // After an error the bytes are dirty again, and their window writes them.
-            ignore(send_detached(self.cache, guard, sending));
+            self.cache
+                .state()
+                .header()
+                .ignore("the start of a write-back", send_detached(self.cache, guard, sending));
         }
     }
 

@@ -29,6 +29,7 @@ use crate::driver::rbd::image::state::{ImageState, Purpose, WhenFull, WriteConte
 use crate::driver::rbd::owner::snapshot_maps;
 use crate::driver::rbd::restart::Restart;
 use crate::errno::Errno;
+use crate::host::stats::{Count, Wait};
 use crate::host::{Buffer, Pool, RangeLock, Request};
 use crate::range::{as_len, as_u64, ByteRange};
 
@@ -87,6 +88,7 @@ impl Copyup {
     ) -> Result<(), Error> {
         let due = objects.filter(|object| self.deep_copy.is_due(context, *object));
         join_each(rq, self.concurrency(), due, async |rq, object| {
+            let _waiting = rq.wait_for(Wait::Copyup);
             self.deep_copy.complete(rq, context, object).await
         })
         .await
@@ -168,6 +170,7 @@ impl Copyup {
         if !is_changed && change.is_some() && !change_existing().await? {
             return Err(Errno::EIO.into());
         }
+        self.state.stats().add(Count::Copyups, 1);
         self.set_copied(object);
         Ok(())
     }

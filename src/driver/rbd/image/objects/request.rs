@@ -19,6 +19,7 @@ use crate::driver::rbd::image::chain::Chain;
 use crate::driver::rbd::image::state::{ImageState, Purpose, WhenFull, WriteContext};
 use crate::driver::rbd::restart::Restart;
 use crate::errno::Errno;
+use crate::host::stats::Wait;
 use crate::host::Request;
 use crate::range::as_len;
 
@@ -321,6 +322,7 @@ impl<C: Changes> Steps<'_, C> {
         generation: u64,
         mut result: Result<(), Error>,
     ) -> Result<(), Error> {
+        let _waiting = rq.wait_for(Wait::Copyup);
         let (copyup, &Options { purpose, when_full, outcome, .. }) = (&self.objects.copyup, self.options);
         let copy = async |rq: &Request, Missing { item: (range, at), is_guess }| {
             let miss = Miss { generation, is_guess, purpose, when_full, parent_data: None };

@@ -6,7 +6,7 @@
 use super::task::Task;
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
-use crate::driver::rbd::error::{ignore, is_refusal, unless_gone, Error};
+use crate::driver::rbd::error::{is_refusal, unless_gone, Error};
 use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::format::{directory, names};
 use crate::driver::rbd::image::state::WriteContext;
@@ -36,7 +36,7 @@ async fn rename(rq: &Request, header: &Header, new: &[u8]) -> Result<(), Error> 
         header.call_object(rq, names::DIRECTORY, &directory::dir_rename_image(&old, new, id)).await
     {
         if is_refusal(errno) {
-            ignore(header.remove_object(rq, &object).await);
+            header.ignore("the removal of the old name", header.remove_object(rq, &object).await);
         }
         return Err(errno.into());
     }

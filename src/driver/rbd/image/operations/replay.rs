@@ -32,7 +32,7 @@ use crate::driver::rbd::journal::{self, Journal, JournalHeader, Player};
 use crate::driver::rbd::refusal::Access;
 use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
-use crate::host::{qemu, spawn_blocking, Mutex, RangeLock, Request};
+use crate::host::{spawn_blocking, Mutex, RangeLock, Request};
 use crate::range::{as_len, ByteRange};
 
 /// The most bytes of writes that are collected, and then applied together.
@@ -224,6 +224,7 @@ impl Replay {
         while player.next(rq).await?.is_some() {
             count = count.saturating_add(1);
         }
+        self.state.stats().event(format_args!("the journal has {count} entries to replay"));
         let (sizes, position) = (player.active_sizes(rq).await?, player.position().clone());
         drop(player);
         if count > 0 {
@@ -245,7 +246,7 @@ impl Replay {
         self.step(rq, ownership, start).await?;
         self.state.owner().jobs.add(Job::TrimJournal);
         if count > 0 {
-            qemu::report_info(&format!(
+            self.state.stats().info(&format!(
                 "rbd image '{}': {count} entries of its journal were replayed",
                 self.state.header().text()
             ));
@@ -349,7 +350,7 @@ async fn execute(task: Task<'_>, operation: &Operation) -> Result<(), Error> {
     }
     if ![Errno::EEXIST, Errno::ENOENT, Errno::EINVAL].contains(&errno) {
         let image = task.state.header().text();
-        qemu::report_warning(&format!(
+        task.state.stats().warning(&format!(
             "rbd image '{image}': the replay of its journal leaves out {operation}: {error}"
         ));
     }

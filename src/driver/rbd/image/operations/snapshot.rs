@@ -7,7 +7,7 @@ use super::detach::detach_child;
 use super::mirror;
 use super::task::Task;
 use crate::driver::rbd::cluster::lookup::Kind;
-use crate::driver::rbd::error::{ignore, is_refusal, Error};
+use crate::driver::rbd::error::{is_refusal, Error};
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::header::Snapshot;
 use crate::driver::rbd::format::operation::{Operation, Quiesce, SnapshotName};
@@ -101,9 +101,14 @@ async fn add(
 async fn release_id(task: Task<'_>, context: &WriteContext, id: u64) {
     let Task { rq, state, .. } = task;
     if let (Some(_), Kind::Format2(image)) = (&context.map, &state.header().kind) {
-        ignore(state.header().remove_object(rq, &image.object_map(Some(id))).await);
+        state.header().ignore(
+            "the removal of a snapshot's map",
+            state.header().remove_object(rq, &image.object_map(Some(id))).await,
+        );
     }
-    ignore(state.data().pool.remove_snapshot_id(rq, id).await);
+    state
+        .header()
+        .ignore("the release of a snapshot's id", state.data().pool.remove_snapshot_id(rq, id).await);
 }
 
 /// See [`Operation::SnapRename`]; `EEXIST` if the name is taken.
@@ -232,6 +237,6 @@ async fn remove_map(task: Task<'_>, context: &WriteContext, snapshot: &Snapshot)
             (None, None) => {}
         }
     }
-    ignore(header.remove_object(rq, &object).await);
+    header.ignore("the removal of a snapshot's map", header.remove_object(rq, &object).await);
     Ok(())
 }

@@ -23,7 +23,8 @@ use crate::driver::rbd::owner::Owner;
 use crate::driver::rbd::refusal::Access;
 use crate::driver::rbd::requests::Requests;
 use crate::errno::Errno;
-use crate::host::{qemu, Mutex, ReadGuard, Request, RwLock, WriteGuard};
+use crate::host::stats::Stats;
+use crate::host::{Mutex, ReadGuard, Request, RwLock, WriteGuard};
 
 /// The handles of an open image, and its header as it was last read; librbd's `ImageCtx`.
 #[derive(Debug)]
@@ -84,6 +85,11 @@ impl ImageState {
 
     pub(crate) fn header(&self) -> &Header {
         &self.owner.header
+    }
+
+    /// The statistics and the flight recorder of the node.
+    pub(crate) fn stats(&self) -> &Stats {
+        &self.owner.header.stats
     }
 
     pub(crate) fn data(&self) -> &DataObjects {
@@ -247,7 +253,7 @@ impl ImageState {
         if !self.is_removed.swap(true, Ordering::AcqRel) {
             let what =
                 if self.data.snapshot.is_some() { "the snapshot that is read here" } else { "the image" };
-            qemu::report_error(&format!(
+            self.stats().error(&format!(
                 "rbd image '{}': {what} was removed by another client, and can't be read any more",
                 self.header().text()
             ));

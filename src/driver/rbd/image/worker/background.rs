@@ -31,7 +31,7 @@ impl Background {
             Job::CopyOnRead => image.state.owner().jobs.add_after(job, RETRY),
             // The next poll adds it again.
             Job::StoreTimestamps => {}
-            _ => drop(run(rq, image, job).await),
+            _ => run(rq, image, job).await,
         }
     }
 
@@ -68,7 +68,12 @@ impl Background {
     }
 }
 
-async fn run(rq: &Request, image: &Image, job: Job) -> Result<(), Error> {
+async fn run(rq: &Request, image: &Image, job: Job) {
+    let result = try_run(rq, image, job).await;
+    image.state.header().ignore(format_args!("the job {job:?}"), result);
+}
+
+async fn try_run(rq: &Request, image: &Image, job: Job) -> Result<(), Error> {
     let state = &image.state;
     match job {
         Job::ReadPoolSettings => state.settings().read_pool(rq).await?,

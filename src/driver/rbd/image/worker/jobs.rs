@@ -69,7 +69,10 @@ impl Worker {
         }
         if is_closing {
             self.write_back_for_close(rq).await;
-            drop(self.image.lock.release(rq, Duration::ZERO).await);
+            self.image
+                .state
+                .header()
+                .ignore("the release of the lock", self.image.lock.release(rq, Duration::ZERO).await);
             return;
         }
         if !round.quiesce.is_empty() {
@@ -114,6 +117,7 @@ impl Worker {
             if result.is_err() && matches!(job, Job::Release | Job::ReleaseStale) {
                 queue.add_after(job, RETRY);
             }
+            image.state.header().ignore(format_args!("the job {job:?}"), result);
         }
     }
 
@@ -200,7 +204,7 @@ impl Worker {
         let Some(mut guard) = state.context().try_block_writes() else {
             // A request is in flight, and may need the main loop to complete.
             drop(done);
-            drop(lock.release(rq, Duration::ZERO).await);
+            state.header().ignore("the release of the lock", lock.release(rq, Duration::ZERO).await);
             return;
         };
         let was_held = lock.write_back(rq, &mut guard).await.is_ok() && lock.unlock(rq, &mut guard).await;

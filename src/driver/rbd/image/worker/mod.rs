@@ -31,7 +31,7 @@ use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::refusal::Access;
 use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::Bs;
-use crate::host::{qemu, spawn_thread, Ticker};
+use crate::host::{spawn_thread, Ticker};
 use jobs::Worker;
 use wait::SharedTimeout;
 use watchdog::Watchdog;
@@ -119,6 +119,7 @@ impl Image {
         if access == Access::Write && self.state.needs_replay() {
             run(async |rq| journal::check_primary(rq, self.state.header()).await)?;
         }
+        self.state.stats().event(format_args!("the node is reopened, with the access {access:?}"));
         self.state.set_access(access);
         self.refresh().map_err(failed("reading its header")).inspect_err(|_| self.state.set_access(before))
     }
@@ -139,6 +140,7 @@ impl Image {
             drop(run(async |rq| self.make_durable(rq).await));
         }
         let owner = self.state.owner();
+        self.state.stats().event("the node is inactivated");
         self.node.was_active.store(true, Ordering::Release);
         self.operations.replay().set_inactive(true);
         owner.lock.set_wanted(false);
@@ -163,7 +165,7 @@ impl Image {
         if owner.lock.state() != Lock::Disabled || !self.state.timed_out().has_any() {
             return Ok(());
         }
-        qemu::report_error(&format!(
+        self.state.stats().error(&format!(
             "rbd image '{}' stays active: writes that have timed out may still be done",
             owner.header.text()
         ));
@@ -184,6 +186,7 @@ impl Image {
     /// Why the header can't be read. The node stays inactive until another attempt succeeds.
     // DIVERGES: after an activation writes wait for the header. The previous process may have changed it.
     pub(crate) fn invalidate_cache(&self) -> Result<(), Error> {
+        self.state.stats().event("the node is activated");
         self.operations.replay().set_inactive(false);
         // A notification may arrive during the probe.
         if self.can_resume() && self.is_header_away() && self.can_resume() {
@@ -200,7 +203,7 @@ impl Image {
                 other => other,
             });
         }
-        qemu::report_warning(&format!(
+        self.state.stats().warning(&format!(
             "rbd image '{image}' is active again, but its header can't be read now; nothing is written before it is"
         ));
         Ok(())
@@ -269,13 +272,14 @@ impl Image {
     pub(crate) fn close(self: Arc<Self>, connection: Connection) {
         // This has no timeout, as in the C driver: the process may end the moment after. The worker retries and reports a failure.
         drop(run(async |rq| self.flush(rq).await));
-        let (name, (done, closed)) = (self.state.header().text(), channel());
+        let (name, stats, (done, closed)) =
+            (self.state.header().text(), self.state.stats().clone(), channel());
         self.state.owner().lock.set_wanted(false);
         self.state.owner().jobs.close(Closing { connection, done: Some(done) });
         // The worker has to drop the last reference: ending a connection blocks as long as the cluster is away.
         drop(self);
         if closed.recv_timeout(TIMEOUT) == Err(RecvTimeoutError::Timeout) {
-            qemu::report_warning(&format!(
+            stats.warning(&format!(
                 "rbd image '{name}' is being closed in the background, as its cluster does not answer"
             ));
             exit::wait_at_exit(name, closed);

@@ -32,6 +32,7 @@ impl Notifications {
     pub(super) fn keep_registered(image: &Arc<Image>) {
         let owner = image.state.owner();
         let renewed = |watch| {
+            owner.header.stats.event("the watch is registered again");
             // Notifications may have been missed. The worker refreshes, as a query of the size does not.
             image.refresh.schedule();
             owner.watcher.mark_restored(&owner.header);
@@ -76,6 +77,7 @@ impl Watcher for Notifications {
             }
             Message::RequestLock(from) => {
                 if owner.client() != Some(from) && owner.lock.state().answers_requests() {
+                    state.stats().event(format_args!("client.{client} requests the lock"));
                     owner.jobs.add(Job::Release);
                     answer(ack, Ok(()));
                 }
@@ -110,6 +112,7 @@ impl Watcher for Notifications {
     fn broken(&self, errno: Errno) {
         let Some(image) = self.0.upgrade() else { return };
         let owner = image.state.owner();
+        owner.header.stats.event(format_args!("the watch is lost: {errno}"));
         owner.watcher.lose(&owner.header);
         image.refresh.invalidate();
         owner.header.check(errno);

@@ -23,6 +23,7 @@ use crate::backend::local::LocalFile;
 use crate::driver::rbd::format::object_cache::Object;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::errno::Errno;
+use crate::host::stats::Count;
 use crate::host::{qemu, try_blocking, Mutex, RangeLock, Request};
 use crate::iov::{ReadMemory, Span};
 
@@ -144,6 +145,7 @@ impl ParentCache {
             self.state.lock().set(id, Err(OBJECT_PAUSE));
             return None;
         };
+        source.state.stats().add(Count::ParentCacheHitBytes, range.length);
         ReadMemory::Buffer(to).copy_in(0, &bytes, bytes.len());
         i64::try_from(bytes.len()).ok()
     }

@@ -26,6 +26,7 @@ use super::table::{Found, Grid, Key, Table};
 use crate::backend::rados::PoolHandle;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::errno::Errno;
+use crate::host::stats::Count;
 use crate::host::{Buffer, Mutex, Request};
 use crate::iov::{ReadMemory, Span};
 use crate::range::as_len;
@@ -117,6 +118,7 @@ impl ReadAhead {
             at = at.saturating_add(length);
         }
         source.state.requests().refund_read(&source.config.qos, range.length);
+        source.state.stats().add(Count::ReadAheadHitBytes, range.length);
         self.run_ahead(source, pieces.last()?.key, ahead);
         i64::try_from(end).ok()
     }
@@ -234,6 +236,7 @@ fn next(source: Source<'_>, key: Key) -> Option<Key> {
 /// Starts to read a block into `buffer`.
 fn fetch(source: Source<'_>, key: Key, block: &Arc<Block>, buffer: Buffer) {
     let (range, fetched) = (ObjectRange::of(key.object.number(), key.offset, key.size), Arc::clone(block));
+    source.state.stats().add(Count::FetchedBytes, key.size);
     let ended = move |result| fetched.complete(result);
     let submitted = source.data.read_detached(source.mode(key.size), &range, buffer, &block.canceller, ended);
     if let Err(errno) = submitted {

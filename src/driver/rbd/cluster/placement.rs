@@ -1,0 +1,136 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Asking a monitor which OSDs have an object.
+//!
+//! The library's call blocks as long as the monitors are unreachable, and can't be cancelled. So it runs on a thread of its own, which holds
+//! nothing but the connection, and for which no request and no close waits.
+
+use std::ffi::CString;
+use std::sync::mpsc::{channel, Receiver};
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::{json, Value};
+
+use crate::backend::rados::{Cluster, PoolHandle};
+use crate::errno::Errno;
+use crate::host::{at_exit, spawn_thread, unwind, Condvar, ExitHandler, Mutex, Registration};
+
+/// How long the exit of the process waits for look-ups. One that gets its answer may end the connection, which should not overlap the exit.
+const EXIT_TIMEOUT: Duration = Duration::from_millis(250);
+/// The most OSDs of a placement group that are kept.
+const MAX_OSDS: usize = 32;
+
+/// How many threads look objects up.
+static RUNNING: Mutex<usize> = Mutex::new(0);
+static ENDED: Condvar = Condvar::new();
+
+/// Where an object is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Placement {
+    /// The placement group, such as "2.1f".
+    pub(crate) group: String,
+    /// The acting OSDs, the primary first.
+    pub(crate) osds: Vec<u32>,
+}
+
+/// An object with its pool.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Address {
+    pool: i64,
+    namespace: CString,
+    pub(crate) object: CString,
+}
+
+impl Address {
+    pub(crate) fn new(pool: &PoolHandle, object: CString) -> Self {
+        Self { pool: pool.id(), namespace: pool.namespace().to_owned(), object }
+    }
+}
+
+/// Gets the result for each object, and disconnects after the last one.
+pub(crate) type Answers = Receiver<(Address, Result<Placement, Errno>)>;
+
+/// Starts to look objects up, one after the other. Does not block.
+///
+/// # Errors
+/// The system's if it has no thread.
+pub(crate) fn start(cluster: &Arc<Cluster>, addresses: Vec<Address>) -> Result<Answers, Errno> {
+    let (cluster, (send, answers), mut running) = (Arc::clone(cluster), channel(), RUNNING.lock());
+    spawn_thread("qbr-rbd-lookup", move || {
+        // A panic has printed its message.
+        let _printed = unwind::catch(move || {
+            for address in addresses {
+                let placement = look_up(&cluster, &address);
+                if send.send((address, placement)).is_err() {
+                    break;
+                }
+            }
+        });
+        let mut running = RUNNING.lock();
+        *running = running.saturating_sub(1);
+        ENDED.notify_all();
+    })?;
+    *running = running.saturating_add(1);
+    at_exit::<LookUps>();
+    Ok(answers)
+}
+
+fn look_up(cluster: &Cluster, address: &Address) -> Result<Placement, Errno> {
+    let text = |name: &CString| name.to_str().map(str::to_owned).map_err(|_| Errno::EINVAL);
+    let command = json!({
+        "prefix": "osd map",
+        "format": "json",
+        "pool": text(&cluster.pool_name(address.pool)?)?,
+        "nspace": text(&address.namespace)?,
+        "object": text(&address.object)?,
+    });
+    let command = CString::new(command.to_string()).map_err(|_| Errno::EINVAL)?;
+    decode(&cluster.mon_command(&command)?).ok_or(Errno::from_code(libc::EBADMSG))
+}
+
+fn decode(answer: &[u8]) -> Option<Placement> {
+    let answer: Value = serde_json::from_slice(answer).ok()?;
+    // A shard of an erasure-coded pool that has no OSD is `i32::MAX`, and a missing primary is -1.
+    let number = |osd: &Value| u32::try_from(osd.as_u64()?).ok().filter(|osd| *osd < i32::MAX.unsigned_abs());
+    let primary = number(answer.get("acting_primary")?);
+    let others =
+        answer.get("acting")?.as_array()?.iter().filter_map(number).filter(|osd| Some(*osd) != primary);
+    let osds = primary.into_iter().chain(others).take(MAX_OSDS).collect();
+    Some(Placement { group: answer.get("pgid")?.as_str()?.chars().take(24).collect(), osds })
+}
+
+struct LookUps;
+
+impl ExitHandler for LookUps {
+    fn registration() -> &'static Registration {
+        static REGISTRATION: Registration = Registration::new();
+        &REGISTRATION
+    }
+
+    fn run() {
+        drop(ENDED.wait_timeout_while(RUNNING.lock(), EXIT_TIMEOUT, |running| *running > 0));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn primary_comes_first_and_missing_shards_are_left_out() {
+        let placement = decode(br#"{"pgid":"2.1f","acting":[4,2147483647,7,1],"acting_primary":7}"#);
+        assert_eq!(placement, Some(Placement { group: "2.1f".into(), osds: vec![7, 4, 1] }));
+    }
+
+    #[test]
+    fn group_without_a_primary_has_no_osds() {
+        assert_eq!(decode(br#"{"pgid":"2.0","acting":[],"acting_primary":-1}"#).unwrap().osds, [0_u32; 0]);
+    }
+
+    #[test]
+    fn other_answers_are_refused() {
+        assert_eq!([&b""[..], b"[]", br#"{"pgid":2}"#].map(decode), [None, None, None]);
+    }
+}

@@ -1,0 +1,217 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The bytes that a node shares with `qemu-block-rs top`: 64-bit words in the host's byte order. Times are `CLOCK_MONOTONIC` in nanoseconds.
+//!
+//! `packaging/tools/figures.py` reads them. A change of any offset or meaning needs a new [`VERSION`], and the command has to go on reading
+//! the old one, as VMs run for months.
+
+use std::fmt::{self, Write};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// The first eight bytes.
+pub(super) const MAGIC: u64 = u64::from_ne_bytes(*b"QBRSTATS");
+pub(super) const VERSION: u64 = 1;
+
+/// How many kinds of requests, of waits and of counts there are.
+pub(super) const KINDS: usize = 5;
+pub(super) const WAITS: usize = 6;
+const COUNTS: usize = 8;
+/// Bucket `n` of a histogram counts latencies below `32 << n` microseconds; the last one counts all others.
+pub(super) const BUCKETS: usize = 22;
+/// How many children of a quorum are shown.
+pub const CHILDREN: usize = 16;
+/// How many slow operations are shown.
+pub const SLOW_OPERATIONS: usize = 32;
+pub(super) const SLOTS: usize = 256;
+pub(super) const SNAPSHOTS: usize = 12;
+pub(super) const EVENTS: usize = 256;
+/// The most bytes of a [`Text`].
+const MAX_TEXT: usize = 256;
+
+/// A number. No word orders other memory: the reader is another process, and takes any value.
+#[derive(Debug)]
+#[repr(transparent)]
+pub(super) struct Word(pub(super) AtomicU64);
+
+impl Word {
+    #[inline]
+    pub(super) fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    #[inline]
+    pub(super) fn set(&self, value: u64) {
+        self.0.store(value, Ordering::Relaxed);
+    }
+
+    /// Returns the value before.
+    #[inline]
+    pub(super) fn add(&self, value: u64) -> u64 {
+        self.0.fetch_add(value, Ordering::Relaxed)
+    }
+
+    /// Sets the word to `new` if it is `old`, and returns whether it was.
+    #[inline]
+    pub(super) fn replace(&self, old: u64, new: u64) -> bool {
+        self.0.compare_exchange(old, new, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+    }
+}
+
+/// UTF-8 in `N` words, cut off or padded with NULs.
+#[derive(Debug)]
+#[repr(transparent)]
+pub(super) struct Text<const N: usize>([Word; N]);
+
+/// Formatted text on the stack.
+pub(super) struct Line {
+    bytes: [u8; MAX_TEXT],
+    length: usize,
+}
+
+impl Line {
+    pub(super) fn new(text: impl fmt::Display) -> Self {
+        let mut line = Self { bytes: [0; MAX_TEXT], length: 0 };
+        write!(line, "{text}").unwrap_or_default();
+        line
+    }
+
+    fn words(&self) -> impl Iterator<Item = u64> + '_ {
+        self.bytes.chunks_exact(8).map(|bytes| u64::from_ne_bytes(bytes.try_into().unwrap_or_default()))
+    }
+}
+
+impl Write for Line {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        let free = self.bytes.iter_mut().skip(self.length);
+        free.zip(text.bytes()).for_each(|(place, byte)| *place = byte);
+        self.length = self.length.saturating_add(text.len());
+        Ok(())
+    }
+}
+
+impl<const N: usize> Text<N> {
+    pub(super) fn set(&self, line: &Line) {
+        self.0.iter().zip(line.words()).for_each(|(word, value)| word.set(value));
+    }
+
+    pub(super) fn is(&self, line: &Line) -> bool {
+        self.0.iter().zip(line.words()).all(|(word, value)| word.get() == value)
+    }
+
+    pub(super) fn get(&self) -> String {
+        let bytes = self.0.iter().flat_map(|word| word.get().to_ne_bytes());
+        String::from_utf8_lossy(&bytes.take_while(|byte| *byte != 0).collect::<Vec<_>>()).into_owned()
+    }
+}
+
+/// All that a node shares. Zeroes are a valid value.
+#[derive(Debug)]
+#[repr(C)]
+pub(super) struct Layout {
+    /// Set last, so a reader ignores a node that is being set up.
+    pub(super) magic: Word,
+    pub(super) version: Word,
+    pub(super) opened: Word,
+    pub(super) driver: Text<2>,
+    pub(super) node: Text<4>,
+    /// The image in its driver's spelling.
+    pub(super) image: Text<32>,
+    pub(super) state: Text<8>,
+    /// By [`Gauge`](super::Gauge).
+    pub(super) gauges: [Word; 4],
+    /// How many requests of each kind have begun.
+    pub(super) begun: [Word; KINDS],
+    /// Requests in flight: the time of the beginning times 8, plus the current [`Wait`](super::Wait) plus 1 if there is one. 0 is a free slot.
+    pub(super) in_flight: [Word; SLOTS],
+    pub(super) totals: Counters,
+    /// The totals at the beginning of a tick, which is the time shifted right by 30, at the index of the tick modulo [`SNAPSHOTS`]. A tick in
+    /// which no request has ended has none. So one look tells what has happened in the last ten seconds, and no thread is needed for that.
+    pub(super) snapshots: [Snapshot; SNAPSHOTS],
+    pub(super) children: [ChildRow; CHILDREN],
+    pub(super) slow: [SlowRow; SLOW_OPERATIONS],
+    /// How many events there were. Each is at the index of its number modulo [`EVENTS`].
+    pub(super) recorded: Word,
+    pub(super) events: [EventRow; EVENTS],
+}
+
+/// Numbers that only grow.
+#[derive(Debug)]
+#[repr(C)]
+pub(super) struct Counters {
+    /// By [`RequestKind`](super::RequestKind).
+    pub(super) requests: [RequestCounters; KINDS],
+    /// Nanoseconds of the requests that have ended, by [`Wait`](super::Wait).
+    pub(super) waits: [Word; WAITS],
+    /// By [`Count`](super::Count).
+    pub(super) counts: [Word; COUNTS],
+    /// For each child: the operations that have begun, those that have ended, and their nanoseconds.
+    pub(super) children: [[Word; 3]; CHILDREN],
+}
+
+impl Counters {
+    fn words(&self) -> impl Iterator<Item = &Word> {
+        let requests = self
+            .requests
+            .iter()
+            .flat_map(|one| [&one.errors, &one.bytes, &one.time].into_iter().chain(&one.buckets));
+        requests.chain(&self.waits).chain(&self.counts).chain(self.children.as_flattened())
+    }
+
+    pub(super) fn copy_from(&self, other: &Self) {
+        self.words().zip(other.words()).for_each(|(to, from)| to.set(from.get()));
+    }
+}
+
+/// The requests of one kind that have ended.
+#[derive(Debug)]
+#[repr(C)]
+pub(super) struct RequestCounters {
+    pub(super) errors: Word,
+    /// Of the requests that have succeeded.
+    pub(super) bytes: Word,
+    pub(super) time: Word,
+    pub(super) buckets: [Word; BUCKETS],
+}
+
+#[derive(Debug)]
+#[repr(C)]
+pub(super) struct Snapshot {
+    pub(super) tick: Word,
+    pub(super) totals: Counters,
+}
+
+/// A child of a quorum; none if `state` is empty.
+#[derive(Debug)]
+#[repr(C)]
+pub(super) struct ChildRow {
+    pub(super) node: Text<5>,
+    pub(super) state: Text<2>,
+    pub(super) missing_bytes: Word,
+}
+
+/// A [`SlowOperation`](super::SlowOperation); none if `seen` is 0.
+#[derive(Debug)]
+#[repr(C)]
+pub(super) struct SlowRow {
+    pub(super) seen: Word,
+    pub(super) latency: Word,
+    pub(super) kind: Text<2>,
+    pub(super) object: Text<8>,
+    pub(super) group: Text<3>,
+    /// Numbers with commas between them, as are `suspects`.
+    pub(super) osds: Text<8>,
+    pub(super) suspects: Text<8>,
+}
+
+#[derive(Debug)]
+#[repr(C)]
+pub(super) struct EventRow {
+    /// Of the last repetition.
+    pub(super) time: Word,
+    pub(super) count: Word,
+    pub(super) text: Text<30>,
+}
+
+// `figures.py` and `tests/abi/stats.h` know this size.
+const _: () = assert!(size_of::<Layout>() == 96_560);

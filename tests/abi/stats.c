@@ -1,0 +1,103 @@
+/* SPDX-License-Identifier: GPL-2.0-or-later */
+/* Copyright (c) 2026 The qemu-block-rs authors */
+
+#include "stats.h"
+
+#include <stdio.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "test.h"
+
+enum { MAX_DESCRIPTOR = 256, PRINTED_EVENTS = 40 };
+
+_Static_assert(sizeof(struct stats) == 96560, "the size of the layout");
+
+static struct stats copy;
+
+/* Whether a file descriptor is of a node's statistics, which are copied then. */
+static bool read_copy(int descriptor)
+{
+    char path[32], target[64] = "";
+
+    snprintf(path, sizeof(path), "/proc/self/fd/%d", descriptor);
+    return readlink(path, target, sizeof(target) - 1) > 0 && !strcmp(target, "/memfd:qemu-block-rs (deleted)") &&
+           pread(descriptor, &copy, sizeof(copy), 0) == sizeof(copy);
+}
+
+unsigned stats_nodes(void)
+{
+    unsigned count = 0;
+    int descriptor;
+
+    for (descriptor = 0; descriptor < MAX_DESCRIPTOR; descriptor++) {
+        count += read_copy(descriptor);
+    }
+    return count;
+}
+
+int stats_descriptor(void)
+{
+    int descriptor = 0;
+
+    while (!read_copy(descriptor)) {
+        CHECK(++descriptor < MAX_DESCRIPTOR);
+    }
+    return descriptor;
+}
+
+const struct stats *stats_now(void)
+{
+    stats_descriptor();
+    CHECK(!memcmp(copy.magic, "QBRSTATS", 8));
+    CHECK_INT(copy.version, 1);
+    return &copy;
+}
+
+uint64_t stats_ended(enum stats_request kind)
+{
+    const struct stats *stats = stats_now();
+    uint64_t count = 0;
+    unsigned i;
+
+    for (i = 0; i < 22; i++) {
+        count += stats->totals.requests[kind].buckets[i];
+    }
+    return count;
+}
+
+bool stats_has_event(const char *part)
+{
+    const struct stats *stats = stats_now();
+
+    return memmem(stats->events, sizeof(stats->events), part, strlen(part));
+}
+
+bool stats_is_waiting(enum stats_wait wait)
+{
+    const struct stats *stats = stats_now();
+    unsigned i;
+
+    for (i = 0; i < 256; i++) {
+        if ((stats->in_flight[i] & 7) == wait + 1u) {
+            return true;
+        }
+    }
+    return false;
+}
+
+void stats_print_events(void)
+{
+    uint64_t number;
+    int descriptor;
+
+    for (descriptor = 0; descriptor < MAX_DESCRIPTOR; descriptor++) {
+        if (!read_copy(descriptor)) {
+            continue;
+        }
+        for (number = copy.recorded > PRINTED_EVENTS ? copy.recorded - PRINTED_EVENTS : 0; number < copy.recorded; number++) {
+            fprintf(stderr, "# %.16s node '%.32s': %.3f s ago: %.240s\n", copy.driver, copy.node,
+                    test_now() - copy.events[number % 256].time / 1e9, copy.events[number % 256].text);
+        }
+    }
+}
