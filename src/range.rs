@@ -40,7 +40,7 @@ impl ByteRange {
     pub fn between(start: i64, end: i64) -> Self {
         let offset = start.max(0);
         // INVARIANT: the length is not negative, and the range ends at `offset` or at `end`.
-        Self { offset, bytes: end.max(offset).saturating_sub(offset) }
+        Self { offset, bytes: end.max(offset).minus(offset) }
     }
 
     /// Sorts ranges, and merges those that are at most `gap` bytes apart.
@@ -98,7 +98,7 @@ impl ByteRange {
     /// First byte after the range.
     #[must_use]
     pub fn end(self) -> i64 {
-        self.offset.saturating_add(self.bytes)
+        self.offset.plus(self.bytes)
     }
 
     /// The range without its first `done` bytes.
@@ -106,7 +106,7 @@ impl ByteRange {
     pub fn advance(self, done: i64) -> Self {
         let done = done.clamp(0, self.bytes);
         // INVARIANT: the end does not move.
-        Self { offset: self.offset.saturating_add(done), bytes: self.bytes.saturating_sub(done) }
+        Self { offset: self.offset.plus(done), bytes: self.bytes.minus(done) }
     }
 
     /// The first `max_bytes` bytes of the range.
@@ -148,7 +148,7 @@ impl ByteRange {
         let mask = alignment.max(1).saturating_sub(1);
         let (start, end) = (self.offset & !mask, self.end().saturating_add(mask) & !mask);
         // INVARIANT: `start` and `end` are not negative, and `end` is at most the largest multiple that fits in an `i64`.
-        Self { offset: start, bytes: end.saturating_sub(start) }
+        Self { offset: start, bytes: end.minus(start) }
     }
 
     /// What is left of the range when both ends move inward to multiples of `alignment`.
@@ -163,6 +163,40 @@ impl ByteRange {
         rest.truncate(rest.bytes.saturating_sub(rest.bytes.rem_euclid(alignment)))
     }
 }
+
+/// Arithmetic on offsets and lengths that can't overflow, as its operands were checked. A debug build asserts that. A release build saturates.
+/// Where a result may be clamped, `saturating_add` and `saturating_sub` say so.
+pub trait Exact: Copy {
+    /// The sum.
+    #[must_use]
+    fn plus(self, other: Self) -> Self;
+
+    /// The difference.
+    #[must_use]
+    fn minus(self, other: Self) -> Self;
+}
+
+macro_rules! exact {
+    ($($number:ty),*) => {$(
+        impl Exact for $number {
+            #[inline]
+            #[track_caller]
+            fn plus(self, other: Self) -> Self {
+                debug_assert!(self.checked_add(other).is_some(), "{self} + {other} overflows");
+                self.saturating_add(other)
+            }
+
+            #[inline]
+            #[track_caller]
+            fn minus(self, other: Self) -> Self {
+                debug_assert!(self.checked_sub(other).is_some(), "{self} - {other} overflows");
+                self.saturating_sub(other)
+            }
+        }
+    )*};
+}
+
+exact!(i64, u64, usize);
 
 /// A number of bytes as a length in memory. Saturates: what doesn't fit in a `usize` fits in no buffer either.
 #[must_use]
@@ -190,6 +224,13 @@ mod tests {
     #[test]
     fn new_refuses_an_end_past_the_largest_offset() {
         assert_eq!(ByteRange::new(i64::MAX, 1), Err(Errno::EINVAL));
+    }
+
+    #[test]
+    #[cfg(debug_assertions)]
+    #[should_panic(expected = "1 - 2 overflows")]
+    fn exact_arithmetic_asserts_in_a_debug_build() {
+        assert_eq!(1_u64.minus(2), 0);
     }
 
     proptest! {

@@ -6,7 +6,7 @@
 use crate::driver::quorum::ledger::{ChildId, Ranges, Section};
 use crate::driver::quorum::mirror::Member;
 use crate::host::graph::ChildOperations;
-use crate::range::ByteRange;
+use crate::range::{ByteRange, Exact};
 
 /// The slot whose memory gets the winning version of each sector.
 pub(crate) const WINNER: usize = 0;
@@ -55,7 +55,7 @@ impl Tally {
                 if is_unanimous { vec![section.range] } else { section.range.sectors().collect() };
             for piece in pieces {
                 tally.add(operations, answered, section, at, piece);
-                at = at.saturating_add(piece.len());
+                at = at.plus(piece.len());
             }
         }
         tally.losers.sort_unstable();
@@ -95,7 +95,6 @@ fn answers<'a>(
     at: usize,
     piece: ByteRange,
 ) -> Vec<(ChildId, &'a [u8])> {
-    let data =
-        |index: usize| operations.bytes(index, at.saturating_add(piece.len())).get(at..).unwrap_or_default();
+    let data = |index: usize| operations.bytes(index, at.plus(piece.len())).get(at..).unwrap_or_default();
     answered.iter().map(|(index, member)| (member.id, data(*index))).collect()
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::range::ByteRange;
+use crate::range::{ByteRange, Exact};
 
 /// Ranges that neither overlap nor touch, as a map from start to end.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Hash)]
@@ -29,7 +29,7 @@ impl Ranges {
     /// The gaps between the ranges, in ascending order.
     fn gaps(&self) -> impl Iterator<Item = ByteRange> + '_ {
         let ends_and_starts = self.0.values().zip(self.0.keys().skip(1));
-        ends_and_starts.filter_map(|(end, start)| ByteRange::new(*end, start.saturating_sub(*end)).ok())
+        ends_and_starts.filter_map(|(end, start)| ByteRange::new(*end, start.minus(*end)).ok())
     }
 
     /// Closes the smallest gaps that `may_close`, until the number of ranges is an eighth below `limit`.

@@ -17,7 +17,7 @@ use crate::host::graph::{ChildOperations, FailedOp, Failure, Job, Op, QuorumEven
 use crate::host::qemu::exit_with;
 use crate::host::{PoolGuard, Request};
 use crate::iov::GuestIov;
-use crate::range::ByteRange;
+use crate::range::{ByteRange, Exact};
 
 /// Buffers are compared and copied in pieces of this size, so that the pieces of all children fit in the L1 cache.
 const PIECE: usize = 8 << 10;
@@ -334,7 +334,7 @@ fn verify(operations: &ChildOperations, range: ByteRange) {
         return;
     }
     let differs = one.iter().zip(two).position(|(one, two)| one != two).unwrap_or(0);
-    let at = range.offset().saturating_add(i64::try_from(differs).unwrap_or(0));
+    let at = range.offset().plus(i64::try_from(differs).unwrap_or(0));
     // Tests match this message.
     exit_with(&format!(
         "quorum: offset={} bytes={} contents mismatch at offset {at}",

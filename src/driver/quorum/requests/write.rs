@@ -15,7 +15,7 @@ use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, Job, Op, QuorumEvent, QuorumOp};
 use crate::host::Request;
 use crate::iov::GuestIov;
-use crate::range::ByteRange;
+use crate::range::{ByteRange, Exact};
 
 /// Discards are split at multiples of this many bytes. It is a multiple of all cluster sizes, so a split creates no unaligned end
 /// that a child would refuse.
@@ -81,7 +81,7 @@ impl Requests {
         // would differ. The end of the image counts as aligned.
         let inner = range.shrink_to(children.zero_alignment().into());
         let end = if range.end() >= bs.known_length() { range.end() } else { inner.end() };
-        let mut rest = ByteRange::new(inner.offset(), end.saturating_sub(inner.offset()))?;
+        let mut rest = ByteRange::new(inner.offset(), end.minus(inner.offset()))?;
         if rest.is_empty() && !range.is_empty() {
             return Err(Errno::ENOTSUP.into());
         }
@@ -90,7 +90,7 @@ impl Requests {
             if !self.slow_zeroes.are_allowed() {
                 return Err(Errno::ENOTSUP.into());
             }
-            let piece = rest.truncate(PIECE.saturating_sub(rest.offset().rem_euclid(PIECE)));
+            let piece = rest.truncate(PIECE.minus(rest.offset().rem_euclid(PIECE)));
             self.zero_quickly(rq, piece, quick, || {
                 self.slow_zeroes.add(piece);
                 true

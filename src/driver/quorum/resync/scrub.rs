@@ -16,7 +16,7 @@ use crate::driver::quorum::vote;
 use crate::host::graph::{ChildOperations, Job, Op, QuorumEvent, QuorumOp, ScrubReport};
 use crate::host::stats::Stats;
 use crate::host::{Mutex, Request};
-use crate::range::ByteRange;
+use crate::range::{ByteRange, Exact};
 
 /// The largest chunk in bytes, and the most chunks in flight.
 const CHUNK: i64 = 1 << 20;
@@ -237,7 +237,7 @@ impl Pass {
             Finding::Disturbed { ranges, is_complete } => {
                 ranges.iter().for_each(|range| self.retry(Chunk { range, ..chunk }));
                 if !is_complete {
-                    self.skip(chunk.range.bytes().saturating_sub(ranges.bytes_within(chunk.range)));
+                    self.skip(chunk.range.bytes().minus(ranges.bytes_within(chunk.range)));
                 }
             }
             Finding::Failed if chunk.has_failed => self.skip(chunk.range.bytes()),
@@ -358,7 +358,7 @@ fn vote_on_sectors(
     let id = |position: usize| sources.get(position).map(|source| source.member.id);
     for sector in range.sectors() {
         let at = ByteRange::between(range.offset(), sector.offset()).len();
-        let data = buffers.iter().filter_map(|buffer| buffer.get(at..at.saturating_add(sector.len())));
+        let data = buffers.iter().filter_map(|buffer| buffer.get(at..at.plus(sector.len())));
         let votes = vote::on_content(data.enumerate());
         let Some(winner) = votes.winner().filter(|winner| winner.children.len() < sources.len()) else {
             continue;

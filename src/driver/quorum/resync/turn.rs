@@ -13,7 +13,7 @@ use super::steps::{halve, Outcome, Reason, Target, SECTOR};
 use crate::driver::quorum::ledger::{Ranges, Section};
 use crate::driver::quorum::mirror::Mirror;
 use crate::host::Request;
-use crate::range::ByteRange;
+use crate::range::{ByteRange, Exact};
 
 /// The largest chunk in bytes. A guest write waits for at most one chunk's write.
 const CHUNK: i64 = 1 << 20;
@@ -94,8 +94,8 @@ impl Turn<'_> {
                 skipped = skipped.saturating_add(1);
                 starved = starved.or((!is_stalled && !section.is_unsettled).then_some(range));
             } else {
-                range = range.truncate(CHUNK.saturating_sub(range.offset().rem_euclid(CHUNK)).min(budget));
-                budget = budget.saturating_sub(range.bytes());
+                range = range.truncate(CHUNK.minus(range.offset().rem_euclid(CHUNK)).min(budget));
+                budget = budget.minus(range.bytes());
                 chunks.push(range);
             }
             self.progress.cursor = range.end();

@@ -14,7 +14,7 @@ use std::num::NonZeroU64;
 pub use objects::{ObjectRange, Objects, Piece, Pieces};
 
 use crate::errno::{Errno, ToErrno};
-use crate::range::ByteRange;
+use crate::range::{ByteRange, Exact};
 
 /// The largest order that exists: objects of 32 MiB.
 pub const MAX_ORDER: u8 = 25;
@@ -234,7 +234,7 @@ impl Layout {
 
     /// The offset in an object of a byte in the object's block number `stripe`.
     fn in_object(self, stripe: u64, in_block: u64) -> u64 {
-        (stripe << self.unit_shift).saturating_add(in_block)
+        (stripe << self.unit_shift).plus(in_block)
     }
 
     /// How many objects an image of that size can have.
@@ -243,7 +243,7 @@ impl Layout {
         let full = size / self.set_divisor();
         let rest = size % self.set_divisor();
         // The last set uses one object for each block, up to the stripe count.
-        let blocks = (rest >> self.unit_shift).saturating_add(u64::from(self.in_block(rest) != 0));
+        let blocks = (rest >> self.unit_shift).plus(u64::from(self.in_block(rest) != 0));
         full.saturating_mul(self.stripe_count()).saturating_add(blocks.min(self.stripe_count()))
     }
 
@@ -273,11 +273,11 @@ impl Layout {
             if at >= end {
                 return None;
             }
-            let to_block_end = self.stripe_unit().saturating_sub(self.in_block(at));
-            let left = end.saturating_sub(at);
+            let to_block_end = self.stripe_unit().minus(self.in_block(at));
+            let left = end.minus(at);
             let run = if whole { left } else { left.min(to_block_end) };
             let start = i64::try_from(self.offset(object, at)?).ok()?;
-            at = at.saturating_add(run);
+            at = at.plus(run);
             // The last block may extend beyond the largest image offset.
             let run = i64::try_from(run).ok()?.min(i64::MAX.saturating_sub(start));
             ByteRange::new(start, run).ok().filter(|range| !range.is_empty())

@@ -8,6 +8,7 @@
 
 use super::walk::{Part, Walk};
 use crate::driver::rbd::format::striping::{ObjectRange, Objects};
+use crate::range::Exact;
 
 /// How many ranges are searched for neighbours at a time: all stripe units of any object.
 const MAX_RANGES: usize = 1 << 16;
@@ -48,7 +49,7 @@ impl Extent {
     /// Adds a member that does not begin before the extent, if it is a neighbour. Returns whether it was added.
     fn join(&mut self, (part, next): Member) -> bool {
         let ObjectRange { object, offset, length, .. } = self.range;
-        let (start, end) = (next.offset.saturating_sub(offset), next.offset.saturating_add(next.length));
+        let (start, end) = (next.offset.saturating_sub(offset), next.offset.plus(next.length));
         let joined = end.saturating_sub(offset).max(length);
         if next.object != object || start >= length.saturating_add(GAP) || joined > MAX_LENGTH {
             return false;

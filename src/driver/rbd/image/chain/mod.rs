@@ -40,7 +40,7 @@ use crate::driver::rbd::format::object_map::ObjectMap;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::host::{spawn_blocking, Buffer, Mutex, Pool, Request};
 use crate::iov::{ReadMemory, Span};
-use crate::range::ByteRange;
+use crate::range::{ByteRange, Exact};
 use caches::{ReadCaches, Source, View};
 use existence::ExistenceCache;
 use read::{Context, Existence, Outcome, OwnObjects, Reader};
@@ -308,7 +308,7 @@ impl Chain {
         let mut at: usize = 0;
         for range in ranges {
             reader.push_missing(Part { depth: 0, range, at });
-            at = at.saturating_add(range.len());
+            at = at.plus(range.len());
         }
         reader.run(rq, &self.buffers).await?;
         let (outcome, ()) = reader.finish();

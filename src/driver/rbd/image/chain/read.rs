@@ -22,7 +22,7 @@ use crate::driver::rbd::restart::Restart;
 use crate::errno::{Errno, ToErrno};
 use crate::host::{Buffer, Lent, Pool, Request};
 use crate::iov::{ReadMemory, Span};
-use crate::range::{as_len, ByteRange};
+use crate::range::{as_len, ByteRange, Exact};
 
 /// What is known of an object before it is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -148,7 +148,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     /// Adds what shows in a part whose image has no object.
     pub(super) fn push_missing(&mut self, part: Part) {
         let shown = self.walk.descend(part);
-        self.hole(part.at.saturating_add(shown), part.range.len().saturating_sub(shown));
+        self.hole(part.at.plus(shown), part.range.len().minus(shown));
     }
 
     /// Reads all parts. `buffers` gives the bounce buffers.
@@ -282,7 +282,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
                 Existence::Possible if self.is_direct(&extent) => Target::Memory,
                 Existence::Possible => {
                     let offset = *bounced;
-                    *bounced = offset.saturating_add(as_len(self.stored_range(&extent).length));
+                    *bounced = offset.plus(as_len(self.stored_range(&extent).length));
                     Target::Bounce(offset)
                 }
             };
@@ -296,7 +296,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         let Extent { part, range: object, .. } = extent;
         !self.walk.decrypts(part.depth)
             && extent.is_one_piece()
-            && self.memory.span(part.at.saturating_add(as_len(object.first)), as_len(object.length)).is_some()
+            && self.memory.span(part.at.plus(as_len(object.first)), as_len(object.length)).is_some()
     }
 
     /// The range that has to be read of an object: whole sectors, if they are encrypted.
@@ -324,9 +324,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         let length = as_len(stored.length);
         match task.target {
             Target::Nothing => None,
-            Target::Memory => {
-                self.memory.span(task.extent.part.at.saturating_add(as_len(stored.first)), length)
-            }
+            Target::Memory => self.memory.span(task.extent.part.at.plus(as_len(stored.first)), length),
             Target::Bounce(offset) => lent?.span(offset, length),
         }
     }
@@ -363,7 +361,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
             _ => None,
         };
         for (part, object) in extent.members() {
-            let lead = as_len(object.offset.saturating_sub(stored.offset));
+            let lead = as_len(object.offset.minus(stored.offset));
             self.scatter(
                 part,
                 &object,
@@ -377,15 +375,15 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     /// Fills the pieces of a range of an object, of which the first `left` bytes exist. Without a `source` these bytes are in place already.
     fn scatter(&mut self, part: Part, object: &ObjectRange, mut source: Option<&[u8]>, mut left: usize) {
         for piece in object.pieces() {
-            let (at, length) = (part.at.saturating_add(as_len(piece.at)), as_len(piece.length));
+            let (at, length) = (part.at.plus(as_len(piece.at)), as_len(piece.length));
             let filled = left.min(length);
             if let Some(bytes) = source {
                 self.memory.copy_in(at, bytes, filled);
                 source = bytes.get(length..);
             }
             // Behind the end of an object are zeroes, not the parent.
-            self.hole(at.saturating_add(filled), length.saturating_sub(filled));
-            left = left.saturating_sub(filled);
+            self.hole(at.plus(filled), length.minus(filled));
+            left = left.minus(filled);
         }
     }
 
@@ -417,7 +415,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     fn hole(&mut self, at: usize, length: usize) {
         match &mut self.outcome.holes {
             _ if length == 0 => {}
-            Some(holes) => holes.push(at..at.saturating_add(length)),
+            Some(holes) => holes.push(at..at.plus(length)),
             None => self.memory.copy_in(at, &[], length),
         }
     }
@@ -428,7 +426,7 @@ fn pieces(part: Part, object: &ObjectRange) -> impl Iterator<Item = Part> {
     let bytes = |length: u64| i64::try_from(length).unwrap_or(i64::MAX);
     object.pieces().map(move |piece| {
         let range = part.range.advance(bytes(piece.at)).truncate(bytes(piece.length));
-        Part { range, at: part.at.saturating_add(as_len(piece.at)), ..part }
+        Part { range, at: part.at.plus(as_len(piece.at)), ..part }
     })
 }
 

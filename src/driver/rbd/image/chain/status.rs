@@ -9,7 +9,7 @@ use crate::driver::rbd::format::object_map::{ObjectMap, State};
 use crate::driver::rbd::format::striping::{Layout, ObjectRange};
 use crate::errno::Errno;
 use crate::host::Request;
-use crate::range::ByteRange;
+use crate::range::{ByteRange, Exact};
 
 /// What the beginning of a range holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub(super) async fn by_stat(
             let bytes = i64::try_from(object.length).unwrap_or(0);
             match sets.last_mut() {
                 Some((last, set)) if *last == number => {
-                    *set = BlockStatus { bytes: set.bytes.saturating_add(bytes), zero: set.zero && zero };
+                    *set = BlockStatus { bytes: set.bytes.plus(bytes), zero: set.zero && zero };
                 }
                 _ => sets.push((number, BlockStatus { bytes, zero })),
             }
@@ -68,7 +68,7 @@ pub(super) async fn by_stat(
             if status.bytes > 0 && status.zero != set.zero {
                 return Ok(status);
             }
-            status = BlockStatus { bytes: status.bytes.saturating_add(set.bytes), zero: set.zero };
+            status = BlockStatus { bytes: status.bytes.plus(set.bytes), zero: set.zero };
             rest = rest.advance(set.bytes);
         }
         if rest.is_empty() {
@@ -113,5 +113,5 @@ pub(super) fn by_map(layout: Layout, map: &ObjectMap, range: ByteRange) -> Block
     while !rest.is_empty() && is_zero(part_of(rest)) == zero {
         rest = rest.advance(part_of(rest).bytes());
     }
-    BlockStatus { bytes: rest.offset().saturating_sub(range.offset()), zero }
+    BlockStatus { bytes: rest.offset().minus(range.offset()), zero }
 }

@@ -16,7 +16,7 @@ use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::format::{calls, migration};
 use crate::errno::Errno;
 use crate::iov::Span;
-use crate::range::{as_len, as_u64};
+use crate::range::{as_len, as_u64, Exact};
 
 /// The [footprint](Change::footprint) of a change of any bytes.
 pub(super) const WHOLE_OBJECT: Range<u64> = 0..u64::MAX;
@@ -52,20 +52,18 @@ impl Change<'_> {
         match self {
             Self::Extents([extents]) | Self::Stored([extents]) => extents.range().unwrap_or_default(),
             Self::Extents(_) | Self::Stored(_) => 0..0,
-            _ => as_len(range.offset)..as_len(range.offset.saturating_add(range.length)),
+            _ => as_len(range.offset)..as_len(range.offset.plus(range.length)),
         }
     }
 
     /// A range of the object outside of which the change leaves all bytes as they are.
     pub(super) fn footprint(self, range: &ObjectRange) -> Range<u64> {
         match self {
-            Self::Write(_) | Self::Discard | Self::Zero => {
-                range.offset..range.offset.saturating_add(range.length)
-            }
+            Self::Write(_) | Self::Discard | Self::Zero => range.offset..range.offset.plus(range.length),
             Self::Extents(generations) | Self::Stored(generations) => generations
                 .iter()
                 .flat_map(|extents| extents.iter())
-                .map(|(offset, bytes)| offset..offset.saturating_add(as_u64(bytes.len())))
+                .map(|(offset, bytes)| offset..offset.plus(as_u64(bytes.len())))
                 .reduce(|one, other| one.start.min(other.start)..one.end.max(other.end))
                 .unwrap_or_default(),
             Self::Version { .. }
@@ -244,9 +242,7 @@ impl Mutation<'_> {
                 .flat_map(|extents| extents.iter())
                 .fold(op, |op, (offset, bytes)| op.write(bytes, offset)),
             Change::Version { old, new } => new_object::replace(op, old, new),
-            Change::Discard if offset.saturating_add(length) == data.layout().object_size() => {
-                op.truncate(offset)
-            }
+            Change::Discard if offset.plus(length) == data.layout().object_size() => op.truncate(offset),
             Change::Discard | Change::Zero => op.zero(offset, length),
             Change::CreateAndTruncate => op.create().truncate(0),
             Change::Remove => op.remove(),

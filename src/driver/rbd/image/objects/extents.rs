@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use super::buffer_pool::BufferPool;
 use crate::errno::Errno;
-use crate::range::{as_len, as_u64};
+use crate::range::{as_len, as_u64, Exact};
 
 /// An extent grows up to this length; to grow a longer one would copy too much. The extent that continues it gets this capacity at once.
 const MAX_GROWN: usize = 256 << 10;
@@ -30,7 +30,7 @@ struct Extent {
 
 impl Extent {
     fn end(&self) -> u64 {
-        self.offset.saturating_add(as_u64(self.bytes.len()))
+        self.offset.plus(as_u64(self.bytes.len()))
     }
 
     /// Moves the bytes to a smaller buffer if they fill less than half of their buffer: the cache limits bytes, not capacity.
@@ -46,7 +46,7 @@ impl Extent {
     /// The bytes of this extent within `offset..end`, with their offset in the object.
     fn part(&self, offset: u64, end: u64) -> Option<(u64, &[u8])> {
         let start = self.offset.max(offset);
-        let from = as_len(start.saturating_sub(self.offset));
+        let from = as_len(start.minus(self.offset));
         let until = as_len(self.end().min(end).saturating_sub(self.offset));
         self.bytes.get(from..until).filter(|bytes| !bytes.is_empty()).map(|bytes| (start, bytes))
     }
@@ -88,7 +88,7 @@ impl Extents {
     /// As for [`Extents::put`].
     pub(crate) fn put_bytes(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
         self.put(offset, bytes.len(), |from, to| {
-            to.copy_from_slice(bytes.get(from..from.saturating_add(to.len())).unwrap_or_default())
+            to.copy_from_slice(bytes.get(from..from.plus(to.len())).unwrap_or_default())
         })
     }
 
@@ -103,7 +103,7 @@ impl Extents {
         length: usize,
         copy: impl Fn(usize, &mut [u8]),
     ) -> Result<(), Errno> {
-        let end = offset.saturating_add(as_u64(length));
+        let end = offset.plus(as_u64(length));
         // The last extent that begins at or before `offset`.
         let index = self.list.partition_point(|extent| extent.offset <= offset).saturating_sub(1);
         let is_free = self.list.get(index.saturating_add(1)).is_none_or(|next| end <= next.offset);
@@ -111,13 +111,13 @@ impl Extents {
         let mut room = 0;
         if let Some(extent) = self.list.get_mut(index).filter(reaches) {
             let place = as_len(offset.saturating_sub(extent.offset));
-            let more = place.saturating_add(length).saturating_sub(extent.bytes.len());
-            let may_grow = place.saturating_add(length) <= extent.bytes.capacity().max(MAX_GROWN);
+            let more = place.plus(length).saturating_sub(extent.bytes.len());
+            let may_grow = place.plus(length) <= extent.bytes.capacity().max(MAX_GROWN);
             if more == 0 || is_free && may_grow {
                 extent.bytes.try_reserve(more).map_err(|_| Errno::ENOMEM)?;
-                extent.bytes.resize(extent.bytes.len().saturating_add(more), 0);
-                self.bytes = self.bytes.saturating_add(more);
-                let target = extent.bytes.get_mut(place..place.saturating_add(length));
+                extent.bytes.resize(extent.bytes.len().plus(more), 0);
+                self.bytes = self.bytes.plus(more);
+                let target = extent.bytes.get_mut(place..place.plus(length));
                 copy(0, target.unwrap_or_default());
                 return Ok(());
             }
@@ -129,7 +129,7 @@ impl Extents {
         self.erase(offset, end);
         let index = self.list.partition_point(|extent| extent.offset < offset);
         self.list.insert(index, Extent { offset, bytes });
-        self.bytes = self.bytes.saturating_add(length);
+        self.bytes = self.bytes.plus(length);
         Ok(())
     }
 
@@ -140,7 +140,7 @@ impl Extents {
     pub(crate) fn put_all(&mut self, newer: &Self) -> Result<(), Errno> {
         newer.iter().try_for_each(|(offset, bytes)| {
             let copy = |from: usize, to: &mut [u8]| {
-                to.copy_from_slice(bytes.get(from..from.saturating_add(to.len())).unwrap_or_default());
+                to.copy_from_slice(bytes.get(from..from.plus(to.len())).unwrap_or_default());
             };
             self.put(offset, bytes.len(), copy)
         })
@@ -161,13 +161,13 @@ impl Extents {
     fn erase(&mut self, offset: u64, end: u64) {
         for extent in &mut self.list {
             if let Some((start, bytes)) = extent.part(offset, end) {
-                let (place, length) = (as_len(start.saturating_sub(extent.offset)), bytes.len());
-                extent.bytes.drain(place..place.saturating_add(length));
+                let (place, length) = (as_len(start.minus(extent.offset)), bytes.len());
+                extent.bytes.drain(place..place.plus(length));
                 extent.shrink();
                 if place == 0 {
                     extent.offset = end;
                 }
-                self.bytes = self.bytes.saturating_sub(length);
+                self.bytes = self.bytes.minus(length);
             }
         }
         self.list.retain(|extent| !extent.bytes.is_empty());
@@ -175,7 +175,7 @@ impl Extents {
 
     /// The extents within a range, each with its offset in the object.
     pub(crate) fn read(&self, offset: u64, length: u64) -> impl Iterator<Item = (u64, &[u8])> {
-        let end = offset.saturating_add(length);
+        let end = offset.plus(length);
         let first = self.list.partition_point(|extent| extent.end() <= offset);
         self.list.iter().skip(first).map_while(move |extent| extent.part(offset, end))
     }

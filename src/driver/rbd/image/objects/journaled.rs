@@ -18,7 +18,7 @@ use crate::driver::rbd::image::state::{Purpose, WriteContext};
 use crate::driver::rbd::journal::Journal;
 use crate::errno::Errno;
 use crate::host::{Buffer, Request};
-use crate::range::{as_len, as_u64, ByteRange};
+use crate::range::{as_len, as_u64, ByteRange, Exact};
 
 /// How many windows of a journaled write are in flight together: all that one step of a write-back has.
 const JOURNALED_WINDOWS: usize = 9;
@@ -191,12 +191,12 @@ fn image_writes(layout: Layout, stored: &[Stored], max_write: i64) -> Vec<(ByteR
 /// The whole blocks of a range; with a granularity of 0, all of the range.
 fn whole_blocks(range: ObjectRange, object_size: u64, granularity: u64) -> Option<ObjectRange> {
     let granularity = granularity.min(object_size).max(1);
-    let end = range.offset.saturating_add(range.length);
+    let end = range.offset.plus(range.length);
     if granularity == object_size && end == object_size {
         return Some(range);
     }
     let start = range.offset.checked_next_multiple_of(granularity)?;
-    let end = end.saturating_sub(end.checked_rem(granularity)?);
+    let end = end.minus(end.checked_rem(granularity)?);
     let length = end.checked_sub(start).filter(|length| *length > 0)?;
     Some(ObjectRange::of(range.object, start, length))
 }

@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use crate::backend::rados::WriteOp;
 use crate::errno::Errno;
-use crate::range::as_u64;
+use crate::range::{as_u64, Exact};
 
 /// Blocks of this size, in bytes, are left out if they are zeroes.
 pub(super) const BLOCK: usize = 4096;
@@ -40,9 +40,9 @@ impl NewObject {
     /// Adds data that begins at `start` in the object, without its blocks of zeroes.
     pub(super) fn add(mut self, bytes: &[u8], start: usize) -> Self {
         for part in self.kept(start, bytes.len()) {
-            self.end = self.end.max(start.saturating_add(part.end));
+            self.end = self.end.max(start.plus(part.end));
             for run in runs(bytes, part).into_iter().rev() {
-                self.written_end = self.written_end.max(start.saturating_add(run.end));
+                self.written_end = self.written_end.max(start.plus(run.end));
                 self.op = write(self.op, bytes, run, start);
             }
         }
@@ -108,14 +108,11 @@ fn is_zero(block: &[u8]) -> bool {
 /// Writes a range of `bytes`, which begin at `start` in the object, in aligned pieces, the last one first.
 fn write(op: WriteOp, bytes: &[u8], range: Range<usize>, start: usize) -> WriteOp {
     const PIECE: usize = 1 << 20;
-    let (first, end) = (start.saturating_add(range.start), start.saturating_add(range.end));
+    let (first, end) = (start.plus(range.start), start.plus(range.end));
     (first / PIECE..end.div_ceil(PIECE)).rev().fold(op, |op, piece| {
         let piece = piece.saturating_mul(PIECE);
-        let (from, to) = (piece.max(first), piece.saturating_add(PIECE).min(end));
-        op.write(
-            bytes.get(from.saturating_sub(start)..to.saturating_sub(start)).unwrap_or_default(),
-            as_u64(from),
-        )
+        let (from, to) = (piece.max(first), piece.plus(PIECE).min(end));
+        op.write(bytes.get(from.minus(start)..to.minus(start)).unwrap_or_default(), as_u64(from))
     })
 }
 
@@ -129,7 +126,7 @@ fn runs_of(range: Range<usize>, is_wanted: impl Fn(&Range<usize>) -> bool) -> Ve
     let mut runs: Vec<Range<usize>> = Vec::new();
     for block in range.start / BLOCK..range.end.div_ceil(BLOCK) {
         let block = block.saturating_mul(BLOCK);
-        let (start, end) = (block.max(range.start), block.saturating_add(BLOCK).min(range.end));
+        let (start, end) = (block.max(range.start), block.plus(BLOCK).min(range.end));
         match runs.last_mut() {
             _ if !is_wanted(&(start..end)) => {}
             Some(last) if last.end == start => last.end = end,

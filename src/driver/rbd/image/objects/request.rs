@@ -21,7 +21,7 @@ use crate::driver::rbd::restart::Restart;
 use crate::errno::Errno;
 use crate::host::stats::Wait;
 use crate::host::Request;
-use crate::range::as_len;
+use crate::range::{as_len, Exact};
 
 /// What a change does with an object that doesn't exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -355,9 +355,9 @@ pub(super) fn runs(objects: impl Iterator<Item = u64>) -> impl Iterator<Item = R
     let mut objects = objects.peekable();
     iter::from_fn(move || {
         let first = objects.next()?;
-        let mut run = first..first.saturating_add(1);
+        let mut run = first..first.plus(1);
         while objects.next_if_eq(&run.end).is_some() {
-            run.end = run.end.saturating_add(1);
+            run.end = run.end.plus(1);
         }
         Some(run)
     })
@@ -367,7 +367,7 @@ pub(super) fn runs(objects: impl Iterator<Item = u64>) -> impl Iterator<Item = R
 pub(super) fn with_offsets(ranges: impl Iterator<Item = ObjectRange>) -> impl Iterator<Item = Item> {
     ranges.scan(0_usize, |next, range| {
         let at = *next;
-        *next = at.saturating_add(as_len(range.length));
+        *next = at.plus(as_len(range.length));
         Some((range, at))
     })
 }

@@ -22,7 +22,7 @@ use crate::driver::rbd::image::state::WriteContext;
 use crate::driver::rbd::restart::Changed;
 use crate::host::{Buffer, Pool, Request};
 use crate::iov::GuestIov;
-use crate::range::{as_len, ByteRange};
+use crate::range::{as_len, ByteRange, Exact};
 
 /// A write of this many bytes is not merged with others: the copy would cost more than it saves.
 const MAX_MERGED: usize = 128 << 10;
@@ -126,8 +126,8 @@ impl Writer {
         for (range, start) in with_offsets(ranges()) {
             let mut to = start;
             for piece in range.pieces() {
-                buffer.copy_from(iov, at.saturating_add(as_len(piece.at)), to, as_len(piece.length));
-                to = to.saturating_add(as_len(piece.length));
+                buffer.copy_from(iov, at.plus(as_len(piece.at)), to, as_len(piece.length));
+                to = to.plus(as_len(piece.length));
             }
             data.encrypt(range.object, range.offset, buffer.bytes_mut(start, as_len(range.length)))?;
         }
@@ -150,15 +150,15 @@ impl Writer {
         let data = self.objects.state().data();
         let mut rest = range;
         while !rest.is_empty() {
-            let (at, whole) = (range.len().saturating_sub(rest.len()), data.inner_sectors(rest));
+            let (at, whole) = (range.len().minus(rest.len()), data.inner_sectors(rest));
             if whole.offset() == rest.offset() && !whole.is_empty() {
                 self.write_bounced(rq, context, iov, whole, at).await?;
                 rest = rest.advance(whole.bytes());
             } else {
                 let sector = data.whole_sectors(rest.truncate(1));
-                let part = rest.truncate(sector.end().saturating_sub(rest.offset()));
+                let part = rest.truncate(sector.end().minus(rest.offset()));
                 let mut buffer = self.buffers.borrow(rq, sector.len()).await?;
-                let before = usize::try_from(part.offset().saturating_sub(sector.offset())).unwrap_or(0);
+                let before = usize::try_from(part.offset().minus(sector.offset())).unwrap_or(0);
                 let modify = |buffer: &mut Buffer| buffer.copy_from(iov, at, before, part.len());
                 rmw::write_sector(rq, &self.objects, context, sector, &mut buffer, modify).await?;
                 rest = rest.advance(part.bytes());

@@ -29,7 +29,7 @@ use crate::errno::Errno;
 use crate::host::stats::Count;
 use crate::host::{Buffer, Mutex, Request};
 use crate::iov::{ReadMemory, Span};
-use crate::range::as_len;
+use crate::range::{as_len, Exact};
 
 /// Blocks begin at multiples of this many bytes.
 const PAGE: u64 = 4 << 10;
@@ -110,12 +110,12 @@ impl ReadAhead {
                 // The error may concern only bytes that the guest does not read.
                 Err(_) => return None,
             };
-            let length = as_len(piece.range.end.saturating_sub(piece.range.start));
+            let length = as_len(piece.range.end.minus(piece.range.start));
             ReadMemory::Buffer(to).copy_in(at, bytes, length);
             if !bytes.is_empty() {
-                end = at.saturating_add(bytes.len().min(length));
+                end = at.plus(bytes.len().min(length));
             }
-            at = at.saturating_add(length);
+            at = at.plus(length);
         }
         source.state.requests().refund_read(&source.config.qos, range.length);
         source.state.stats().add(Count::ReadAheadHitBytes, range.length);
@@ -126,7 +126,7 @@ impl ReadAhead {
     /// Records a read, and starts the fetches that it needs. Returns its pieces, and how many blocks are to be fetched ahead of it. `None` if
     /// a block is missing and not worth a fetch, or there is no lease.
     fn start(&self, source: Source<'_>, range: &ObjectRange) -> Option<(Vec<Piece>, u64)> {
-        let (object, end) = (source.object(range.object)?, range.offset.saturating_add(range.length));
+        let (object, end) = (source.object(range.object)?, range.offset.plus(range.length));
         let parts = || grid(source).parts(object, range.offset..end);
         let (mut table, mut is_served, mut ahead) = (self.table(source), true, 0);
         for (key, range) in parts() {

@@ -20,6 +20,7 @@ use std::{iter, mem};
 use super::block::Block;
 use super::source::Object;
 use crate::host::Buffer;
+use crate::range::Exact;
 
 /// The most bytes of all blocks.
 const CAPACITY: u64 = 32 << 20;
@@ -46,7 +47,7 @@ pub(super) struct Key {
 
 impl Key {
     pub(super) fn end(self) -> u64 {
-        self.offset.saturating_add(self.size)
+        self.offset.plus(self.size)
     }
 
     /// A bit for each page that a range of the block touches.
@@ -82,8 +83,8 @@ pub(super) struct Grid {
 impl Grid {
     /// The block with the byte `offset` of an object.
     pub(super) fn block_at(self, object: Object, offset: u64) -> Key {
-        let offset = offset.saturating_sub(offset.checked_rem(self.block_size).unwrap_or(0));
-        Key { object, offset, size: self.block_size.min(self.object_size.saturating_sub(offset)) }
+        let offset = offset.minus(offset.checked_rem(self.block_size).unwrap_or(0));
+        Key { object, offset, size: self.block_size.min(self.object_size.minus(offset)) }
     }
 
     /// The blocks that a range of an object touches, each with its part of the range.
@@ -208,7 +209,7 @@ impl Table {
         entry.is_read_to_its_end |= range.end == key.size;
         let ahead = entry.run.saturating_add(1).saturating_sub(STREAM);
         if ahead == 0 {
-            let (size, length) = (signed(key.size), signed(range.end.saturating_sub(range.start)));
+            let (size, length) = (signed(key.size), signed(range.end.minus(range.start)));
             // An operation is worth a quarter of a block. The sixteenth lets reads of whole blocks lose their credit, too.
             let change =
                 if is_first_read { (size / 16).saturating_add(size).saturating_neg() } else { size / 4 };
@@ -252,12 +253,12 @@ impl Table {
 
     fn entry(&mut self, key: Key) -> Option<&mut Entry> {
         if !self.entries.contains_key(&key) {
-            while self.bytes.saturating_add(key.size) > CAPACITY {
+            while self.bytes.plus(key.size) > CAPACITY {
                 self.evict()?;
             }
             self.entries.try_reserve(1).and(self.order.try_reserve(1)).ok()?;
             self.order.push_back(key);
-            self.bytes = self.bytes.saturating_add(key.size);
+            self.bytes = self.bytes.plus(key.size);
         }
         let entry = self.entries.entry(key).or_default();
         if entry.is_spent(key) {
@@ -270,7 +271,7 @@ impl Table {
     fn evict(&mut self) -> Option<()> {
         let is_at_rest = |key| self.entries.get(key).is_none_or(|entry| !entry.is_in_flight());
         let key = self.order.remove(self.order.iter().position(is_at_rest)?)?;
-        self.bytes = self.bytes.saturating_sub(key.size);
+        self.bytes = self.bytes.minus(key.size);
         self.spare = spare(key, self.entries.remove(&key)?);
         Some(())
     }
