@@ -28,11 +28,14 @@ PROCESS_DEADLINE, DEADLINE = 5, 25
 
 # `modules`: driver -> LoadedModule, or None if the process can't be inspected. `program` is None too if not even that is known.
 # `replaced_stamp`: the stamp of its binary, if an update has replaced that since.
-Process = collections.namedtuple("Process", "pid program name modules replaced_stamp", defaults=(None,) * 4)
+# `disks`: what figures.py has read, or None if the process can't be inspected.
+Process = collections.namedtuple("Process", "pid program name modules replaced_stamp disks", defaults=(None,) * 5)
 # `binary` is None if the file is not trusted, or can't be read.
 LoadedModule = collections.namedtuple("LoadedModule", "path binary")
 # The files that have been read. Hundreds of VMs share a few.
 BINARIES = {}
+# The inspectors that have not been reaped.
+CHILDREN = []
 
 
 def read_text(pid, name, limit):
@@ -95,8 +98,14 @@ def program_of(pid):
         return read_text(pid, "comm", MAX_TEXT).removesuffix("\n")
 
 
-def inspect(pid):
-    """The Process of a running QEMU; None for another program, or one that has ended."""
+def user_of(pid):
+    """The real user id. Raises OSError."""
+    # The kernel escapes line breaks in the name of the process, which comes before.
+    return read_text(pid, "status", 4096).partition("\nUid:")[2].lstrip().partition("\t")[0]
+
+
+def identify(pid):
+    """The Process of a running QEMU, without its modules; None for another program, or one that has ended."""
     try:
         program = program_of(pid)
         if not PROGRAMS.fullmatch(program):
@@ -105,14 +114,24 @@ def inspect(pid):
     except OSError:
         return None
     names = [value.split(",")[0].removeprefix("guest=") for word, value in zip(words, words[1:]) if word in ("-name", "--name")]
-    process = Process(pid, program[:MAX_TEXT], names[-1][:MAX_TEXT] if names else None)
+    return Process(pid, program[:MAX_TEXT], names[-1][:MAX_TEXT] if names else None)
+
+
+def with_modules(process):
+    """Raises OSError."""
+    return process._replace(modules=loaded_modules(process.pid), replaced_stamp=replaced_stamp(process.pid))
+
+
+def inspect(pid, complete):
+    """The Process as `complete` returns it, or as identify() does if it can't be inspected."""
+    process = identify(pid)
     try:
-        return process._replace(modules=loaded_modules(pid), replaced_stamp=replaced_stamp(pid))
+        return process and complete(process)
     except OSError:
         return process if os.path.exists(f"{PROC}/{pid}") else None
 
 
-def start_inspector(pids):
+def start_inspector(pids, complete):
     """Fork a child that sends the result of inspect() for each of the processes. Its process id, and the connection."""
     results, sender = multiprocessing.Pipe(duplex=False)
     child = os.fork()
@@ -122,19 +141,25 @@ def start_inspector(pids):
             os.closerange(0, sender.fileno())
             os.closerange(sender.fileno() + 1, os.sysconf("SC_OPEN_MAX"))
             for pid in pids:
-                sender.send(inspect(pid))
+                sender.send(inspect(pid, complete))
         finally:
             os._exit(0)
     sender.close()
     return child, results
 
 
-def running():
-    """The list of QEMU processes, and whether the time was enough to look at every process of the host."""
-    pending = collections.deque(sorted(int(name) for name in os.listdir(PROC) if name.isdigit()))
+def running(complete, pids=None):
+    """The list of QEMU processes, and whether the time was enough to look at all `pids`, or at every process of the host.
+
+    `complete` runs in a child process. It gets a Process, and returns it with more fields, or raises OSError.
+    """
+    pending = collections.deque(pids or sorted(int(name) for name in os.listdir(PROC) if name.isdigit()))
     found, end = [], time.monotonic() + DEADLINE
+    # An inspector is not waited for, as a hostile process can keep it from dying.
+    CHILDREN[:] = [child for child in CHILDREN if not os.waitpid(child, os.WNOHANG)[0]]
     while pending and time.monotonic() < end:
-        child, results = start_inspector(pending)
+        child, results = start_inspector(pending, complete)
+        CHILDREN.append(child)
         try:
             while pending and time.monotonic() < end:
                 if not results.poll(PROCESS_DEADLINE):
@@ -147,3 +172,8 @@ def running():
             os.kill(child, signal.SIGKILL)
             results.close()
     return [process for process in found if process], not pending
+
+
+def escaped(text):
+    """The text without a character that a terminal or a log would interpret."""
+    return text if text.isprintable() else "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)

@@ -115,6 +115,7 @@ def others(driver, host):
     yield abi("abi-asan", CHECK, "-v asan", driver, "archive")
     yield abi("abi", ALL, "-v plain", driver, "archive")
     yield Step("chaos", ALL, 2, f"{ABI} --chaos 60 {driver or ''}", ("archive",))
+    yield Step("prometheus", ALL, 0.5, "scripts/test/prometheus.sh", drivers=())
     yield Step("loom", CHECK, 1, "scripts/test/rust.sh loom")
     yield Step("rustdoc", CHECK, 1, "scripts/test/rust.sh doc")
     # They are only compiled.

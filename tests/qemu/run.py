@@ -85,7 +85,7 @@ def run_one(function, cell, gluster, clusters, number, is_second=False):
     except Skip as error:
         skip = str(error)
     except Exception as error:  # The other tests still run.
-        reason, is_final = explain(error), is_second or not is_excused(error)
+        reason, is_final = "\n".join([explain(error).rstrip(), *getattr(error, "events", ())]), is_second or not is_excused(error)
     if crashes := context.cell.crashes():
         reason, skip, is_final = "\n".join(filter(None, (reason, *crashes))), None, True
     remove_folders(context.folders)

@@ -167,7 +167,8 @@ def build_without_modules_is_a_warning(bench):
 
 def failed_rebuild_gives_its_reason(bench):
     bench.update_with_rebuild(result="failed", reason="no network")
-    assert bench.status(1)["drivers"]["rbd"]["reason"].endswith("has failed: no network")
+    found = bench.status(1)
+    assert found["rebuild_failed"] and found["drivers"]["rbd"]["reason"].endswith("has failed: no network"), found
 
 
 def killed_rebuild_is_told_from_a_running_one(bench):

@@ -8,7 +8,8 @@ import socket
 import subprocess
 import time
 
-from .harness import Environment, Skip
+from .harness import Environment, Failure, Skip
+from .top import last_events
 
 # The instructions HLT, and a jump back to it.
 HALT = b"\xf4\xeb\xfd"
@@ -90,8 +91,14 @@ class Daemon:
     def __enter__(self):
         return self
 
-    def __exit__(self, *_):
+    def __exit__(self, _, error, __):
+        self.note_events(error)
         self.kill()
+
+    def note_events(self, error):
+        """Adds the last events of the nodes to the exception of a failing test, if there is one."""
+        if isinstance(error, (Failure, OSError, QmpError)) and self.process.poll() is None:
+            error.events = [*getattr(error, "events", ()), *last_events(self.pid)]
 
     def _receive(self):
         while b"\n" not in self._buffer:

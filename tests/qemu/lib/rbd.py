@@ -245,7 +245,8 @@ class Served:
         self.client.daemon = self.daemon
         return self.client
 
-    def __exit__(self, kind, *_):
+    def __exit__(self, kind, error, _):
+        self.daemon.note_events(error)
         if self.aborts or kind is not None:
             if kind is None:
                 # A process that is killed loses what is cached.

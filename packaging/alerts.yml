@@ -1,0 +1,51 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+# Alert rules for Prometheus. docs/monitoring.md says how to install them.
+groups:
+  - name: qemu-block-rs
+    rules:
+      - alert: QemuDiskStalled
+        expr: qemu_block_rs_oldest_request_age_seconds > 30
+        labels:
+          severity: critical
+        annotations:
+          summary: "A request of {{ $labels.vm }} has been waiting for {{ $value | humanizeDuration }}"
+          description: "On {{ $labels.instance }}, run: qemu-block-rs disk {{ $labels.pid }}/{{ $labels.node }}"
+      - alert: QemuQuorumDegraded
+        expr: qemu_block_rs_quorum_degraded == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A child of the quorum {{ $labels.node }} of {{ $labels.vm }} is missing or not in sync"
+          description: "On {{ $labels.instance }}, run: qemu-block-rs disk {{ $labels.pid }}/{{ $labels.node }}"
+      - alert: QemuDriverOutdated
+        expr: qemu_block_rs_process_driver_info{provider="qemu-block-rs", state="warning"}
+        for: 1d
+        labels:
+          severity: info
+        annotations:
+          summary: "{{ $labels.vm }} runs with an earlier version of the {{ $labels.driver }} driver"
+          description: "Migrate or restart the VM. On {{ $labels.instance }}, run: qemu-block-rs status"
+      - alert: QemuDriverNotReplaced
+        expr: qemu_block_rs_process_driver_info{provider="qemu", state="warning"}
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.vm }} runs with QEMU's own {{ $labels.driver }} driver"
+          description: "Migrate or restart the VM. On {{ $labels.instance }}, run: qemu-block-rs status"
+      - alert: QemuDriverRebuildFailed
+        expr: qemu_block_rs_rebuild_failed == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "The modules for the installed QEMU could not be built"
+          description: "On {{ $labels.instance }}, run: qemu-block-rs status"
+      # The node exporter serves an old file for ever, which would hide all other alerts.
+      - alert: QemuDiskMetricsStale
+        expr: time() - node_textfile_mtime_seconds{file=~"(.*/)?qemu-block-rs.prom"} > 300
+        labels:
+          severity: warning
+        annotations:
+          summary: "The metrics of qemu-block-rs are no longer updated"
+          description: "On {{ $labels.instance }}, run: systemctl status qemu-block-rs-metrics"

@@ -1,0 +1,167 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""`qemu-block-rs top` names the reason why a disk is slow, and its figures are QEMU's."""
+
+import contextlib
+import json
+import os
+import signal
+import threading
+import time
+
+from lib import top
+from lib.harness import cases, check, check_equal, check_latency, test, wait_for
+from lib.load import Load
+from lib.nbd import READ, Client
+from lib.qmp import Daemon, Machine
+from lib.rbd import MIB, Served, make, node, plain, some_bytes, spec
+
+SIZE = 64 * MIB
+CACHES = {"none": {"cache": {"direct": True}}, "writeback": {}}
+
+
+def filled(t, ceph, name="a"):
+    """An image of 64 objects."""
+    ceph.load(spec(t, name), some_bytes(MIB) * (SIZE // MIB), "--object-size", "1M")
+
+
+@contextlib.contextmanager
+def stopping(pid):
+    """Within it a process is stopped for 1.5 of every 2 seconds."""
+    end = threading.Event()
+
+    def run():
+        while not end.is_set():
+            os.kill(pid, signal.SIGSTOP)
+            end.wait(1.5)
+            os.kill(pid, signal.SIGCONT)
+            end.wait(0.5)
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    try:
+        yield
+    finally:
+        end.set()
+        thread.join()
+
+
+def stopping_osd_is_named(t, cache):
+    ceph = t.clusters.sturdy()
+    filled(t, ceph)
+    with Served(t, ceph=ceph, **cache) as client, Load(client, SIZE), stopping(ceph.osd_pid(1)):
+        top.check_cause(t, client.daemon.pid, "r", "osd.1")
+
+
+def qos_limit_is_named(t, cache):
+    filled(t, plain(t))
+    plain(t).rbd("config", "image", "set", spec(t), "rbd_qos_iops_limit", "50")
+    with Served(t, **cache) as client, Load(client, SIZE):
+        top.check_cause(t, client.daemon.pid, "r", "QoS limit")
+
+
+def lock_that_a_second_client_takes_in_turn_is_named(t, cache):
+    filled(t, plain(t))
+    with Served(t, **cache) as client, Served(t, cell=t.stock, **cache) as other, Load(client, SIZE), Load(other, SIZE):
+        top.check_cause(t, client.daemon.pid, "r", "exclusive lock")
+
+
+def first_writes_to_a_clone_are_named(t, cache):
+    ceph, size = t.clusters.sturdy(), 512 * MIB
+    ceph.load(spec(t, "parent"), some_bytes(MIB) * (size // MIB), "--object-size", "1M")
+    ceph.rbd("snap", "create", "--no-progress", spec(t, "parent") + "@s")
+    ceph.rbd("clone", "--rbd-default-clone-format", "2", spec(t, "parent") + "@s", spec(t))
+    with Served(t, ceph=ceph, **cache) as client, Load(client, size, depth=4, pause=0.02):
+        top.check_cause(t, client.daemon.pid, "r", "copyup")
+    ceph.rbd("rm", "--no-progress", spec(t))
+    ceph.rbd("snap", "purge", "--no-progress", spec(t, "parent"))
+    ceph.rbd("rm", "--no-progress", spec(t, "parent"))
+
+
+cases("rbd_top", [(f"{function.__name__.replace('_', ' ')}, cache={name}", function, cache)
+                  for function in (stopping_osd_is_named, qos_limit_is_named, lock_that_a_second_client_takes_in_turn_is_named,
+                                   first_writes_to_a_clone_are_named)
+                  for name, cache in CACHES.items()], alone=True, only_in="debian13")
+
+
+@test(alone=True)
+def busy_disk_on_a_healthy_cluster_has_no_cause_and_no_look_up(t):
+    filled(t, plain(t))
+    with Served(t, **CACHES["none"]) as client:
+        with Load(client, SIZE):
+            wait_for(lambda: top.disks(client.daemon.pid)["r"]["total"]["requests"]["read"]["count"] > 3000, 60, "the load", pause=1)
+        disk = top.disks(client.daemon.pid)["r"]
+    check_latency((disk["cause"], disk["slow_operations"]) == (None, []), disk)
+
+
+@test(core=True)
+def figures_agree_with_query_blockstats_in_a_vm_with_seccomp(t):
+    make(t)
+    sandbox = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"
+    has_sandbox = t.cell.suite is not None
+    with Machine(t.cell, t.work, "-name", f"guest={t.id},debug-threads=on", *(("-sandbox", sandbox) if has_sandbox else ()),
+                 "-drive", f"if=none,id=d,node-name=r,driver=rbd,pool=rbd,image={t.image('a')},conf={plain(t).conf},cache=none") as vm:
+        # Only the asynchronous commands are counted by QEMU.
+        for request in ("aio_write -q 0 1M", "aio_read -q 0 512k") * 50:
+            vm.io("d", request)
+        vm.io("d", "aio_flush")
+        theirs, ours = vm.command("query-blockstats")[0]["stats"], json.loads(top.command("disk", "--json", f"{t.id}/r"))["total"]["requests"]
+    for operation, short in (("read", "rd"), ("write", "wr")):
+        check_equal((ours[operation]["count"], ours[operation]["bytes"]), (theirs[f"{short}_operations"], theirs[f"{short}_bytes"]))
+        ratio = ours[operation]["seconds"] * 1e9 / theirs[f"{short}_total_time_ns"]
+        t.note(f"{operation}: {ratio:.3f} times QEMU's latency")
+        check_latency(0.9 <= ratio <= 1, f"{operation}: {ratio} times QEMU's latency")
+
+
+@test(alone=True)
+def stall_is_shown_while_the_process_is_stopped_and_its_line_names_the_osd(t):
+    ceph = plain(t)
+    make(t)
+    conf = ceph.with_settings(t.path("ceph.conf"), osd_op_complaint_time=4)
+    with Served(t, conf=conf) as client:
+        ceph.stop_osds()
+        try:
+            client.submit(READ, 0, 4096)
+            wait_for(lambda: ", on osd.0" in client.daemon.output(), 30, "the line about the stall")
+            os.kill(client.daemon.pid, signal.SIGSTOP)
+            disk = top.disks(client.daemon.pid)["r"]
+        finally:
+            os.kill(client.daemon.pid, signal.SIGCONT)
+            ceph.cont_osds()
+        client.receive()
+    check(disk["in_flight"]["count"] == 1 and disk["in_flight"]["oldest_seconds"] >= 4 and disk["cause"]["text"] == "osd.0", disk)
+
+
+@test(alone=True)
+def look_up_while_the_monitors_are_away_delays_no_request_and_no_quit(t):
+    ceph = plain(t)
+    make(t)
+    with Daemon(t.cell, t.work) as daemon:
+        daemon.add(node(t))
+        with Client(t.work, daemon.export("r"), "r") as client:
+            ceph.stop_mon()
+            try:
+                ceph.stop_osds()
+                try:
+                    client.submit(READ, 0, 4096)
+                    wait_for(lambda: "qbr-rbd-lookup" in daemon.threads(), 30, "the look-up")
+                finally:
+                    ceph.cont_osds()
+                client.receive()
+                client.write(0, b"x" * 4096)
+                check_equal(daemon.quit(10), 0)
+            finally:
+                ceph.cont_mon()
+
+
+@test(alone=True)
+def top_with_100_disks_takes_less_than_a_second(t):
+    make(t)
+    with Daemon(t.cell, t.work) as daemon:
+        for number in range(100):
+            daemon.add(node(t, node=f"r{number}", **{"read-only": True}))
+        begin = time.monotonic()
+        lines = top.command("top").splitlines()
+        seconds = time.monotonic() - begin
+    check_equal(sum(line.startswith(f"{daemon.pid}/r") for line in lines), 100)
+    t.note(f"{seconds:.2f} s")
+    check_latency(seconds < 1, f"{seconds} s")
