@@ -183,7 +183,8 @@ start_machine() {
     local command=(qemu-system-x86_64 -M none -display none -qmp "unix:$1.qmp,server=on,wait=off" "${@:2}") where=(env)
     [[ -z $tree ]] || where=("$QBR_TOP/scripts/servers/in-root" "$suite")
     shown "debian$release" "$(typed "${command[@]}") &"
-    start_daemon "$DEMO/$1.pid" "$DEMO/$1.log" "${where[@]}" "LD_PRELOAD=$loader" "${command[@]}" || die "the $1 has ended"
+    start_daemon "$DEMO/$1.pid" "$DEMO/$1.log" "${where[@]}" "LD_PRELOAD=$loader" "QEMU_MODULE_DIR=$modules" "CEPH_CONF=$ceph_conf" "${command[@]}" ||
+        die "the $1 has ended"
     until [[ -S $1.qmp ]]; do
         daemon_pid "$1.pid" > /dev/null || die "the $1 has ended: $(< "$1.log")"
         sleep 0.05
@@ -194,6 +195,7 @@ start_machine() {
 clean_up() {
     stop_daemon "$DEMO/primary.pid" 1
     stop_daemon "$DEMO/secondary.pid" 1
+    stop_daemon "$DEMO/web.pid" 1
     gluster destroy > /dev/null 2>&1 || say "the servers could not be stopped: scripts/servers/gluster.sh destroy, with QBR_GLUSTER=demo"
     ceph destroy > /dev/null 2>&1 || say "the servers could not be stopped: scripts/servers/ceph.sh destroy, with QBR_CEPH=demo"
     rm -rf "$DEMO"
@@ -428,6 +430,22 @@ result "the secondary's disk has the last checkpoint and its own guest's write, 
 
 title "A quorum of three NBD servers: one dies, QEMU is killed, and the next start heals the quorum"
 debian "LD_PRELOAD=$loader" python3 "$QBR_TOP/scripts/demo-healing.py" /usr/bin disk.img || die "the quorum has not healed"
+
+title "Why is this disk slow?"
+rbd_tool config image set rbd/clone rbd_qos_bps_limit 1048576
+start_machine web -name web -drive if=none,id=a,node-name=system,driver=rbd,pool=rbd,image=disk \
+    -drive if=none,id=b,node-name=data,driver=rbd,pool=rbd,image=clone
+for _ in 1 2 3 4 5 6 7 8; do
+    for drive in a b; do monitor web human-monitor-command "{\"command-line\": \"qemu-io $drive \\\"aio_read -q 0 1M\\\"\"}"; done
+done
+end=$((SECONDS + 10))
+until "$QBR_TOP/packaging/tools/disks" top > "$DEMO/output" && grep -q '^web/data .*QoS limit' "$DEMO/output"; do
+    ((SECONDS < end)) || die "top does not name the cause: $(< "$DEMO/output")"
+done
+shown here "qemu-block-rs top"
+sed 's/^/    /' "$DEMO/output"
+result "the slowest disk comes first, with the cause"
+stop_daemon web.pid
 
 mapfile -t servers < <(gluster pids && ceph pids)
 ((${#servers[@]})) || die "the servers have ended by themselves"
