@@ -260,6 +260,18 @@ class Updates:
             done = self.tree.run(*NOBODY, "qemu-block-rs", "status")
         check(done.status == 3 and "qemu-io: quorum: qemu-block-rs, " in done.out and "(first): can't be inspected without root" in done.out, done)
 
+    def metrics_timer_writes_its_file_once_it_is_enabled(self):
+        timer, path = "qemu-block-rs-metrics.timer", self.tree.path("/var/lib/prometheus/node-exporter/qemu-block-rs.prom")
+        check_equal(self.tree.run("systemctl", "is-active", timer).out, "inactive\n")
+        os.makedirs(os.path.dirname(path))
+        self.tree.shell("systemctl", "enable", "--now", timer)
+        wait_for(lambda: os.path.exists(path), 60, "the file of the metrics")
+        self.tree.shell("systemctl", "disable", "--now", timer)
+        with open(path, encoding="utf-8") as file:
+            metrics = file.read()
+        for line in (r'request_bytes_total\{vm="first",.*operation="write"\} 1048576', r'process_driver_info\{vm="first",.*provider="qemu-block-rs"'):
+            check(re.search(line, metrics), metrics)
+
     def update_without_network_leaves_the_driver_of_qemu(self):
         self.diskless = Emulator(self.tree, self.tree.base, "-name", "diskless")
         with self.setting(SERVICE, "[Service]\nPrivateNetwork=yes\n"):
@@ -447,7 +459,8 @@ class Updates:
 
     STEPS = (installed_packages_are_used_without_a_build, quorum_is_ours_only_for_those_who_ask,
              command_that_would_lose_the_loader_is_refused, settings_are_understood_or_refused, status_reads_no_file_of_another_user,
-             status_shows_a_user_the_modules_of_its_own_processes, update_without_network_leaves_the_driver_of_qemu,
+             status_shows_a_user_the_modules_of_its_own_processes, metrics_timer_writes_its_file_once_it_is_enabled,
+             update_without_network_leaves_the_driver_of_qemu,
              log_that_status_names_is_there, failures_are_repeated_after_a_pause, vm_that_can_load_no_module_is_marked, program_that_asks_for_missing_drivers_ends,
              update_with_a_full_disk_leaves_the_driver_of_qemu, update_with_no_room_for_the_modules_leaves_the_driver_of_qemu,
              update_to_a_qemu_with_other_rules_leaves_its_driver, refused_build_is_not_fetched_again,

@@ -289,6 +289,17 @@ class Life:
             check(len(modules) == 2 and all("/qemu-block-rs/" in module for module in modules), modules)
             virt.disks_change_while_the_domain_runs(domain, ("rbd", "rbd/b"))
 
+    def top_and_metrics_show_the_disks_of_a_domain_of_libvirt(self):
+        with virt.Domain(self.tree, self.ceph, self.gluster) as domain:
+            domain.start(sda=("rbd", "rbd/b"))
+            disks = json.loads(self.tree.run("qemu-block-rs", "top", "--json", cwd="/").out)["disks"]
+            check_equal([disk["image"] for disk in disks if disk["pid"] == domain.pid()], ["rbd/b"])
+            metrics = self.tree.run("qemu-block-rs", "metrics", cwd="/").out
+            check(f'pid="{domain.pid()}",driver="rbd",provider="qemu-block-rs"' in metrics and 'image="rbd/b"' in metrics, metrics)
+            domain.virsh("destroy", "vm")
+            domain.virsh("undefine", "vm")
+        check(self.tree.run("test", "-e", "/etc/systemd/system/timers.target.wants/qemu-block-rs-metrics.timer", cwd="/").status, "the timer is enabled")
+
     def domain_of_libvirt_gets_our_quorum_by_one_line(self):
         with virt.Domain(self.tree, self.ceph, self.gluster) as domain:
             domain.start(f"<qemu:env name='LD_PRELOAD' value='{MODULES}-block-rs/qbr-loader.so'/>", sda=("rbd", "rbd/b"))
@@ -303,7 +314,7 @@ class Life:
              update_of_qemu_is_not_held_back, images_can_be_opened_in_the_middle_of_the_update, drivers_of_qemu_are_used_after_it,
              running_qemu_goes_on_after_it, rebuilt_package_is_used_at_once, running_qemu_survives_the_new_modules,
              removed_package_leaves_nothing_behind, package_can_be_installed_again, domain_of_libvirt_uses_it_without_a_setting,
-             domain_of_libvirt_gets_our_quorum_by_one_line)
+             top_and_metrics_show_the_disks_of_a_domain_of_libvirt, domain_of_libvirt_gets_our_quorum_by_one_line)
 
 
 def in_own_mount_namespace():
