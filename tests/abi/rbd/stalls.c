@@ -93,7 +93,8 @@ TEST(rbd_stalled_writes_give_one_line_and_one_probe)
         writes[i] = rbd_start_write(&bs, i * OBJECT, qiov);
     }
     CHECK_CONTAINS(warning_wait(), "whose OSD does not answer");
-    CHECK_INT(ceph_held(), 8 + 1);
+    /* The writes, the probe, and one round of samples. */
+    CHECK_INT(ceph_held(), 8 + 1 + 12);
     go_on(writes[0]);
     for (i = 1; i < 8; i++) {
         CHECK_INT(rbd_finish(writes[i]), 0);

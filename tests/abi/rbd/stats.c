@@ -208,6 +208,21 @@ TEST(rbd_slow_read_is_shown_with_its_placement_and_blames_the_primary)
     finish_and_close(&bs, read, qiov);
 }
 
+TEST(rbd_slow_write_is_followed_by_reads_that_blame_one_osd)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(BLOCK);
+    struct rbd_request *write;
+
+    open_with(&bs, CEPH_LAYERING);
+    ceph_mode(CEPH_WRITE, CEPH_WHEN_RELEASED);
+    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
+    write = rbd_start(loop_default(), (struct rbd_request) { .op = R_WRITE, .bs = &bs, .bytes = BLOCK, .qiov = qiov, .flags = QBR_REQ_FUA });
+    WAIT_UNTIL(!strcmp(stats_now()->slow[0].suspects, "4"));
+    ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
+    finish_and_close(&bs, write, qiov);
+}
+
 TEST(rbd_line_about_a_stall_names_the_osd)
 {
     BlockDriverState bs = { 0 };

@@ -171,6 +171,18 @@ impl DataObjects {
         }
     }
 
+    /// Asks whether an object exists, for no request. A thread of the library calls `ended`, unless this fails.
+    ///
+    /// # Errors
+    /// The library's.
+    pub(crate) fn exists_detached(
+        &self,
+        object: u64,
+        ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
+    ) -> Result<(), Errno> {
+        self.pool.exists_in_order_detached(self.identity.names.name(object).as_c_str(), ended)
+    }
+
     /// Encrypts bytes in place that begin at `offset` in an object. Does nothing without encryption.
     ///
     /// # Errors

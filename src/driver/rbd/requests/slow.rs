@@ -116,6 +116,14 @@ impl SlowObjects {
         self.entries.truncate(SLOW_OPERATIONS);
     }
 
+    /// Whether a slow read would tell more than is known: only writes are slow, and the budget allows the look-up of a read.
+    pub(crate) fn lacks_reads(&self, now: u64) -> bool {
+        let is_write = |entry: &Entry| entry.has_change && entry.reads_from_primary && !entry.is_held_back;
+        self.entries.iter().any(is_write)
+            && !self.entries.iter().any(Entry::blames_primary)
+            && self.refilled.saturating_sub(now) <= (BURST - 1) * PERIOD
+    }
+
     /// The objects that are to be looked up now. They count as asked about.
     pub(crate) fn take_due(&mut self, now: u64) -> Vec<Address> {
         let unplaced =

@@ -7,9 +7,13 @@
 //!
 //! librados does not tell that it holds a write back for a full pool. So the watchdog sends a *probe*: a read of the same object that is ordered
 //! with writes, and is sent in a full pool, too. An OSD that has got the write answers the probe only after it.
+//!
+//! A slow write blames all OSDs of its placement group, and a slow read only the primary. So while only writes are slow, the watchdog sends
+//! *samples*: reads of some objects that no image has. Those that are slow, too, are looked up as any other read.
 
 use std::ffi::{CStr, CString};
 use std::iter;
+use std::ops::Range;
 use std::sync::mpsc::{Sender, TryRecvError};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -33,12 +37,16 @@ use crate::range::as_u64;
 
 /// The longest pause between two checks, which is how late a line may be.
 const PAUSE: Duration = Duration::from_secs(1);
+/// The numbers of the sampled objects, far behind the end of any image.
+const SAMPLED: Range<u64> = 1 << 47..(1 << 47) + 12;
 
 /// The watchdog of one image.
 pub(super) struct Watchdog {
     image: Arc<Image>,
     log: StallLog,
     probe: Option<Probe>,
+    /// Each sample in flight has a clone.
+    samples: Arc<()>,
     slow: SlowObjects,
     look_up: LookUp,
     /// The connection stays until all clones of this are dropped.
@@ -65,6 +73,7 @@ impl Watchdog {
             image,
             log: StallLog::default(),
             probe: None,
+            samples: Arc::default(),
             slow: SlowObjects::default(),
             look_up: LookUp::Idle,
             in_use,
@@ -86,6 +95,9 @@ impl Watchdog {
         if had_slow || !self.slow.is_empty() {
             self.slow.prune(clock::coarse());
             self.look_up();
+            if is_waiting {
+                self.sample();
+            }
             self.slow.publish(self.image.state.stats());
         }
         let line = match suspect {
@@ -155,6 +167,19 @@ impl Watchdog {
         if !due.is_empty() {
             self.look_up =
                 placement::start(state.header().pool.cluster(), due).map_or(LookUp::Idle, LookUp::Running);
+        }
+    }
+
+    /// Sends the samples if they can name an OSD, unless earlier ones are in flight.
+    fn sample(&self) {
+        let is_useful = !matches!(self.look_up, LookUp::Denied) && self.slow.lacks_reads(clock::coarse());
+        if !is_useful || Arc::strong_count(&self.samples) > 1 {
+            return;
+        }
+        let (header, data) = (self.image.state.header(), self.image.state.data());
+        for object in SAMPLED {
+            let held = (Arc::clone(&self.samples), self.in_use.clone());
+            header.ignore("a sample", data.exists_detached(object, |_| drop(held)));
         }
     }
 
