@@ -76,6 +76,9 @@ static BlockDriver qbr_rbd = {
     .bdrv_snapshot_list = qbr_rbd_snapshot_list,
     .bdrv_inactivate = qbr_rbd_inactivate,
     .bdrv_co_invalidate_cache = qbr_rbd_co_invalidate_cache,
+    .bdrv_check_perm = qbr_rbd_check_perm,
+    .bdrv_set_perm = qbr_rbd_set_perm,
+    .bdrv_abort_perm_update = qbr_rbd_abort_perm_update,
     .create_opts = &qbr_rbd_create_opts,
     .strong_runtime_opts = qbr_rbd_strong_runtime_opts,
 };

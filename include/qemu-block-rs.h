@@ -898,6 +898,34 @@ void qbr_rbd_co_invalidate_cache(BlockDriverState *bs,
                                  Error **errp);
 
 /*
+ `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE` and the image is to have one writer, acquires the exclusive lock. Main loop;
+ blocks on the network then. 0, or -errno with @errp set.
+
+ # Safety
+ Pointers as the block layer passes them.
+ */
+int qbr_rbd_check_perm(BlockDriverState *bs,
+                       uint64_t perm,
+                       uint64_t _shared,
+                       Error **errp);
+
+/*
+ `.bdrv_set_perm`. The node has the permissions @perm from here on. Main loop; does not block.
+
+ # Safety
+ Pointers as the block layer passes them.
+ */
+void qbr_rbd_set_perm(BlockDriverState *bs, uint64_t perm, uint64_t _shared);
+
+/*
+ `.bdrv_abort_perm_update`. The node keeps the permissions that it had before the last check. Main loop; does not block.
+
+ # Safety
+ Pointers as the block layer passes them.
+ */
+void qbr_rbd_abort_perm_update(BlockDriverState *bs);
+
+/*
  `.bdrv_open`. Opens the child that @options describe or name as "file". Main loop, not in a coroutine. 0, or -errno with
  @errp set.
 

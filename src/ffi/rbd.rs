@@ -11,8 +11,9 @@ use super::guard::{self, Explain};
 use super::out;
 use super::reopen;
 use crate::abi::{
-    QBR_O_INACTIVE, QBR_O_NOCACHE, QBR_O_RDWR, QBR_PREALLOC_FALLOC, QBR_PREALLOC_FULL, QBR_PREALLOC_METADATA,
-    QBR_PREALLOC_OFF, QBR_REQ_FUA, QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK, QBR_REQ_ZERO_WRITE, QBR_WANT_ZERO,
+    QBR_O_INACTIVE, QBR_O_NOCACHE, QBR_O_RDWR, QBR_PERM_WRITE, QBR_PREALLOC_FALLOC, QBR_PREALLOC_FULL,
+    QBR_PREALLOC_METADATA, QBR_PREALLOC_OFF, QBR_REQ_FUA, QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK,
+    QBR_REQ_ZERO_WRITE, QBR_WANT_ZERO,
 };
 use crate::driver::rbd::create_options::CreateOptions;
 use crate::driver::rbd::options::{OptionsError, PAIRS, SECRET_PAIRS};
@@ -598,6 +599,51 @@ pub unsafe extern "C" fn qbr_rbd_co_invalidate_cache(bs: *mut BlockDriverState, 
     let body = async |_: &_, state: &Rbd| state.invalidate_cache().map(|()| 0);
     // SAFETY: the block layer passes a valid node, and its errp.
     unsafe { guard::request_errp(c"qbr_rbd_co_invalidate_cache", bs, errp, body) };
+}
+
+/// `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE` and the image is to have one writer, acquires the exclusive lock. Main loop;
+/// blocks on the network then. 0, or -errno with @errp set.
+///
+/// # Safety
+/// Pointers as the block layer passes them.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_rbd_check_perm(
+    bs: *mut BlockDriverState,
+    perm: u64,
+    _shared: u64,
+    errp: *mut *mut Error,
+) -> c_int {
+    let body = || {
+        let check = |_, state: &Rbd| state.check_perm(perm & QBR_PERM_WRITE != 0);
+        // QEMU relies on it that permissions can be given up, also after a panic.
+        // SAFETY: the block layer passes a valid node.
+        unsafe { guard::query(c"qbr_rbd_check_perm", bs, |_| Ok(()), check) }.map(|()| 0)
+    };
+    // SAFETY: the block layer passes a valid node, and its errp.
+    unsafe { guard::call_errp::<Rbd, RbdError>(c"qbr_rbd_check_perm", bs, errp, body) }
+}
+
+/// `.bdrv_set_perm`. The node has the permissions @perm from here on. Main loop; does not block.
+///
+/// # Safety
+/// Pointers as the block layer passes them.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_rbd_set_perm(bs: *mut BlockDriverState, perm: u64, _shared: u64) {
+    let body = |_, state: &Rbd| state.set_perm(perm & QBR_PERM_WRITE != 0);
+    // SAFETY: the block layer passes a valid node.
+    unsafe { guard::query(c"qbr_rbd_set_perm", bs, drop, body) }
+}
+
+/// `.bdrv_abort_perm_update`. The node keeps the permissions that it had before the last check. Main loop; does not block.
+///
+/// # Safety
+/// Pointers as the block layer passes them.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_rbd_abort_perm_update(bs: *mut BlockDriverState) {
+    // SAFETY: the block layer passes a valid node.
+    unsafe {
+        guard::query(c"qbr_rbd_abort_perm_update", bs, drop, |_, state: &Rbd| state.abort_perm_update())
+    }
 }
 
 /// The error for a preallocation mode: Ceph supports none.

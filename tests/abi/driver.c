@@ -68,5 +68,8 @@ const struct rbd_driver rbd = {
     .snapshot_delete = qbr_rbd_snapshot_delete,
     .snapshot_list = qbr_rbd_snapshot_list,
     .inactivate = qbr_rbd_inactivate,
+    .check_perm = qbr_rbd_check_perm,
+    .set_perm = qbr_rbd_set_perm,
+    .abort_perm_update = qbr_rbd_abort_perm_update,
     .co_invalidate_cache = qbr_rbd_co_invalidate_cache,
 };

@@ -83,6 +83,9 @@ struct rbd_driver {
     int (*snapshot_list)(BlockDriverState *bs, QEMUSnapshotInfo **table);
     int (*inactivate)(BlockDriverState *bs);
     void (*co_invalidate_cache)(BlockDriverState *bs, Error **errp);
+    int (*check_perm)(BlockDriverState *bs, uint64_t perm, uint64_t shared, Error **errp);
+    void (*set_perm)(BlockDriverState *bs, uint64_t perm, uint64_t shared);
+    void (*abort_perm_update)(BlockDriverState *bs);
 };
 
 extern const struct rbd_driver rbd;

@@ -288,6 +288,7 @@ impl Error {
             Self::Connect { errno, .. } if errno.code() == libc::ETIMEDOUT => {
                 Some("No monitor has answered. The Ceph option 'client_mount_timeout' says how long to wait.")
             }
+            Self::LockRefused { .. } => Some("Is a VM on the host with that address using the image?"),
             _ => None,
         }
     }

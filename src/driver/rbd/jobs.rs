@@ -36,6 +36,8 @@ pub(crate) enum Job {
     Release,
     /// Release an exclusive lock that the cluster may still have for this client, after an answer was lost.
     ReleaseStale,
+    /// Acquire the exclusive lock, as the image is to have one writer.
+    Claim,
     /// Start to write dirty objects back, so that the cache has room.
     MakeRoom,
     /// Write all dirty objects back, as they have reached their maximum age.
@@ -64,10 +66,11 @@ pub(crate) enum Job {
 
 impl Job {
     /// All jobs, in the order in which the worker runs them.
-    const ALL: [Self; 15] = [
+    const ALL: [Self; 16] = [
         Self::NotifyAcquired,
         Self::Release,
         Self::ReleaseStale,
+        Self::Claim,
         Self::MakeRoom,
         Self::WriteBack,
         Self::Refresh,
@@ -98,6 +101,8 @@ pub(crate) struct Round {
     pub(crate) inactivate: Option<Sender<()>>,
     /// Gets the result of the round's [`Job::Refresh`].
     pub(crate) refreshed: Option<Sender<Result<(), Error>>>,
+    /// Gets the result of the round's [`Job::Claim`].
+    pub(crate) claimed: Option<Sender<Result<(), Error>>>,
     /// Close the image, and end the thread.
     pub(crate) close: Option<Closing>,
 }
@@ -188,6 +193,14 @@ impl JobQueue {
         self.update(|state| {
             state.next.jobs |= Job::Refresh.bit();
             state.next.refreshed = Some(done);
+        });
+    }
+
+    /// Adds [`Job::Claim`] and [`Round::claimed`].
+    pub(crate) fn claim(&self, done: Sender<Result<(), Error>>) {
+        self.update(|state| {
+            state.next.jobs |= Job::Claim.bit();
+            state.next.claimed = Some(done);
         });
     }
 

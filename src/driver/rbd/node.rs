@@ -13,7 +13,7 @@ use super::error::Error;
 use super::format::encryption::Probe;
 use super::format::names;
 use super::format::operation::{Operation, Quiesce, SnapshotName};
-use super::image::{BlockStatus, Image};
+use super::image::{BlockStatus, Claim, Image};
 use super::options::Options;
 use super::refusal::Access;
 use super::restart::Restart;
@@ -303,6 +303,25 @@ impl Rbd {
     pub async fn snapshot_goto(&self, rq: &Request, name: &[u8]) -> Result<(), Error> {
         let rolled_back = self.image.execute(rq, &Operation::Rollback(SnapshotName::user(name)), None).await;
         rolled_back.map(drop).map_err(|error| snapshot_error("go to", name, error))
+    }
+
+    /// Prepares a change of QEMU's permissions, after which the node has a writer or none. If the image is to have one writer, this
+    /// acquires the exclusive lock. Main loop; blocks on the network then.
+    ///
+    /// # Errors
+    /// `EROFS` if another client keeps the lock; why the lock can't be acquired.
+    pub fn check_perm(&self, has_writer: bool) -> Result<(), Error> {
+        Claim(&self.image).prepare(has_writer)
+    }
+
+    /// Commits a change of QEMU's permissions. Main loop; does not block.
+    pub fn set_perm(&self, has_writer: bool) {
+        Claim(&self.image).commit(has_writer);
+    }
+
+    /// Takes back what [`Rbd::check_perm`] has prepared. Main loop; does not block.
+    pub fn abort_perm_update(&self) {
+        Claim(&self.image).abort();
     }
 
     /// Records that the node was opened inactive, as on the target of a migration. Its reads leave the exclusive lock to the source.

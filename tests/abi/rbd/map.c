@@ -270,6 +270,8 @@ TEST(rbd_two_nodes_that_take_turns_know_what_the_other_has_written)
     rbd.close(&one);
     rbd_close(&two);
     CHECK_INT(ceph_map_holder(IMAGE), 0);
+    /* Enough turns give a warning. */
+    warnings_keep(0);
 }
 
 /* --- A new image ----------------------------------------------------------------------------------------------------------- */

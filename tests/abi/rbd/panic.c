@@ -137,6 +137,23 @@ static int64_t call_inactivate(struct scene *scene)
     return rbd.inactivate(&scene->bs);
 }
 
+static int64_t call_check_perm(struct scene *scene)
+{
+    return rbd.check_perm(&scene->bs, 0, 0, &scene->error);
+}
+
+static int64_t call_set_perm(struct scene *scene)
+{
+    rbd.set_perm(&scene->bs, 0, 0);
+    return 0;
+}
+
+static int64_t call_abort_perm_update(struct scene *scene)
+{
+    rbd.abort_perm_update(&scene->bs);
+    return 0;
+}
+
 REQUEST(co_truncate, R_TRUNCATE)
 REQUEST(getlength, R_LENGTH)
 REQUEST(co_preadv, R_READ)
@@ -173,6 +190,9 @@ static const struct export known[] = {
     { "qbr_rbd_snapshot_list", call_snapshot_list, -EIO, false, POISONED },
     { "qbr_rbd_inactivate", call_inactivate, -EIO, false, POISONED },
     { "qbr_rbd_co_invalidate_cache", call_co_invalidate_cache, 0, true, POISONED },
+    { "qbr_rbd_check_perm", call_check_perm, -EIO, true, POISONED },
+    { "qbr_rbd_set_perm", call_set_perm, 0, false, POISONED },
+    { "qbr_rbd_abort_perm_update", call_abort_perm_update, 0, false, POISONED },
 };
 
 static void set_up(struct scene *scene)

@@ -333,4 +333,6 @@ TEST(rbd_lock_goes_back_after_early_writes)
     }
     rbd.close(&one);
     rbd_close(&two);
+    /* Enough turns give a warning. */
+    warnings_keep(0);
 }

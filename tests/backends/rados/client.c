@@ -40,6 +40,7 @@ static struct {
     { "rbd_config_pool_override_update_timestamp", "0" },
     { "rbd_clone_copy_on_read", "false" },
     { "rbd_compression_hint", "none" },
+    { "rbd_default_map_options", "" },
     /* Not Ceph's default: most tests tell a plain write from a compound one, which a hint would make of it. */
     { "rbd_enable_alloc_hint", "false" },
     /* Not Ceph's defaults either: these operations would come between those that tests count. */

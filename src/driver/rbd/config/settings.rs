@@ -7,6 +7,7 @@
 //! of a pool's overrides shows there as a new timestamp.
 
 use std::ffi::{CStr, CString};
+use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -103,6 +104,14 @@ impl Settings {
         let mut sources = self.sources.lock();
         sources.circumstances.is_cached = is_cached;
         self.update(&mut sources);
+    }
+
+    /// Records whether the node has a writer, and the image lacks the feature `exclusive-lock`.
+    pub(crate) fn set_writes_without_lock(&self, holds: bool) {
+        let mut sources = self.sources.lock();
+        if mem::replace(&mut sources.circumstances.writes_without_lock, holds) != holds {
+            self.update(&mut sources);
+        }
     }
 
     /// Follows changes of the client's settings. True if [`Settings::read_pool`] is due. No I/O, and without a change no allocation.

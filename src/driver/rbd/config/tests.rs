@@ -181,7 +181,7 @@ fn policy_for_reads_wins_over_the_settings_for_snapshots_and_parents() {
     use Replica::{Any, Nearest, Primary};
     let policy = |has_replica_reads, settings| {
         let (config, warnings) =
-            resolve_in(Circumstances { is_cached: None, has_replica_reads }, ["", "", settings]);
+            resolve_in(Circumstances { has_replica_reads, ..Circumstances::default() }, ["", "", settings]);
         ([config.read_policy.head, config.read_policy.snapshot, config.read_policy.parent], warnings.len())
     };
     assert_eq!(

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::qos::Qos;
-use super::resolver::{Level, Resolver};
+use super::resolver::{Found, Level, Resolver};
 use super::unsupported;
 use super::value::{boolean, one_of, positive, seconds, size, uint};
 use crate::backend::rados::{Compression, ReadMode, Replica};
@@ -51,6 +51,8 @@ pub(crate) struct Config {
     pub(crate) copy_on_read: bool,
     /// For how many seconds a dead owner of the lock is blocklisted; 0 leaves that to the monitors.
     pub(crate) blocklist_expire_seconds: u32,
+    /// Whether a node with a writer acquires the exclusive lock at once, and refuses to release it.
+    pub(crate) is_exclusive: bool,
     /// How many objects maintenance works on at a time; at least 1.
     pub(crate) concurrent_management_ops: usize,
     /// How often Quiesce is sent while an acknowledgement is missing; at least 1.
@@ -108,6 +110,8 @@ pub(crate) enum Origin {
 pub(super) struct Circumstances {
     /// Whether the node has `cache.direct=off`; `None` unless there is a node that may write.
     pub(super) is_cached: Option<bool>,
+    /// Whether the node has a writer, and the image lacks the feature `exclusive-lock`.
+    pub(super) writes_without_lock: bool,
     /// Whether replicas can be read while they are written.
     pub(super) has_replica_reads: bool,
 }
@@ -139,6 +143,7 @@ impl Config {
             copy_on_read: resolver.get(c"rbd_clone_copy_on_read", boolean, false),
             blocklist_expire_seconds: u32::try_from(resolver.get(c"rbd_blocklist_expire_seconds", uint, 0))
                 .unwrap_or(u32::MAX),
+            is_exclusive: is_exclusive(resolver, circumstances.writes_without_lock),
             concurrent_management_ops: as_len(resolver.get(c"rbd_concurrent_management_ops", positive, 10)),
             quiesce_notification_attempts: resolver.get_at_most(
                 c"rbd_quiesce_notification_attempts",
@@ -224,6 +229,24 @@ fn is_cache_allowed(resolver: &mut Resolver<'_>, is_cached: Option<bool>) -> boo
         _ => {}
     }
     found.value || !is_override
+}
+
+/// Finds out whether the options of the kernel's client have a word. librbd ignores this setting, and Ceph stores it at every level.
+fn map_option(resolver: &mut Resolver<'_>, word: &str) -> Option<Found<bool>> {
+    let has_word = |text: &str| Some(text.split(',').any(|option| option.trim() == word));
+    resolver.find(c"rbd_default_map_options", has_word).filter(|found| found.value)
+}
+
+// DIVERGES: the map option `exclusive` keeps a second writer out; librbd ignores it.
+fn is_exclusive(resolver: &mut Resolver<'_>, writes_without_lock: bool) -> bool {
+    let found = map_option(resolver, "exclusive");
+    if let Some(found) = found.as_ref().filter(|_| writes_without_lock) {
+        resolver.refuse(
+            found,
+            "the image lacks the feature exclusive-lock, so it is not protected from a second writer",
+        );
+    }
+    found.is_some()
 }
 
 /// The socket of the parent cache.

@@ -21,8 +21,8 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::notify::Message;
 use crate::driver::rbd::jobs::Job;
-use crate::driver::rbd::journal::JournalHeader;
-use crate::driver::rbd::owner::acquire::Next;
+use crate::driver::rbd::journal::{self, JournalHeader};
+use crate::driver::rbd::owner::acquire::{Attempts, Next};
 use crate::driver::rbd::owner::lock::{Event, State};
 use crate::driver::rbd::owner::object_map::LockedMap;
 use crate::driver::rbd::owner::Owner;
@@ -39,7 +39,7 @@ const MAIN_LOOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an acquisition waits for a watch before it checks why there is none.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client that has requested the lock has to acquire it, before this client competes again.
-pub(super) const GRACE: Duration = Duration::from_millis(200);
+const GRACE: Duration = Duration::from_millis(200);
 
 /// The exclusive lock of an open image.
 #[derive(Debug)]
@@ -175,13 +175,29 @@ impl ExclusiveLock {
         Ok(())
     }
 
-    /// Refreshes and acquires the lock, as far as that is needed.
-    async fn make_ready(
-        &self,
-        rq: &Request,
-        context: &mut WriteContext,
-        purpose: Purpose,
-    ) -> Result<(), Error> {
+    /// Acquires the lock before any write needs it, if this client has to keep it. For the worker; blocks.
+    ///
+    /// # Errors
+    /// Why nothing can be written.
+    pub(super) async fn claim(&self, rq: &Request) -> Result<(), Error> {
+        let is_due = || self.owner().keeps_lock() && !self.owner().lock.state().allows_writes();
+        if !is_due() {
+            return Ok(());
+        }
+        if self.state.needs_replay() {
+            journal::check_primary(rq, self.state.header()).await?;
+        }
+        let mut guard = self.state.context().block_writes(rq).await?;
+        self.refresh_for_write(rq, &mut guard).await?;
+        if is_due() {
+            // The first request replays the journal.
+            self.acquire(rq, &mut guard, Attempts::IMPATIENT).await?;
+        }
+        Ok(())
+    }
+
+    /// Refreshes, as far as that is needed.
+    async fn refresh_for_write(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
         self.state.header().check_not_blocklisted()?;
         if self.state.header().readiness.has(Reason::WatchLost) {
             self.state.require_refresh();
@@ -196,7 +212,17 @@ impl ExclusiveLock {
                 });
             }
             _ => self.report(error),
-        })?;
+        })
+    }
+
+    /// Refreshes and acquires the lock, as far as that is needed.
+    async fn make_ready(
+        &self,
+        rq: &Request,
+        context: &mut WriteContext,
+        purpose: Purpose,
+    ) -> Result<(), Error> {
+        self.refresh_for_write(rq, context).await?;
         let check_replayed = || match self.state.needs_replay() && purpose != Purpose::Replay {
             true => Err(Restart::ReplayDue.into()),
             false => Ok(()),
@@ -206,11 +232,7 @@ impl ExclusiveLock {
         if self.owner().lock.state().allows_writes() {
             return Ok(());
         }
-        if let Err(error) = self.acquire(rq, context).await {
-            self.give_up_acquiring(rq).await;
-            self.report(&error);
-            return Err(error);
-        }
+        self.acquire(rq, context, Attempts::PATIENT).await.inspect_err(|error| self.report(error))?;
         self.owner().lock.set_wanted(true);
         *self.reported.lock() = None;
         check_replayed()
@@ -243,14 +265,32 @@ impl ExclusiveLock {
     ///
     /// # Errors
     /// As [`Owner::try_acquire`]; `EBUSY` if the main loop has waited for [`MAIN_LOOP_TIMEOUT`].
-    async fn acquire(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
-        let (mut waited, mut refused_since) = (Duration::ZERO, None);
+    async fn acquire(
+        &self,
+        rq: &Request,
+        context: &mut WriteContext,
+        attempts: Attempts,
+    ) -> Result<(), Error> {
+        let acquired = self.repeat_attempts(rq, context, attempts).await;
+        if acquired.is_err() {
+            self.give_up_acquiring(rq).await;
+        }
+        acquired
+    }
+
+    async fn repeat_attempts(
+        &self,
+        rq: &Request,
+        context: &mut WriteContext,
+        mut attempts: Attempts,
+    ) -> Result<(), Error> {
+        let mut waited = Duration::ZERO;
         // A map from an earlier ownership is outdated.
         context.map = None;
         loop {
             self.owner().transition(Event::Acquire);
             let seen = self.owner().watcher.lock_notifications();
-            match self.try_acquire(rq, context, &mut refused_since).await? {
+            match self.try_acquire(rq, context, &mut attempts).await? {
                 Next::Acquired => return Ok(()),
                 Next::Again => {}
                 Next::Wait(timeout) => {
@@ -269,7 +309,7 @@ impl ExclusiveLock {
         &self,
         rq: &Request,
         context: &mut WriteContext,
-        refused_since: &mut Option<Instant>,
+        attempts: &mut Attempts,
     ) -> Result<Next, Error> {
         let Some(watch) = self.working_watch(rq).await? else { return Ok(Next::Again) };
         let mut cookie = self.owner().cookie.write(rq).await?;
@@ -277,7 +317,7 @@ impl ExclusiveLock {
             // The watcher has renewed the cookie already, and would not do so again for a lock with the old handle.
             return Ok(Next::Again);
         }
-        let taken = self.owner().try_acquire(rq, watch, &mut cookie, refused_since).await;
+        let taken = self.owner().try_acquire(rq, watch, &mut cookie, attempts).await;
         drop(cookie);
         match taken? {
             Next::Acquired => self.post_acquire(rq, context).await,
@@ -307,8 +347,10 @@ impl ExclusiveLock {
             return Ok(Next::Acquired);
         }
         drop(cookie);
-        // The watch was lost meanwhile, so other clients may have taken this one for dead.
-        self.unlock(rq, context).await;
+        // The watch was lost meanwhile, so other clients may have taken this one for dead. The next attempt finds a lock that is kept.
+        if loaded.is_err() || !owner.keeps_lock() {
+            self.unlock(rq, context).await;
+        }
         loaded.map(|()| Next::Again)
     }
 
@@ -393,11 +435,26 @@ impl ExclusiveLock {
         self.release_if(rq, grace, |_| true).await
     }
 
-    /// Releases a lock that the cluster may still have for this client, unless a write has confirmed the ownership meanwhile.
+    /// As [`ExclusiveLock::release`], for another client's request. This client may have begun to keep the lock since its promise.
+    ///
+    /// # Errors
+    /// As [`ExclusiveLock::release`].
+    pub(super) async fn release_on_request(&self, rq: &Request) -> Result<(), Error> {
+        self.release_if(rq, GRACE, |_| !self.owner().keeps_lock()).await
+    }
+
+    /// Releases a lock that the cluster may still have for this client, unless a write has confirmed the ownership meanwhile. A lock that
+    /// this client keeps must not be free for a moment, so it is confirmed instead.
     ///
     /// # Errors
     /// As [`ExclusiveLock::release`].
     pub(super) async fn release_stale(&self, rq: &Request) -> Result<(), Error> {
+        if self.owner().keeps_lock() && self.state.header().check_not_blocklisted().is_ok() {
+            // After a failure the lock is stale again, or another client's.
+            let claimed = self.claim(rq).await;
+            return claimed
+                .or_else(|error| if self.owner().lock.state().is_stale() { Err(error) } else { Ok(()) });
+        }
         self.release_if(rq, Duration::ZERO, State::is_stale).await
     }
 
@@ -405,7 +462,7 @@ impl ExclusiveLock {
         &self,
         rq: &Request,
         grace: Duration,
-        is_due: fn(State) -> bool,
+        is_due: impl Fn(State) -> bool,
     ) -> Result<(), Error> {
         let mut guard = self.state.context().block_writes(rq).await?;
         self.write_back(rq, &mut guard).await?;

@@ -30,6 +30,7 @@ mod worker;
 pub use chain::BlockStatus;
 pub(crate) use chain::{parent_error, read_raw, read_start, Ancestry, ParentLink, Parents, Walk};
 pub(crate) use state::{ImageState, WriteContext};
+pub(crate) use worker::Claim;
 
 use std::mem;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -47,6 +48,7 @@ use exclusive_lock::ExclusiveLock;
 use objects::{Objects, Writer};
 use operations::{DiskUsage, Operations, Replay};
 use refresh::Refresh;
+use worker::ClaimState;
 
 /// An open image, or a snapshot of one.
 #[derive(Debug)]
@@ -73,6 +75,7 @@ struct NodeState {
     reported_size: AtomicI64,
     /// QEMU has inactivated the node, and no other client has changed the image since.
     was_active: AtomicBool,
+    claim: ClaimState,
     /// Only the node knows how to open another image.
     remove_orphan: OnceLock<RemoveOrphan>,
     /// The orphans that [`Job::RemoveOrphans`] has to remove.
@@ -108,6 +111,7 @@ impl Image {
             node: NodeState {
                 reported_size: AtomicI64::new(state.size()),
                 was_active: AtomicBool::new(false),
+                claim: ClaimState::default(),
                 remove_orphan: OnceLock::new(),
                 orphans: Mutex::default(),
             },
@@ -176,6 +180,7 @@ impl Image {
     /// See [`Rbd::begin_inactive`](crate::driver::rbd::Rbd::begin_inactive).
     pub(crate) fn begin_inactive(&self) {
         self.operations.replay().set_inactive(true);
+        Claim(self).set_inactive();
     }
 
     /// Takes over what QEMU knows of the image `old`, which this one replaces.
@@ -183,6 +188,7 @@ impl Image {
         self.node.reported_size.fetch_max(old.node.reported_size.load(Ordering::Acquire), Ordering::AcqRel);
         self.node.was_active.fetch_or(old.node.was_active.load(Ordering::Acquire), Ordering::AcqRel);
         self.operations.replay().set_inactive(old.operations.replay().is_inactive());
+        Claim(self).commit(old.state.owner().lock.has_writer());
     }
 
     /// Whether the connection can serve further nodes: this client is not blocklisted, and the next owner of the lock need not blocklist it.

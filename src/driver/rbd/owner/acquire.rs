@@ -7,6 +7,7 @@
 //! released it, or its owner is provably dead and was blocklisted before the lock was broken. A lock that a user has set is never touched.
 
 use std::ffi::CString;
+use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -43,6 +44,24 @@ pub(crate) enum Next {
     Wait(Duration),
 }
 
+/// What the attempts of one acquisition have in common.
+#[derive(Debug)]
+pub(crate) struct Attempts {
+    /// How long the request is repeated while the owner refuses.
+    patience: Duration,
+    refused_since: Option<Instant>,
+    /// An owner has promised to release the lock.
+    is_promised: bool,
+}
+
+impl Attempts {
+    /// For a request of the guest.
+    pub(crate) const PATIENT: Self =
+        Self { patience: REFUSAL_TIMEOUT, refused_since: None, is_promised: false };
+    /// The first refusal is final.
+    pub(crate) const IMPATIENT: Self = Self { patience: Duration::ZERO, ..Self::PATIENT };
+}
+
 impl Owner {
     /// Applies an event to the lock's state, and schedules the release of a lock that becomes stale. Returns the previous state.
     pub(crate) fn transition(&self, event: Event) -> State {
@@ -73,17 +92,16 @@ impl Owner {
     }
 
     /// One attempt to acquire the lock: locks it if it is free, requests it from a live owner, or breaks the lock of a dead owner.
-    /// `refused_since` is when the owner first refused to release it.
     ///
     /// # Errors
-    /// `EBUSY` for a lock that a user has set, `EROFS` if the owner refuses for longer than [`REFUSAL_TIMEOUT`], `EACCES` without the
+    /// `EBUSY` for a lock that a user has set, `EROFS` if the owner refuses for longer than `attempts` allows, `EACCES` without the
     /// permission to blocklist a dead owner; the cluster's.
     pub(crate) async fn try_acquire(
         &self,
         rq: &Request,
         watch: u64,
         cookie: &mut Cookie,
-        refused_since: &mut Option<Instant>,
+        attempts: &mut Attempts,
     ) -> Result<Next, Error> {
         let info = self.header.lock_info(rq).await?;
         *self.other_owner.lock() = info.lockers.first().map(describe);
@@ -116,13 +134,16 @@ impl Owner {
         if let Some(answer) = reply.owner_answer() {
             let code = decode_response(answer)?.unwrap_or(0);
             if code == 0 {
+                if !mem::replace(&mut attempts.is_promised, true) && self.turns.count(owner_id.instance) {
+                    self.warn_of_second_writer(owner);
+                }
                 return Ok(Next::Wait(RELEASE_TIMEOUT));
             }
             if code.saturating_neg() != libc::EROFS {
                 // The owner releases the lock later. `rbd group snap create` first makes the snapshots of all images of the group.
                 return Ok(Next::Wait(RETRY));
             }
-            if refused_since.get_or_insert_with(Instant::now).elapsed() < REFUSAL_TIMEOUT {
+            if attempts.refused_since.get_or_insert_with(Instant::now).elapsed() < attempts.patience {
                 return Ok(Next::Wait(RETRY));
             }
             let errno = Errno::from_code(code.saturating_neg());
@@ -142,6 +163,16 @@ impl Owner {
             };
         }
         self.break_lock(rq, owner, &info).await
+    }
+
+    // DIVERGES: a lock that goes back and forth gives a warning.
+    fn warn_of_second_writer(&self, other: &Locker) {
+        self.header.stats.warning(&format!(
+            "rbd image '{}' passes its exclusive lock back and forth with {}. If that is a second VM, stop one of them: together they destroy \
+             the file system. The setting rbd_default_map_options=exclusive prevents this",
+            self.header.text(),
+            describe(other)
+        ));
     }
 
     /// The client that owned the lock at the last [`Owner::try_acquire`].

@@ -130,6 +130,8 @@ struct Inner {
     /// This client has acquired the lock to change the image, and has released it at another client's request. This client reacquires the
     /// lock after the other client's release: an image whose lock is free looks unused.
     is_wanted: bool,
+    /// QEMU has given a device, an export or a job the permission to write to the node.
+    has_writer: bool,
 }
 
 impl ManagedLock {
@@ -151,6 +153,22 @@ impl ManagedLock {
     /// Sets whether this client reacquires the lock after releasing it to another client.
     pub(crate) fn set_wanted(&self, is_wanted: bool) {
         self.0.lock().is_wanted = is_wanted;
+    }
+
+    /// Sets whether the node has a writer.
+    pub(crate) fn set_has_writer(&self, has_writer: bool) {
+        self.0.lock().has_writer = has_writer;
+    }
+
+    /// Whether the node has a writer.
+    pub(crate) fn has_writer(&self) -> bool {
+        self.0.lock().has_writer
+    }
+
+    /// Whether the node has a writer, and is not giving the lock up for good.
+    pub(super) fn is_wanted_by_writer(&self) -> bool {
+        let inner = self.0.lock();
+        inner.has_writer && inner.is_wanted
     }
 
     /// Identifies a *tenure*: a time in which this client owns the lock without any doubt, and knows the header. No other client can change the

@@ -10,12 +10,14 @@ pub(super) mod object_map;
 mod quiesce;
 pub(super) mod requests;
 pub(super) mod snapshot_maps;
+mod turns;
 pub(super) mod watch;
 
 use std::sync::Arc;
 
 use lock::{Cookie, ManagedLock};
 use requests::Requests;
+use turns::Turns;
 use watch::ImageWatcher;
 
 use super::cluster::header::Header;
@@ -35,6 +37,7 @@ pub(super) struct Owner {
     pub(super) jobs: JobQueue,
     /// The client that owned the lock at the last attempt to acquire it, for messages.
     other_owner: Mutex<Option<String>>,
+    turns: Turns,
     pub(super) requests: Arc<Requests>,
 }
 
@@ -49,7 +52,13 @@ impl Owner {
             watcher: ImageWatcher::default(),
             jobs: JobQueue::default(),
             other_owner: Mutex::default(),
+            turns: Turns::default(),
             requests: Arc::default(),
         }
+    }
+
+    /// Whether this client refuses to release the lock, so that the image has one writer.
+    pub(super) fn keeps_lock(&self) -> bool {
+        self.lock.is_wanted_by_writer() && self.settings.config().is_exclusive
     }
 }

@@ -9,11 +9,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::background::Background;
+use super::claim::Claim;
 use crate::backend::rados::Ack;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::notify::{encode_response, Message};
 use crate::driver::rbd::image::cache::WriteBack;
-use crate::driver::rbd::image::exclusive_lock::GRACE;
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::{Closing, Job, Round, POLL, RETRY};
 use crate::errno::ToErrno;
@@ -79,7 +79,7 @@ impl Worker {
             self.quiesce(rq, std::mem::take(&mut round.quiesce)).await;
         }
         let (image, queue) = (&self.image, &self.image.state.owner().jobs);
-        let mut refreshed = round.refreshed.take();
+        let (mut refreshed, mut claimed) = (round.refreshed.take(), round.claimed.take());
         for job in round.jobs() {
             let result = match job {
                 Job::NotifyAcquired => continue,
@@ -88,8 +88,12 @@ impl Worker {
                     queue.add_after(job, REPLAY_POLL);
                     continue;
                 }
-                Job::Release => image.lock.release(rq, GRACE).await,
+                Job::Release => image.lock.release_on_request(rq).await,
                 Job::ReleaseStale => image.lock.release_stale(rq).await,
+                Job::Claim => {
+                    self.claim(rq, claimed.take()).await;
+                    continue;
+                }
                 Job::MakeRoom if WriteBack::make_room(&image.cache, rq).await => continue,
                 Job::MakeRoom | Job::WriteBack => self.write_back(rq).await,
                 Job::Refresh => {
@@ -121,10 +125,23 @@ impl Worker {
         }
     }
 
+    /// Passes the result to the main loop. If that has stopped waiting, the log gets a failure.
+    async fn claim(&self, rq: &Request, done: Option<Sender<Result<(), Error>>>) {
+        let result = self.image.lock.claim(rq).await;
+        let unheard = match done {
+            Some(done) => done.send(result).err().map(|unsent| unsent.0),
+            None => Some(result),
+        };
+        if let Some(Err(error)) = unheard {
+            self.image.lock.report(&error);
+        }
+    }
+
     fn poll(&self) {
         let (state, queue) = (&self.image.state, &self.image.state.owner().jobs);
         queue.add_after(Job::Poll, POLL);
         self.image.chain.read_ahead().free_if_idle();
+        Claim(&self.image).poll();
         if state.settings().poll() {
             queue.add(Job::ReadPoolSettings);
         }

@@ -9,6 +9,7 @@
 //! has a thread `qbr-rbd-job`, as has the probe of an activation. No guest request depends on these two.
 
 mod background;
+mod claim;
 mod exit;
 mod jobs;
 mod maintenance;
@@ -32,6 +33,7 @@ use crate::driver::rbd::refusal::Access;
 use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::Bs;
 use crate::host::{spawn_thread, Ticker};
+pub(crate) use claim::{Claim, ClaimState};
 use jobs::Worker;
 use wait::SharedTimeout;
 use watchdog::Watchdog;
@@ -121,6 +123,7 @@ impl Image {
         }
         self.state.stats().event(format_args!("the node is reopened, with the access {access:?}"));
         self.state.set_access(access);
+        Claim(self).forget();
         self.refresh().map_err(failed("reading its header")).inspect_err(|_| self.state.set_access(before))
     }
 
@@ -142,7 +145,7 @@ impl Image {
         let owner = self.state.owner();
         self.state.stats().event("the node is inactivated");
         self.node.was_active.store(true, Ordering::Release);
-        self.operations.replay().set_inactive(true);
+        self.begin_inactive();
         owner.lock.set_wanted(false);
         let (done, released) = channel();
         owner.jobs.inactivate(done);
@@ -274,6 +277,7 @@ impl Image {
         drop(run(async |rq| self.flush(rq).await));
         let (name, stats, (done, closed)) =
             (self.state.header().text(), self.state.stats().clone(), channel());
+        Claim(&self).commit(false);
         self.state.owner().lock.set_wanted(false);
         self.state.owner().jobs.close(Closing { connection, done: Some(done) });
         // The worker has to drop the last reference: ending a connection blocks as long as the cluster is away.

@@ -76,11 +76,16 @@ impl Watcher for Notifications {
                 refresh.schedule();
             }
             Message::RequestLock(from) => {
-                if owner.client() != Some(from) && owner.lock.state().answers_requests() {
-                    state.stats().event(format_args!("client.{client} requests the lock"));
-                    owner.jobs.add(Job::Release);
-                    answer(ack, Ok(()));
+                if owner.client() == Some(from) || !owner.lock.state().answers_requests() {
+                    return;
                 }
+                if owner.keeps_lock() {
+                    state.stats().event(format_args!("client.{client} requests the lock, and is refused"));
+                    return answer(ack, Err(Errno::EROFS));
+                }
+                state.stats().event(format_args!("client.{client} requests the lock"));
+                owner.jobs.add(Job::Release);
+                answer(ack, Ok(()));
             }
             // This includes a message of an earlier watch: no other node has this image open on this connection.
             Message::AcquiredLock(from) if owner.header.is_own(from.instance) => {}

@@ -1,0 +1,141 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! One writer: with the map option `exclusive` a node *claims* the exclusive lock as soon as it has a writer.
+//!
+//! The node's access does not tell that it has a writer: libvirt opens backing images and read-only disks for writing, too. QEMU's permission
+//! to write does, and QEMU locks files by it. The target of a migration gets that permission only when it becomes active.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{channel, RecvTimeoutError};
+use std::time::Instant;
+
+use super::{ACTIVATIONS, TIMEOUT};
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::image::Image;
+use crate::driver::rbd::jobs::Job;
+use crate::driver::rbd::owner::lock::State as Lock;
+use crate::driver::rbd::refusal::Access;
+
+/// What the image knows of its writer, beside [`ManagedLock::has_writer`](crate::driver::rbd::owner::lock::ManagedLock::has_writer).
+#[derive(Debug, Default)]
+pub(crate) struct ClaimState {
+    /// Whether the node has a writer by the permissions that QEMU has last committed.
+    is_committed: AtomicBool,
+    /// The lock has been claimed since that became due.
+    is_claimed: AtomicBool,
+    /// The node has been inactive, so a VM is stopped while the node gets a writer.
+    has_migrated: AtomicBool,
+}
+
+/// The claim of an image on its lock.
+#[derive(Clone, Copy)]
+pub(crate) struct Claim<'a>(pub(crate) &'a Image);
+
+impl<'a> Claim<'a> {
+    fn state(self) -> &'a ClaimState {
+        &self.0.node.claim
+    }
+
+    /// Prepares a change of QEMU's permissions. Main loop; blocks as [`Claim::wait`].
+    ///
+    /// # Errors
+    /// As [`Claim::wait`]; then nothing is changed.
+    pub(crate) fn prepare(self, has_writer: bool) -> Result<(), Error> {
+        if !has_writer || self.state().is_committed.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        self.0.state.owner().lock.set_has_writer(true);
+        if !self.is_due() {
+            return Ok(());
+        }
+        self.begin();
+        self.wait().inspect_err(|_| self.abort())
+    }
+
+    /// Commits a change of QEMU's permissions. Does not block.
+    pub(crate) fn commit(self, has_writer: bool) {
+        self.state().is_committed.store(has_writer, Ordering::Release);
+        self.0.state.owner().lock.set_has_writer(has_writer);
+    }
+
+    /// Takes a prepared change back. Does not block.
+    pub(crate) fn abort(self) {
+        let has_writer = self.state().is_committed.load(Ordering::Acquire);
+        let lock = &self.0.state.owner().lock;
+        if lock.has_writer() && !has_writer {
+            // A node that was refused must not take the lock when it becomes free.
+            lock.set_wanted(lock.state() == Lock::Locked);
+        }
+        self.commit(has_writer);
+    }
+
+    /// Records that the node is inactive.
+    pub(crate) fn set_inactive(self) {
+        self.state().has_migrated.store(true, Ordering::Release);
+        self.forget();
+    }
+
+    /// Has the lock claimed again when that is due, as this client is giving it up.
+    pub(super) fn forget(self) {
+        self.state().is_claimed.store(false, Ordering::Release);
+    }
+
+    /// Claims the lock in the background if that has become due: the setting and the feature may come at any time. Does not block.
+    pub(super) fn poll(self) {
+        if !self.is_due() {
+            self.forget();
+        } else if !self.state().is_claimed.load(Ordering::Acquire) {
+            self.begin();
+            self.0.state.owner().jobs.add(Job::Claim);
+        }
+    }
+
+    /// Whether the node has to own the lock. Warns if it can't.
+    fn is_due(self) -> bool {
+        let Image { state, operations, .. } = self.0;
+        let lock = &state.owner().lock;
+        let writes =
+            lock.has_writer() && state.access() == Access::Write && !operations.replay().is_inactive();
+        let has_lock = lock.state() != Lock::Disabled;
+        state.settings().set_writes_without_lock(writes && !has_lock);
+        writes && has_lock && state.config().is_exclusive
+    }
+
+    fn begin(self) {
+        self.state().is_claimed.store(true, Ordering::Release);
+        self.0.state.owner().lock.set_wanted(true);
+    }
+
+    /// Has the worker claim the lock, and waits for it: as an open does, also until a dead owner's watch has expired. A migration only waits
+    /// as long as a live owner needs to refuse; then its writes wait, as in any outage.
+    ///
+    /// # Errors
+    /// Another client keeps the lock, or it can't be broken.
+    fn wait(self) -> Result<(), Error> {
+        let (Image { state, lock, .. }, (done, claimed)) = (self.0, channel());
+        state.owner().jobs.claim(done);
+        let has_migrated = self.state().has_migrated.load(Ordering::Acquire);
+        let result = loop {
+            match if has_migrated { ACTIVATIONS.recv(&claimed) } else { claimed.recv_timeout(TIMEOUT) } {
+                Ok(result) => break result,
+                // The worker could be waiting for a request in flight, which needs this thread to complete.
+                Err(RecvTimeoutError::Timeout)
+                    if !has_migrated && state.requests().oldest(Instant::now()).is_none() => {}
+                Err(_) => return Ok(()),
+            }
+        };
+        match result {
+            Err(Error::LockRefused { .. }) => result,
+            // After a failed migration QEMU starts the VM whatever this returns.
+            Err(error) if has_migrated => {
+                lock.report(&error);
+                Ok(())
+            }
+            Err(Error::Errno(errno)) => {
+                Err(Error::Open { image: state.header().text(), what: "acquiring its exclusive lock", errno })
+            }
+            result => result,
+        }
+    }
+}

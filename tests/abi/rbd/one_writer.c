@@ -1,0 +1,242 @@
+/* SPDX-License-Identifier: GPL-2.0-or-later */
+/* Copyright (c) 2026 The qemu-block-rs authors */
+/* The map option "exclusive": a node with a writer keeps the lock. */
+
+#include "map.h"
+#include "operator.h"
+
+#include "../host/thread.h"
+
+#define SETTING "rbd_default_map_options"
+#define REQUEST_SIZE 27
+
+static const unsigned char request_lock[REQUEST_SIZE] = { 7, 1, 21, 0, 0, 0, 2, 0, 0, 0, 0x0f, 0x27, 0, 0, 0, 0, 0, 0, 77 };
+
+static void exclusive_image(uint64_t features)
+{
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, features);
+    ceph_image_setting(IMAGE, SETTING, "ms_mode=crc,exclusive");
+}
+
+/* As QEMU does when a device is attached. */
+static int attach(BlockDriverState *bs, Error **errp)
+{
+    int ret = rbd.check_perm(bs, QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE, 0, errp);
+
+    if (!ret) {
+        rbd.set_perm(bs, QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE, 0);
+    }
+    return ret;
+}
+
+static void detach(BlockDriverState *bs)
+{
+    CHECK_INT(rbd.check_perm(bs, QBR_PERM_CONSISTENT_READ, 0, NULL), 0);
+    rbd.set_perm(bs, QBR_PERM_CONSISTENT_READ, 0);
+}
+
+/* Returns the number of its client. */
+static uint64_t start_vm(BlockDriverState *bs)
+{
+    rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(attach(bs, NULL), 0);
+    return ceph_last_client();
+}
+
+static int64_t write_one(BlockDriverState *bs)
+{
+    QEMUIOVector *qiov = qiov_bytes(512, 0);
+    int64_t ret = rbd_write(bs, 0, qiov);
+
+    qiov_free(qiov);
+    return ret;
+}
+
+static int answer_to_a_request(void)
+{
+    int result = 0;
+
+    /* A client that is acquiring the lock gives no answer. */
+    WAIT_UNTIL(ceph_ask(ceph_header(IMAGE), request_lock, REQUEST_SIZE, &result));
+    return result;
+}
+
+TEST(rbd_one_writer_owns_the_lock_before_its_first_write_and_refuses_requests)
+{
+    BlockDriverState bs = { 0 };
+
+    exclusive_image(MAPPED);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    CHECK_INT(attach(&bs, NULL), 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    CHECK_INT(answer_to_a_request(), -EROFS);
+    CHECK_INT(order_run(order_snap_create("s", 0, 0)), 0);
+    CHECK_INT(ceph_log_count(" unlock ["), 0);
+    rbd_close(&bs);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+}
+
+TEST(rbd_second_writer_is_refused_with_the_name_of_the_first)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+    Error *error = NULL;
+    char name[32];
+
+    exclusive_image(MAPPED);
+    snprintf(name, sizeof(name), "client.%u at ", (unsigned)start_vm(&first));
+    rbd_open_ok(&second, IMAGE_OPTIONS, QBR_O_RDWR);
+    check_hole(&second, 0, 512);
+    CHECK_INT(attach(&second, &error), -EROFS);
+    CHECK_CONTAINS(error->message, name);
+    error_free(error);
+    rbd.close(&first);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    CHECK_INT(attach(&second, NULL), 0);
+    CHECK_INT(write_one(&second), 0);
+    rbd_close(&second);
+}
+
+TEST(rbd_one_writer_with_a_journal_replays_it_at_its_first_request)
+{
+    BlockDriverState bs = { 0 };
+
+    exclusive_image(MAPPED);
+    ceph_journal(IMAGE, 12, 2);
+    start_vm(&bs);
+    CHECK_INT(answer_to_a_request(), -EROFS);
+    CHECK_INT(write_one(&bs), 0);
+    rbd_close(&bs);
+    CHECK_TEXT(ceph_mirror_difference(), "");
+}
+
+TEST(rbd_node_that_has_lost_its_writer_releases_the_lock_on_request)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    exclusive_image(MAPPED);
+    start_vm(&first);
+    detach(&first);
+    start_vm(&second);
+    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    rbd.close(&first);
+    rbd_close(&second);
+}
+
+TEST(rbd_aborted_change_of_permissions_leaves_no_writer)
+{
+    BlockDriverState bs = { 0 };
+
+    exclusive_image(MAPPED);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(rbd.check_perm(&bs, QBR_PERM_WRITE, 0, NULL), 0);
+    rbd.abort_perm_update(&bs);
+    CHECK_INT(answer_to_a_request(), 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_one_writer_migrates_and_the_source_cannot_continue_beside_the_target)
+{
+    BlockDriverState source = { 0 }, target = { 0 };
+
+    exclusive_image(MAPPED);
+    start_vm(&source);
+    rbd_open_ok(&target, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_INACTIVE);
+    detach(&source);
+    CHECK_INT(rbd.inactivate(&source), 0);
+    rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &target });
+    CHECK_INT(attach(&target, NULL), 0);
+    CHECK_INT(write_one(&target), 0);
+    rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &source });
+    /* A slow host lets the activation pass, and then the write is refused. */
+    CHECK(attach(&source, NULL) == -EROFS || write_one(&source) == -EROFS);
+    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    rbd.close(&source);
+    rbd_close(&target);
+}
+
+TEST(rbd_outage_does_not_fail_the_activation_of_one_writer)
+{
+    BlockDriverState bs = { 0 };
+
+    exclusive_image(MAPPED);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_INACTIVE);
+    ceph_hold_object(ceph_header(IMAGE));
+    rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &bs });
+    CHECK_INT(attach(&bs, NULL), 0);
+    ceph_hold_object("");
+    ceph_release_all();
+    WAIT_UNTIL(ceph_lock_holder(IMAGE) == ceph_last_client());
+    rbd_close(&bs);
+}
+
+TEST(rbd_one_writer_breaks_the_lock_of_a_dead_owner_at_its_start)
+{
+    BlockDriverState bs = { 0 };
+
+    exclusive_image(MAPPED);
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
+    start_vm(&bs);
+    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 1);
+    rbd_close(&bs);
+}
+
+TEST(rbd_lock_of_one_writer_is_not_free_for_a_moment_after_a_doubt)
+{
+    static const unsigned char acquired[] = { 7, 1, 20, 0, 0, 0, 0, 0, 0, 0, 0x0f, 0x27, 0, 0, 0, 0, 0, 0, 77, 0, 0, 0, 0, 0, 0, 0 };
+    BlockDriverState bs = { 0 };
+
+    exclusive_image(CEPH_EXCLUSIVE_LOCK);
+    start_vm(&bs);
+    ceph_log_clear();
+    ceph_tell(ceph_header(IMAGE), acquired, sizeof(acquired));
+    CHECK_INT(answer_to_a_request(), -EROFS);
+    CHECK_INT(ceph_log_count(" unlock ["), 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_running_vm_follows_the_setting_of_one_writer)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
+    start_vm(&bs);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    ceph_image_setting(IMAGE, SETTING, "exclusive");
+    ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
+    CHECK_INT(answer_to_a_request(), -EROFS);
+    CHECK_INT(order_run(order_metadata("conf_" SETTING, "rw")), 0);
+    CHECK_INT(answer_to_a_request(), 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_writer_of_an_image_without_a_lock_is_warned_that_it_is_not_protected)
+{
+    BlockDriverState bs = { 0 };
+
+    exclusive_image(CEPH_LAYERING);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(warnings_reported(), 0);
+    CHECK_INT(attach(&bs, NULL), 0);
+    CHECK_CONTAINS(warning_take(), "not protected from a second writer");
+    CHECK_INT(write_one(&bs), 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_lock_that_goes_back_and_forth_gives_each_writer_one_warning)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+    unsigned i;
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
+    start_vm(&first);
+    start_vm(&second);
+    for (i = 0; i < 8; i++) {
+        CHECK_INT(write_one(&first), 0);
+        CHECK_INT(write_one(&second), 0);
+    }
+    CHECK_CONTAINS(warnings_take(2), "back and forth with client.");
+    rbd.close(&first);
+    rbd_close(&second);
+}
