@@ -44,7 +44,7 @@ fn main() {
     }
     if env::var_os("CARGO_FEATURE_RBD").is_some() {
         rbd(&out);
-        sparse_read(&out);
+        rados_cxx(&out);
         luks(&out);
     }
 }
@@ -52,7 +52,7 @@ fn main() {
 /// The part of librados that the rbd driver calls. It has no .pc file; its header and library are in the default places.
 fn rbd(out: &std::path::Path) {
     let mut builder =
-        builder().header("src/backend/rados/sparse_read.h").allowlist_function("qbr_sparse_read_.*");
+        builder().header("src/backend/rados/cxx.h").allowlist_function("qbr_(sparse_read|payload)_.*");
     for function in [
         "create",
         "shutdown",
@@ -114,10 +114,10 @@ fn rbd(out: &std::path::Path) {
 }
 
 /// Compiles the wrapper of librados' C++ API so that it needs no library to be linked or loaded: all its C++ imports are weak.
-fn sparse_read(out: &std::path::Path) {
-    const SOURCE: &str = "src/backend/rados/sparse_read.cc";
-    println!("cargo:rerun-if-changed={SOURCE}\ncargo:rerun-if-changed=src/backend/rados/sparse_read.h");
-    let object = out.join("sparse_read.o");
+fn rados_cxx(out: &std::path::Path) {
+    const SOURCE: &str = "src/backend/rados/cxx.cc";
+    println!("cargo:rerun-if-changed={SOURCE}\ncargo:rerun-if-changed=src/backend/rados/cxx.h");
+    let object = out.join("cxx.o");
     let tool = |variable, default: &str| {
         println!("cargo:rerun-if-env-changed={variable}");
         let words = env::var(variable).unwrap_or_else(|_| default.to_owned());
@@ -157,8 +157,8 @@ fn sparse_read(out: &std::path::Path) {
     compile(&imports.map(|name| ["X(", name, ")"].concat()).collect::<String>());
     // The headers define a static string that nobody uses. Its constructor would run in every program, without the check of the imports.
     run(tool("OBJCOPY", "objcopy").arg("--remove-section=.init_array").arg(&object));
-    run(tool("AR", "ar").arg("crsD").arg(out.join("libsparse_read.a")).arg(&object));
-    println!("cargo:rustc-link-search=native={}\ncargo:rustc-link-lib=static=sparse_read", out.display());
+    run(tool("AR", "ar").arg("crsD").arg(out.join("librados_cxx.a")).arg(&object));
+    println!("cargo:rustc-link-search=native={}\ncargo:rustc-link-lib=static=rados_cxx", out.display());
 }
 
 /// The parts of libcryptsetup and of OpenSSL's libcrypto by which the rbd driver reads encrypted images. They are loaded when the first such

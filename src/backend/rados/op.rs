@@ -318,6 +318,16 @@ pub struct AllocHint {
     pub compression: Option<Compression>,
 }
 
+impl AllocHint {
+    pub(super) fn flags(self) -> u32 {
+        match self.compression {
+            None => 0,
+            Some(Compression::Compressible) => LIBRADOS_ALLOC_HINT_FLAG_COMPRESSIBLE,
+            Some(Compression::Incompressible) => LIBRADOS_ALLOC_HINT_FLAG_INCOMPRESSIBLE,
+        }
+    }
+}
+
 /// A compound operation that changes one object.
 #[derive(Debug)]
 pub struct WriteOp(NonNull<c_void>);
@@ -431,13 +441,8 @@ impl WriteOp {
     /// Gives the OSD a hint, which it keeps with the object. Creates the object if it doesn't exist.
     #[must_use]
     pub fn alloc_hint(self, hint: AllocHint) -> Self {
-        let flags = match hint.compression {
-            None => 0,
-            Some(Compression::Compressible) => LIBRADOS_ALLOC_HINT_FLAG_COMPRESSIBLE,
-            Some(Compression::Incompressible) => LIBRADOS_ALLOC_HINT_FLAG_INCOMPRESSIBLE,
-        };
         // SAFETY: the operation is ours.
-        unsafe { rados_write_op_set_alloc_hint2(self.0.as_ptr(), hint.size, hint.size, flags) }
+        unsafe { rados_write_op_set_alloc_hint2(self.0.as_ptr(), hint.size, hint.size, hint.flags()) }
         self
     }
 

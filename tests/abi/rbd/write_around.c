@@ -120,35 +120,49 @@ TEST(rbd_other_objects_are_read_beside_an_early_write)
     rbd_close(&bs);
 }
 
-TEST(rbd_lost_early_write_is_reported_once_and_nothing_is_flushed_any_more)
+TEST(rbd_early_write_that_is_refused_stays_in_the_cache)
 {
     BlockDriverState bs = { 0 };
-    BDRVReopenState state = { .bs = &bs, .flags = QBR_O_RDWR };
-    QEMUIOVector *one = qiov_flat(1);
-    Error *error = NULL;
-    unsigned reported;
 
     cached_node(&bs, CEPH_EXCLUSIVE_LOCK);
-    ceph_fail_object(ceph_data(IMAGE, 0), CEPH_WRITE_OP, 0, 1, EPERM);
+    ceph_fail_object(ceph_data(IMAGE, 0), CEPH_WRITE_OP, 0, CEPH_FOR_EVER, EPERM);
     CHECK_INT(write_object(&bs, 0, 7), 0);
     CHECK_INT(flush(&bs), -EPERM);
-    CHECK_CONTAINS(last_error_reported(), "65536 bytes of acknowledged writes are lost");
-    /* The cluster has older bytes there. */
-    CHECK_INT(rbd_read(&bs, 100, one), -EPERM);
-    check_image(&bs, OBJECT, OBJECT, OBJECT);
-    reported = errors_reported();
-    CHECK_INT(write_object(&bs, 0, 8), 0);
-    CHECK_INT(flush(&bs), -EPERM);
-    CHECK(object_has(0, 8));
+    check_image(&bs, 0, OBJECT, 7);
     CHECK(rbd.inactivate(&bs) < 0);
-    CHECK_INT(errors_reported(), reported);
-    CHECK_INT(rbd_snapshot(&bs, "one"), -EPERM);
-    CHECK_INT(rbd_truncate(&bs, OBJECT), -EPERM);
-    CHECK(rbd.reopen_prepare(&state, NULL, &error) < 0);
-    error_free(error);
-    qiov_free(one);
+    ceph_pass_objects();
+    CHECK_INT(flush(&bs), 0);
+    CHECK(object_has(0, 7));
     rbd_close(&bs);
-    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+}
+
+TEST(rbd_flush_writes_an_early_write_that_fails_while_it_waits)
+{
+    BlockDriverState bs = { 0 };
+    struct rbd_request *waiting;
+
+    cached_node(&bs, CEPH_EXCLUSIVE_LOCK);
+    ceph_fail_object(ceph_data(IMAGE, 0), CEPH_WRITE_OP, 0, 1, EIO);
+    write_held(&bs, 0, 7);
+    waiting = start(&bs, R_FLUSH, 0, 0);
+    co_wait_parked(waiting->co, 1);
+    ceph_release_all();
+    CHECK_INT(rbd_finish(waiting), 0);
+    CHECK(object_has(0, 7));
+    rbd_close(&bs);
+}
+
+TEST(rbd_write_is_not_early_without_the_cxx_api)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_without_sparse_reads();
+    cached_node(&bs, 0);
+    CHECK_INT(write_object(&bs, 0, 7), 0);
+    CHECK_INT(ceph_log_count("write"), 0);
+    CHECK_INT(flush(&bs), 0);
+    CHECK(object_has(0, 7));
+    rbd_close(&bs);
 }
 
 TEST(rbd_write_is_not_early_if_librados_may_give_it_up)
@@ -185,7 +199,7 @@ TEST(rbd_early_write_that_was_given_up_is_not_done_without_the_lock)
     cached_node(&bs, CEPH_EXCLUSIVE_LOCK);
     ceph_delay_object(ceph_data(IMAGE, 0), CEPH_WRITE_OP, 0, 1, ETIMEDOUT);
     CHECK_INT(write_object(&bs, 0, 7), 0);
-    CHECK_INT(flush(&bs), -ETIMEDOUT);
+    CHECK_INT(flush(&bs), 0);
     rbd_close(&bs);
     CHECK_INT(ceph_lock_holder(IMAGE), 0);
     ceph_do_delayed();
@@ -219,17 +233,16 @@ TEST(rbd_write_of_the_same_bytes_waits_for_an_early_one)
     }
 }
 
-TEST(rbd_other_client_gets_the_lock_after_an_early_write_was_lost)
+TEST(rbd_other_client_gets_the_lock_after_a_refused_early_write_was_repeated)
 {
     BlockDriverState one = { 0 }, two = { 0 };
 
     cached_node(&one, CEPH_EXCLUSIVE_LOCK);
     ceph_fail_object(ceph_data(IMAGE, 0), CEPH_WRITE_OP, 0, 1, EPERM);
     CHECK_INT(write_object(&one, 0, 7), 0);
-    CHECK_INT(flush(&one), -EPERM);
     rbd_open_ok(&two, IMAGE_OPTIONS, QBR_O_RDWR);
     CHECK_INT(write_object(&two, 1, 8), 0);
-    CHECK_INT(flush(&one), -EPERM);
+    CHECK(object_has(0, 7));
     rbd.close(&one);
     rbd_close(&two);
 }

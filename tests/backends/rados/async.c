@@ -7,7 +7,7 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "../../../src/backend/rados/sparse_read.h"
+#include "../../../src/backend/rados/cxx.h"
 #include "internal.h"
 
 /* What the thread has to do. */
@@ -558,6 +558,50 @@ int rados_aio_write_op_operate(rados_write_op_t write_op, rados_ioctx_t io, rado
     (void)mtime;
     (void)flags;
     return submit(CEPH_WRITE_OP, io, completion, of_many(write_op), oid);
+}
+
+struct qbr_payload {
+    size_t length;
+    char data[];
+};
+
+struct qbr_payload *qbr_payload_new(const char *from, size_t length)
+{
+    struct qbr_payload *payload = lacks_sparse_reads ? NULL : malloc(sizeof(*payload) + length);
+
+    if (payload) {
+        payload->length = length;
+        memcpy(payload->data, from, length);
+    }
+    return payload;
+}
+
+int qbr_payload_submit(const struct qbr_payload *payload, rados_ioctx_t io, rados_completion_t completion, const char *object,
+                       uint64_t offset, int has_hint, uint64_t hint_size, uint32_t hint_flags)
+{
+    rados_write_op_t op = rados_create_write_op();
+    int ret;
+
+    if (!op) {
+        return -ENOMEM;
+    }
+    if (has_hint) {
+        rados_write_op_set_alloc_hint2(op, hint_size, hint_size, hint_flags);
+    }
+    rados_write_op_write(op, payload->data, payload->length, offset);
+    ret = rados_aio_write_op_operate(op, io, completion, object, NULL, 0);
+    rados_release_write_op(op);
+    return ret;
+}
+
+void qbr_payload_copy(const struct qbr_payload *payload, size_t from, char *to, size_t length)
+{
+    memcpy(to, payload->data + from, length);
+}
+
+void qbr_payload_free(struct qbr_payload *payload)
+{
+    free(payload);
 }
 
 int rados_aio_notify(rados_ioctx_t io, const char *o, rados_completion_t completion, const char *buf, int buf_len,

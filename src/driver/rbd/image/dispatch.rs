@@ -269,9 +269,14 @@ impl Image {
     /// # Errors
     /// The first one; what could not be written stays dirty.
     pub(super) async fn make_durable(&self, rq: &Request) -> Result<(), Error> {
-        let written = self.write_back(rq, None).await;
-        let waited = self.cache.wait_for_write_arounds(rq, None).await;
-        written.and(waited.map_err(Error::from)).and(self.cache.check_not_lost())
+        let has_write_arounds = self.cache.has_write_arounds();
+        let mut written = self.write_back(rq, None).await;
+        self.cache.wait_for_write_arounds(rq, None).await?;
+        if has_write_arounds && written.is_ok() && self.cache.has_failed() {
+            // The bytes of a write-around are dirty now.
+            written = self.write_back(rq, None).await;
+        }
+        written.and(self.cache.check_not_lost())
     }
 
     /// Waits until nothing that the cache has of a range can be overtaken.

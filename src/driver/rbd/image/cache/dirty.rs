@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::objects::{BufferPool, Extents};
 use crate::errno::Errno;
 use crate::host::{trim_heap, Completion, Mutex, Promise, ReadShare, Request, Signal};
@@ -302,6 +303,28 @@ impl DirtyObjects {
         drop(state);
         self.trim_pool(limit);
         Ok(if is_enough { Taken::YesAndEnough } else { Taken::Yes })
+    }
+
+    /// Takes the bytes of a write-around that has failed, whatever the limit is. `copy` is that of [`DirtyObjects::take`].
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    pub(super) fn put_failed(
+        &self,
+        range: &ObjectRange,
+        copy: impl Fn(usize, &mut [u8]),
+    ) -> Result<(), Errno> {
+        let mut state = self.state.lock();
+        state.objects.try_reserve(1).map_err(|_| Errno::ENOMEM)?;
+        let object = state.objects.entry(range.object).or_default();
+        // The write is older than any flush that may be running.
+        (object.oldest, object.has_failed) = (0, true);
+        let extents = object.newest()?;
+        let had = extents.bytes();
+        extents.put(range.offset, as_len(range.length), copy)?;
+        self.bytes.fetch_add(extents.bytes().saturating_sub(had), Ordering::AcqRel);
+        drop(state);
+        Ok(())
     }
 
     /// Frees unused buffers until they and the dirty bytes together are within `limit` bytes.

@@ -139,7 +139,7 @@ impl Cache {
             return None;
         }
         let (target, span) = self.as_one_operation(iov, range)?;
-        // librados has the only copy, so the operation must not fail for a reason that a second attempt would mend.
+        // An OSD could execute a write that has timed out after the write-back of newer bytes.
         let may_fail = self.objects.needs(guard, &target) != Needs::NOTHING
             || data.pool.cluster().op_timeout().is_some();
         if may_fail || self.dirty.has(target.object) {
@@ -153,16 +153,30 @@ impl Cache {
             self.dirty.trim_pool(self.settings.max_dirty.saturating_sub(self.arounds.bytes()));
             write
         };
-        let share = guard.share();
+        // An earlier write-around of these bytes may have failed just now.
+        if self.dirty.has(target.object) {
+            return None;
+        }
+        let payload = Arc::new(Payload::new(span)?);
+        let (share, kept, dirty) = (guard.share(), Arc::clone(&payload), Arc::clone(&self.dirty));
         let ended = move |result: Result<(), Errno>| {
-            if let Err(errno) = result {
+            // No newer write of these bytes was admitted meanwhile.
+            if let Some(errno) =
+                result.err().filter(|_| dirty.put_failed(&target, |from, to| kept.copy_to(from, to)).is_err())
+            {
                 write.lose(errno);
             }
             // A request that waits for this write must be able to take the exclusive guard then.
             drop(share);
             drop(write);
         };
-        self.objects.change_detached(guard, target, Change::Write(span), ended).ok()?.then_some(())
+        self.objects
+            .change_detached(guard, target, Change::Write(span), Some(payload), ended)
+            .ok()?
+            .then_some(())?;
+        // The bytes are dirty after a failure.
+        self.set_timer();
+        Some(())
     }
 
     /// The object and the memory of a write that librados can take straight from the guest, in one operation.
@@ -287,9 +301,20 @@ impl Cache {
         self.dirty.bytes() > 0
     }
 
+    /// Whether write-arounds are in flight.
+    pub(crate) fn has_write_arounds(&self) -> bool {
+        self.arounds.bytes() > 0
+    }
+
+    /// Whether there are dirty bytes of an object whose last operation has failed.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.dirty.has_failed()
+    }
+
     /// Whether all acknowledged bytes are durable.
     pub(crate) fn is_clean(&self) -> bool {
-        !self.is_dirty() && !self.arounds.is_unsettled()
+        // In this order, as the bytes of a failed write-around become dirty.
+        !self.arounds.is_unsettled() && !self.is_dirty()
     }
 
     /// The dirty bytes and those of write-arounds in flight.
@@ -300,8 +325,9 @@ impl Cache {
     /// Whether a write-through of a range could overtake acknowledged bytes.
     pub(crate) fn overlaps(&self, range: ByteRange) -> bool {
         let ranges = || self.state.layout().objects(range);
-        self.bytes() > 0
-            && (ranges().any(|range| self.dirty.has(range.object)) || self.arounds.overlaps(ranges()))
+        // In the order of `is_clean`.
+        self.arounds.overlaps(ranges())
+            || self.is_dirty() && ranges().any(|range| self.dirty.has(range.object))
     }
 
     /// Waits for the write-arounds to the objects of a range; without a range, for all.
@@ -382,11 +408,11 @@ impl Cache {
     /// Gives up what can't be written before the image is closed. No write-back is in flight.
     pub(crate) async fn abandon(&self, rq: &Request) {
         self.report("are lost, as the image is closed and they can't be written");
-        self.dirty.forget();
         // Only a lack of memory fails the wait, and the connection must outlive the operations.
         while self.wait_for_write_arounds(rq, None).await.is_err() {
             std::thread::yield_now();
         }
+        self.dirty.forget();
         self.arounds.forget_loss();
     }
 }

@@ -3,8 +3,8 @@
 
 //! Write-arounds: writes that are acknowledged as soon as librados has copied them. No I/O.
 //!
-//! librados resends an operation until an OSD answers. If the answer is an error, the only copy of the bytes is lost. From then on there are no
-//! more write-arounds, every flush fails, and so does every read of the lost bytes.
+//! librados resends an operation until an OSD answers. If the answer is an error, the bytes become dirty. Without memory for that they are
+//! lost: from then on there are no more write-arounds, every flush fails, and so does every read of the lost bytes.
 //!
 //! A nearly full OSD may drop an operation, and execute it when librados resends it, after later ones. So no other write of the same bytes is
 //! sent while a write-around is in flight.

@@ -253,5 +253,5 @@ async fn send(
 fn send_detached(cache: &Cache, context: &WriteContext, sending: Sending) -> Result<(), Errno> {
     let (range, generations) = (ObjectRange::of(sending.object(), 0, 0), sending.generations().to_vec());
     let ended = move |result: Result<(), Errno>| sending.set_durable(result.is_ok());
-    cache.objects().change_detached(context, range, Change::Extents(&generations), ended).map(drop)
+    cache.objects().change_detached(context, range, Change::Extents(&generations), None, ended).map(drop)
 }

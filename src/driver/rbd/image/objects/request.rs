@@ -11,7 +11,7 @@ use super::change::{Change, Changes, Condition, Mutation, WHOLE_OBJECT};
 use super::copyup::{Copyup, Miss};
 use super::needs::{Likelihood, Needs};
 use super::sender::Sender;
-use crate::backend::rados::Operation;
+use crate::backend::rados::{Operation, Payload};
 use crate::driver::rbd::cluster::window::{for_each, join_each, WINDOW};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
@@ -204,13 +204,15 @@ impl Objects {
         context: &WriteContext,
         range: ObjectRange,
         change: Change<'_>,
+        payload: Option<Arc<Payload>>,
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Result<bool, Errno> {
         let needs = self.needs(context, &range);
         let is_guarded = needs.copyup != Likelihood::Never;
         let condition = if is_guarded { Condition::Exists } else { Condition::None };
         let mutation = Mutation { range, condition, change: Some(change) };
-        let is_started = needs.may_detach() && self.sender.start_detached(context, mutation, ended)?;
+        let may_start = needs.may_detach() && !(is_guarded && payload.is_some());
+        let is_started = may_start && self.sender.start_detached(context, mutation, payload, ended)?;
         if is_started && !is_guarded {
             self.chain.set_exists(range.object, true);
         }

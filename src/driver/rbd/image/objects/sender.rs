@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use super::change::{Change, Condition, Mutation, WHOLE_OBJECT};
 use super::hints::Hints;
-use crate::backend::rados::{AllocHint, Operation, PoolHandle};
+use crate::backend::rados::{AllocHint, Operation, Payload, PoolHandle};
 use crate::driver::rbd::cluster::window::for_each;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::object_map::State;
@@ -147,7 +147,8 @@ impl Sender {
     }
 
     /// Starts an operation that no request waits for. A thread of the library calls `ended`, which must not block. False if the object map does
-    /// not allow the operation. Then, and after an error, `ended` is dropped without a call.
+    /// not allow the operation. Then, and after an error, `ended` is dropped without a call. `payload` has the bytes of a mutation that is
+    /// a write without a condition, and is sent in their place.
     ///
     /// # Errors
     /// Those of [`Mutation::into_op`]; the library's.
@@ -155,12 +156,13 @@ impl Sender {
         &self,
         context: &WriteContext,
         mutation: Mutation<'_>,
+        payload: Option<Arc<Payload>>,
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Result<bool, Errno> {
         let (object, footprint, listeners) =
             (mutation.range.object, mutation.footprint(), Arc::clone(&self.listeners));
         let (allowed, hint) = (mutation.allowed_states(), self.hint(&mutation));
-        let op = mutation.into_op(self.state.data(), hint)?;
+        let offset = mutation.range.offset;
         let in_flight = context.map.as_ref().map(|map| map.begin_one(object));
         let ended = move |result| {
             let result = listeners.ended(object, || footprint, result);
@@ -169,7 +171,14 @@ impl Sender {
             ended(result);
         };
         let pool = context.pool(WhenFull::Wait);
-        let submitted = self.submit(context, object, allowed, |name| pool.change_detached(name, op, ended));
+        let submitted = if let Some(payload) = payload {
+            self.submit(context, object, allowed, |name| {
+                pool.write_detached(name, payload, offset, hint, ended)
+            })
+        } else {
+            let op = mutation.into_op(self.state.data(), hint)?;
+            self.submit(context, object, allowed, |name| pool.change_detached(name, op, ended))
+        };
         submitted.map_or(Ok(false), |started| started.map(|()| true))
     }
 

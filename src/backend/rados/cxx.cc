@@ -1,17 +1,29 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-// Sparse reads, which only the C++ API of librados has. That API may change with a release of Ceph. So build.rs compiles this file twice:
-// the second time QBR_IMPORTS lists the C++ symbols that it needs. They are weak, and qbr_sparse_read_new() checks that all are there.
+// Sparse reads and shared buffers, which only the C++ API of librados has. That API may change with a release of Ceph. So build.rs compiles
+// this file twice: the second time QBR_IMPORTS lists the C++ symbols that it needs. They are weak, and each *_new() checks that all are there.
 
 #include <rados/librados.hpp>
 
-#include "sparse_read.h"
+#include "cxx.h"
 
 struct qbr_sparse_read {
     std::map<uint64_t, uint64_t> extents;
     ceph::bufferlist data;
     int result = 0;
+};
+
+struct qbr_payload {
+    ceph::bufferlist data;
+};
+
+// The C++ handle of a completion. It is never destroyed, as its destructor would release the caller's completion.
+union Completion {
+    librados::AioCompletion wrapped;
+
+    explicit Completion(rados_completion_t completion) : wrapped(static_cast<librados::AioCompletionImpl *>(completion)) {}
+    ~Completion() {}
 };
 
 // ObjectReadOperation::sparse_read of Ceph 16, and of Ceph 18, which has two more arguments.
@@ -35,9 +47,7 @@ int qbr_sparse_read_submit(qbr_sparse_read *read, rados_ioctx_t io, rados_comple
 try {
     librados::IoCtx pool;
     librados::ObjectReadOperation op;
-    // Never destroyed, as its destructor would release the caller's completion.
-    alignas(librados::AioCompletion) char place[sizeof(librados::AioCompletion)];
-    auto wrapped = new (place) librados::AioCompletion(static_cast<librados::AioCompletionImpl *>(completion));
+    Completion handle(completion);
 
     librados::IoCtx::from_rados_ioctx_t(io, pool);
     if (sparse_read_18) {
@@ -45,7 +55,7 @@ try {
     } else {
         sparse_read_16(&op, offset, length, &read->extents, &read->data, &read->result);
     }
-    return pool.aio_operate(object, wrapped, &op, flags, nullptr);
+    return pool.aio_operate(object, &handle.wrapped, &op, flags, nullptr);
 } catch (...) {
     return -ENOMEM;
 }
@@ -76,4 +86,46 @@ try {
 void qbr_sparse_read_free(qbr_sparse_read *read)
 {
     delete read;
+}
+
+qbr_payload *qbr_payload_new(const char *from, size_t length)
+{
+    if (!(true QBR_IMPORTS)) {
+        return nullptr;
+    }
+    try {
+        auto payload = std::make_unique<qbr_payload>();
+
+        payload->data.append(from, length);
+        return payload.release();
+    } catch (...) {
+        return nullptr;
+    }
+}
+
+int qbr_payload_submit(const qbr_payload *payload, rados_ioctx_t io, rados_completion_t completion, const char *object,
+                       uint64_t offset, int has_hint, uint64_t hint_size, uint32_t hint_flags)
+try {
+    librados::IoCtx pool;
+    librados::ObjectWriteOperation op;
+    Completion handle(completion);
+
+    librados::IoCtx::from_rados_ioctx_t(io, pool);
+    if (has_hint) {
+        op.set_alloc_hint2(hint_size, hint_size, hint_flags);
+    }
+    op.write(offset, payload->data);
+    return pool.aio_operate(object, &handle.wrapped, &op, 0);
+} catch (...) {
+    return -ENOMEM;
+}
+
+void qbr_payload_copy(const qbr_payload *payload, size_t from, char *to, size_t length)
+{
+    payload->data.cbegin(from).copy(length, to);
+}
+
+void qbr_payload_free(qbr_payload *payload)
+{
+    delete payload;
 }
