@@ -24,6 +24,8 @@ use crate::sys::rados::{
 pub struct PoolHandle {
     context: Arc<IoContext>,
     namespace: CString,
+    /// See [`PoolHandle::never_waiting`].
+    never_waits: bool,
     pub(super) holes: Arc<Holes>,
 }
 
@@ -74,6 +76,7 @@ impl PoolHandle {
             holes: Arc::default(),
             context: Arc::new(IoContext { raw, cluster: Arc::clone(cluster) }),
             namespace: CString::default(),
+            never_waits: false,
         })
     }
 
@@ -82,11 +85,19 @@ impl PoolHandle {
     /// # Errors
     /// `ENOENT` if the pool has gone.
     pub fn in_namespace(&self, name: &CStr) -> Result<Self, Errno> {
-        let mut handle = Self::open_by_id(&self.context.cluster, self.id())?;
+        self.in_pool(self.id(), name)
+    }
+
+    /// As [`PoolHandle::in_namespace`], in the pool `id`. Blocks on a monitor if the client doesn't know the pool.
+    ///
+    /// # Errors
+    /// `ENOENT`.
+    pub fn in_pool(&self, id: i64, name: &CStr) -> Result<Self, Errno> {
+        let mut handle = Self::open_by_id(&self.context.cluster, id)?;
         // SAFETY: the handle is valid (type invariant) and new, so nothing is submitted with it; the library copies the name.
         unsafe { rados_ioctx_set_namespace(handle.context.raw.as_ptr(), name.as_ptr()) }
         handle.namespace = name.to_owned();
-        Ok(handle)
+        Ok(if self.never_waits { handle.never_waiting() } else { handle })
     }
 
     /// A new handle of this pool and namespace that reads from the snapshot `id`. It can't write.
@@ -123,6 +134,18 @@ impl PoolHandle {
         // SAFETY: the handle is valid (type invariant), and this function owns it, so no submission runs concurrently.
         unsafe { rados_set_pool_full_try(self.context.raw.as_ptr()) }
         self
+    }
+
+    /// As [`PoolHandle::also_when_full`], also for all handles that are made from this one.
+    #[must_use]
+    pub fn never_waiting(self) -> Self {
+        Self { never_waits: true, ..self.also_when_full() }
+    }
+
+    /// Whether [`PoolHandle::never_waiting`] holds.
+    #[must_use]
+    pub fn never_waits(&self) -> bool {
+        self.never_waits
     }
 
     /// The id of the pool.

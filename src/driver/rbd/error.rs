@@ -182,8 +182,19 @@ pub enum Error {
         errno: Errno,
     },
     /// Another client has blocklisted this client.
-    #[error("rbd image '{0}': this client was blocklisted, most likely as another one has taken over the image's lock; 'rbd status' and 'rbd lock ls' show who. Nothing was written since. Reopen the node to go on with a new connection")]
+    #[error("rbd image '{0}': this client was blocklisted, and nothing was written since. 'rbd lock ls' shows whether another client has taken over. If it was a mistake, remove the entry ('ceph osd blocklist ls' and 'rm'), and continue the VM")]
     Blocklisted(String),
+    /// A blocklisting has ended, and another client may have written meanwhile.
+    #[error("rbd image '{image}': this client is no longer blocklisted, but stays down: {reason}, so another client may have written meanwhile. Make sure that the VM runs on no other host; then shut it down and start it again, or reopen the node")]
+    Fenced {
+        /// The image.
+        image: String,
+        /// Why there is no proof of the opposite.
+        reason: &'static str,
+    },
+    /// The pool has no space, and the user has chosen not to wait.
+    #[error("rbd image '{0}': its pool is full or has reached its quota, so writes fail with ENOSPC. Make space, and continue the VM; it loses nothing unless it is ended first")]
+    Full(String),
     /// No failure: the request starts again, if it can.
     #[error(transparent)]
     Restart(#[from] Restart),
@@ -231,7 +242,8 @@ impl ToErrno for Error {
             Self::LockHeld { .. } => Errno::EBUSY,
             Self::FlattenWithoutKey => Errno::from_code(libc::EPERM),
             Self::Replaced { .. } => Errno::from_code(libc::ESTALE),
-            Self::Blocklisted(_) => Errno::from_code(libc::ESHUTDOWN),
+            Self::Blocklisted(_) | Self::Fenced { .. } => Errno::from_code(libc::ESHUTDOWN),
+            Self::Full(_) => Errno::ENOSPC,
             Self::SnapshotIsReadOnly(_) => Errno::EACCES,
             Self::SnapshotEncryption(_) => Errno::EINVAL,
         }

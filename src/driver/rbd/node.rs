@@ -173,7 +173,7 @@ impl Rbd {
     /// [`Rbd::sector_to_share`].
     ///
     /// # Errors
-    /// The cluster's; `EROFS` if the node only reads.
+    /// The cluster's; `EROFS` if the node only reads; `ENOSPC` with `abort_on_full`.
     pub async fn write(
         &self,
         rq: &Request,
@@ -183,7 +183,10 @@ impl Rbd {
         is_durable: bool,
     ) -> Result<(), Error> {
         self.check_writable()?;
-        self.image.write(rq, node, iov, self.in_image(range), is_durable).await
+        self.image
+            .write(rq, node, iov, self.in_image(range), is_durable)
+            .await
+            .map_err(|error| self.image.refused(error))
     }
 
     /// Makes everything that was acknowledged durable.
@@ -191,7 +194,7 @@ impl Rbd {
     /// # Errors
     /// The cluster's, as long as acknowledged data can't be written.
     pub async fn flush(&self, rq: &Request) -> Result<(), Error> {
-        self.image.flush(rq).await
+        self.image.flush(rq).await.map_err(|error| self.image.refused(error))
     }
 
     /// Writes zeroes without allocating space, as a pool can't reserve space. The image grows if the range ends beyond its end.
@@ -210,7 +213,7 @@ impl Rbd {
         if self.is_decrypted() {
             return Err(Errno::ENOTSUP.into());
         }
-        self.image.write_zeroes(rq, node, range, may_unmap).await
+        self.image.write_zeroes(rq, node, range, may_unmap).await.map_err(|error| self.image.refused(error))
     }
 
     /// Frees the whole blocks within a range. The content of the range is unspecified afterwards.
@@ -219,7 +222,7 @@ impl Rbd {
     /// As [`Rbd::write`].
     pub async fn discard(&self, rq: &Request, node: Bs, range: ByteRange) -> Result<(), Error> {
         self.check_writable()?;
-        self.image.discard(rq, node, self.in_image(range)).await
+        self.image.discard(rq, node, self.in_image(range)).await.map_err(|error| self.image.refused(error))
     }
 
     /// Sets the length to `size` bytes. What is added reads as zeroes; what is cut off is gone, except in snapshots.

@@ -135,8 +135,8 @@ impl Header {
 
     /// Changes another object with metadata of the image; `steps` adds the changes to an empty operation.
     ///
-    /// In a full pool a change that needs no space is made at once, so that a discard can free space. Any other change waits for space, as a
-    /// write does. It must not fail: a journal may have the event of its operation already.
+    /// In a full pool a change that needs no space is made at once, so that a discard can free space. Any other change waits for space, or fails
+    /// with `abort_on_full`, as a write does.
     pub(crate) async fn change_object(
         &self,
         rq: &Request,
@@ -148,7 +148,9 @@ impl Header {
         };
         let changed = match send(&self.pool).await {
             // A new handle waits for space.
-            Err(errno) if is_full(errno) => send(&self.pool.in_namespace(self.pool.namespace())?).await,
+            Err(errno) if is_full(errno) && !self.pool.never_waits() => {
+                send(&self.pool.in_namespace(self.pool.namespace())?).await
+            }
             changed => changed,
         };
         changed.map(drop).map_err(|errno| self.check(errno))

@@ -180,6 +180,12 @@ impl Sources {
                     .to_owned(),
             );
         }
+        if let Some(old) = old.filter(|old| old.aborts_on_full != config.aborts_on_full) {
+            config.aborts_on_full = old.aborts_on_full;
+            warnings.push(
+                "the change of abort_on_full is not followed until the image is opened again".to_owned(),
+            );
+        }
         if self.is_pool_denied {
             warnings.push(
                 "the pool's settings are not followed: this client may not read the object rbd_info"

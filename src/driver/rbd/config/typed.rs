@@ -53,6 +53,8 @@ pub(crate) struct Config {
     pub(crate) blocklist_expire_seconds: u32,
     /// Whether a node with a writer acquires the exclusive lock at once, and refuses to release it.
     pub(crate) is_exclusive: bool,
+    /// Whether a change that needs space in a full pool fails, in place of waiting. Constant while the image is open.
+    pub(crate) aborts_on_full: bool,
     /// How many objects maintenance works on at a time; at least 1.
     pub(crate) concurrent_management_ops: usize,
     /// How often Quiesce is sent while an acknowledgement is missing; at least 1.
@@ -144,6 +146,8 @@ impl Config {
             blocklist_expire_seconds: u32::try_from(resolver.get(c"rbd_blocklist_expire_seconds", uint, 0))
                 .unwrap_or(u32::MAX),
             is_exclusive: is_exclusive(resolver, circumstances.writes_without_lock),
+            // DIVERGES: the map option `abort_on_full` makes writes to a full pool fail; librbd ignores it.
+            aborts_on_full: map_option(resolver, "abort_on_full").is_some(),
             concurrent_management_ops: as_len(resolver.get(c"rbd_concurrent_management_ops", positive, 10)),
             quiesce_notification_attempts: resolver.get_at_most(
                 c"rbd_quiesce_notification_attempts",

@@ -15,7 +15,7 @@ use super::operations::{Progress, Task};
 use super::state::{Purpose, SharedGuard};
 use super::Image;
 use crate::driver::rbd::config::Config;
-use crate::driver::rbd::error::Error;
+use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::format::encryption::{Probe, PROBE_SIZE};
 use crate::driver::rbd::format::notify::RequestId;
 use crate::driver::rbd::format::operation::Operation;
@@ -23,7 +23,7 @@ use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::requests::{Io, Kind, Tracked};
 use crate::driver::rbd::restart::{Changed, Restart};
-use crate::errno::Errno;
+use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::Bs;
 use crate::host::stats::{Count, Wait};
 use crate::host::Request;
@@ -76,6 +76,17 @@ impl Image {
             self.state.stats().log_events();
         }
         self.state.header().check_error(error)
+    }
+
+    /// Passes the error of a guest's change on. QEMU pauses a VM only for `ENOSPC`, so with `abort_on_full` a quota gives that, too.
+    #[cold]
+    pub(crate) fn refused(&self, error: Error) -> Error {
+        if !is_full(error.errno()) || !self.state.config().aborts_on_full {
+            return error;
+        }
+        let error = Error::Full(self.state.header().text());
+        self.lock.report(&error);
+        error
     }
 
     #[cold]

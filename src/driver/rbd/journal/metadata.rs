@@ -158,7 +158,7 @@ impl JournalHeader {
     pub(super) fn data_pool(&self, layout: Layout) -> Result<PoolHandle, Error> {
         let pool = match layout.pool.filter(|id| *id != self.pool.id()) {
             // librbd keeps the objects in the default namespace of such a pool.
-            Some(id) => PoolHandle::open_by_id(self.pool.cluster(), id),
+            Some(id) => self.pool.in_pool(id, c""),
             None => self.pool.in_namespace(self.pool.namespace()),
         };
         unless_gone(pool)?.ok_or_else(|| self.damaged("the pool with its entries is gone"))

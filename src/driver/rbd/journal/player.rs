@@ -156,11 +156,11 @@ impl<'a> Player<'a> {
         &self.position
     }
 
-    /// The next event and its tag; `None` at the end of the journal.
+    /// The next event and its entry; `None` at the end of the journal.
     ///
     /// # Errors
     /// [`Error::Journal`] for a damaged entry or event; the cluster's.
-    pub(crate) async fn next(&mut self, rq: &Request) -> Result<Option<(u64, Event<'_>)>, Error> {
+    pub(crate) async fn next(&mut self, rq: &Request) -> Result<Option<(EntryId, Event<'_>)>, Error> {
         let Some(found) = self.find_next(rq).await? else { return Ok(None) };
         let (layout, id) = (self.metadata.layout, found.id);
         let offset = layout.splay_offset(id.number);
@@ -174,7 +174,7 @@ impl<'a> Player<'a> {
             .and_then(|event| self.begun.count(found, &event).map(|()| event));
         let damaged =
             |error| self.header.damaged(format_args!("entry {} of tag {}: {error}", id.number, id.tag));
-        Ok(Some((id.tag, counted.map_err(damaged)?)))
+        Ok(Some((id, counted.map_err(damaged)?)))
     }
 
     async fn find_next(&mut self, rq: &Request) -> Result<Option<Found>, Error> {

@@ -7,7 +7,7 @@
 //! together in the next one. An append succeeds only behind the one before, so an object never has a gap. A new set begins only when the old one is complete, as a
 //! reader never returns to an older set.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
 use crate::driver::rbd::format::journal::entry::{self, EntryId, OVERHEAD};
@@ -31,8 +31,8 @@ pub(super) struct Queue {
     active_set: u64,
     /// The number of the first entry in each set, and the set; the oldest first. Never empty.
     sets: VecDeque<(u64, u64)>,
-    /// The first entries of the changes that are not applied yet.
-    unapplied: BTreeSet<u64>,
+    /// The changes that are not applied yet: the number of each one's first entry, and the number behind its last one.
+    unapplied: BTreeMap<u64, u64>,
     /// The commit position before this tag.
     base: Position,
 }
@@ -78,7 +78,7 @@ impl Queue {
             lanes,
             active_set,
             sets: [(0, active_set)].into(),
-            unapplied: BTreeSet::new(),
+            unapplied: BTreeMap::new(),
             base,
         }
     }
@@ -94,13 +94,21 @@ impl Queue {
 
     /// Begins a change, and returns the number of its first entry. The commit position stays before that until [`Queue::set_applied`].
     pub(super) fn begin_change(&mut self) -> u64 {
-        self.unapplied.insert(self.next);
+        self.unapplied.insert(self.next, self.next);
         self.next
     }
 
     /// Records that the image has the change that begins with the entry `first`.
     pub(super) fn set_applied(&mut self, first: u64) {
         self.unapplied.remove(&first);
+    }
+
+    /// Whether the image has the change to which an entry belongs.
+    pub(super) fn is_applied(&self, entry: EntryId) -> bool {
+        let change = self.unapplied.range(..=entry.number).next_back();
+        entry.tag == self.tag
+            && entry.number < self.next
+            && change.is_none_or(|(_, end)| entry.number >= *end)
     }
 
     /// Queues an entry whose payload is the concatenation of `payload`.
@@ -135,6 +143,7 @@ impl Queue {
             entry::encode(&mut append.bytes, id, payload);
             lane.size = lane.size.saturating_add(length);
             self.next = number.saturating_add(1);
+            self.unapplied.values_mut().next_back().into_iter().for_each(|end| *end = self.next);
         }
         lane.queued.extend(Some(append).filter(|append| !append.bytes.is_empty()));
         reserved.map_err(|_| Errno::ENOMEM)
@@ -204,7 +213,7 @@ impl Queue {
 
     /// The commit position: behind the entries that are safe and applied, as all earlier ones are.
     pub(super) fn position(&mut self) -> Position {
-        let end = self.safe().min(self.unapplied.first().copied().unwrap_or(u64::MAX));
+        let end = self.safe().min(self.unapplied.keys().next().copied().unwrap_or(u64::MAX));
         let first = end.saturating_sub(self.layout.splay_width.into());
         while self.sets.get(1).is_some_and(|(begin, _)| *begin <= first) {
             self.sets.pop_front();

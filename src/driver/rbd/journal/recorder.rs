@@ -17,7 +17,7 @@ use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::cluster::window::for_each;
 use crate::driver::rbd::error::{ignore, is_refusal, unless_gone, Error};
 use crate::driver::rbd::format::encoding::Time;
-use crate::driver::rbd::format::journal::entry::{self, OVERHEAD};
+use crate::driver::rbd::format::journal::entry::{self, EntryId, OVERHEAD};
 use crate::driver::rbd::format::journal::event::{Event, WRITE_OVERHEAD};
 use crate::driver::rbd::format::journal::header::{self, Layout, Position};
 use crate::driver::rbd::format::operation::Operation;
@@ -285,6 +285,11 @@ impl Journal {
         drop(state);
         self.owner.header.readiness.set(Reason::NeedsReplay, true);
         drop(woken);
+    }
+
+    /// Whether this client has applied an entry to the image. No later entry has changed the bytes of one that is not applied.
+    pub(crate) fn has_applied(&self, entry: EntryId) -> bool {
+        self.state.lock().queue.is_applied(entry)
     }
 
     /// Waits until no change of an abandoned journal is on its way, so that the next owner of the lock replays all that it ever has.

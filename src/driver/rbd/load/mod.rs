@@ -27,7 +27,6 @@ use super::journal;
 use super::owner::Owner;
 use super::refusal::{self, Access};
 use super::restart::Restart;
-use crate::backend::rados::PoolHandle;
 use crate::errno::Errno;
 use crate::host::Request;
 use encryption::RawChain;
@@ -47,12 +46,12 @@ pub(super) enum Keys {
 /// [`Restart::ParentMoved`] if the image's migration was executed meanwhile.
 pub(super) async fn load(
     rq: &Request,
-    header: Header,
+    mut header: Header,
     snapshot: Option<&CStr>,
     encryption: &Keys,
     access: Access,
 ) -> Result<Image, Error> {
-    let (name, namespace) = (header.text(), header.pool.namespace());
+    let (name, namespace) = (header.text(), header.pool.namespace().to_owned());
     let open_error = |what, errno| Error::Open { image: name.clone(), what, errno };
     let failed = |what| {
         move |error| match error {
@@ -70,13 +69,17 @@ pub(super) async fn load(
         journal::check_primary(rq, &header).await?;
     }
     let op_features = header.op_features(rq, state.features).await.map_err(failed("reading its header"))?;
+    let settings =
+        Settings::load(rq, &header, overrides).await.map_err(failed("reading the settings of its pool"))?;
+    if settings.config().aborts_on_full {
+        header.pool = Arc::new(header.pool.in_namespace(&namespace)?.never_waiting());
+    }
     let pool = match identity.data_pool {
         Some(id) => {
-            let cluster = header.pool.cluster();
-            let opened = PoolHandle::open_by_id(cluster, id).and_then(|pool| pool.in_namespace(namespace));
+            let opened = header.pool.in_pool(id, &namespace);
             opened.map_err(|errno| Error::Pool { pool: format!("number {id}, with the data"), errno })?
         }
-        None => header.pool.in_namespace(namespace)?,
+        None => header.pool.in_namespace(&namespace)?,
     };
     let known = match encryption {
         Keys::Known(old) => Arc::clone(old.crypto()),
@@ -137,8 +140,6 @@ pub(super) async fn load(
         Ancestry::new(&data, &link, Arc::new(parents))
     });
     let context = WriteContext::new(&data, &state, op_features)?;
-    let settings =
-        Settings::load(rq, &header, overrides).await.map_err(failed("reading the settings of its pool"))?;
     Ok(Image::new(
         ImageState::new(Owner::new(header, settings), data, context, size, snapshots, access),
         ancestry,

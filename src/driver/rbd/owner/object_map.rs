@@ -19,7 +19,7 @@ use super::Owner;
 use crate::backend::rados::WriteOp;
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
-use crate::driver::rbd::error::Error;
+use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::format::calls;
 use crate::driver::rbd::format::features::Flags;
 use crate::driver::rbd::format::lock;
@@ -305,6 +305,8 @@ impl LockedMap {
     pub(crate) async fn guarded(&self, owner: &Owner, rq: &Request, call: &calls::Call) -> Result<(), Error> {
         match self.locked(owner, rq, call).await? {
             Ok(()) => Ok(()),
+            // The update has changed nothing.
+            Err(errno) if is_full(errno) => Err(errno.into()),
             Err(errno) => {
                 owner.header.stats.event(format_args!(
                     "the object map is flagged as invalid, as an update has failed: {errno}"

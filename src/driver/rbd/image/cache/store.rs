@@ -5,13 +5,14 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::dirty::{DirtyObjects, Piece, Taken, IDLE};
 use super::overlay::Overlay;
 use super::write_around::WriteArounds;
+use crate::backend::rados::Payload;
 use crate::driver::rbd::config::CacheConfig;
-use crate::driver::rbd::error::Error;
+use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::format::striping::{Layout, ObjectRange};
 use crate::driver::rbd::image::objects::{Change, Needs, Objects};
 use crate::driver::rbd::image::state::{ImageState, SharedGuard};
@@ -24,6 +25,8 @@ use crate::range::{as_len, ByteRange};
 
 /// A write of this many bytes is large: it is written around the cache, or else only copied while the cluster has little to do.
 const LARGE: usize = 1 << 20;
+/// The pause before the worker tries a full pool again. With a journal each attempt leaves a tag. A flush tries at once.
+const FULL_RETRY: Duration = Duration::from_secs(30);
 
 /// What the cache has done with a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -291,7 +294,10 @@ impl Cache {
         if let Err(errno) = result {
             self.dirty.refuse_waiting(errno);
         }
-        if self.state.header().check_not_blocklisted().is_ok() {
+        if result.is_err_and(is_full) {
+            self.is_timer_set.store(true, Ordering::Relaxed);
+            self.state.owner().jobs.add_after(Job::WriteBack, FULL_RETRY.max(self.settings.max_age));
+        } else if self.state.header().check_not_blocklisted().is_ok() {
             self.set_timer();
         }
     }

@@ -6,6 +6,9 @@
 //!
 //! Many of these entries were applied before. To apply some of them again and not the later ones would bring old data back. So the replay first
 //! reads all entries, and applies none if one is damaged.
+//!
+//! With `abort_on_full` a replay fails halfway in a full pool, and the guest still has to read. So a client that replays its own journal then
+//! leaves out the entries that it has applied. The other entries are failed writes, whose bytes may be old or new.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -17,7 +20,7 @@ use super::task::{Progress, Task};
 use super::{resize, steps};
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::cluster::run;
-use crate::driver::rbd::error::{is_refusal, Error};
+use crate::driver::rbd::error::{is_full, is_refusal, Error};
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::journal::event::Event;
 use crate::driver::rbd::format::operation::Operation;
@@ -57,6 +60,8 @@ pub(crate) struct Replay {
     running: RangeLock,
     /// When the last replay has ended, with its error if the journal was refused.
     last: Mutex<Option<(Instant, Result<(), Errno>)>>,
+    /// With `abort_on_full`: the journal that the last replay has started, and the [`ExclusiveLock::ownership`] of that time.
+    own: Mutex<Option<(Arc<Journal>, u64)>>,
     /// How many replays have begun to apply entries.
     count: AtomicU64,
     /// Reads go on without a replay, as the last one has found that the image can't be written.
@@ -74,8 +79,21 @@ impl Replay {
         refresh: Arc<Refresh>,
         lock: Arc<ExclusiveLock>,
     ) -> Self {
-        let (running, last, count, is_waived, is_inactive) = Default::default();
-        Self { state, chain, objects, cache, refresh, lock, running, last, count, is_waived, is_inactive }
+        let (running, last, own, count, is_waived, is_inactive) = Default::default();
+        Self {
+            state,
+            chain,
+            objects,
+            cache,
+            refresh,
+            lock,
+            running,
+            last,
+            own,
+            count,
+            is_waived,
+            is_inactive,
+        }
     }
 
     /// Runs one attempt of a read or of block status, which no replay may follow or overlap: it would change what the guest has read.
@@ -132,11 +150,30 @@ impl Replay {
     /// Returns how the read's attempt ends: with [`Restart::Again`], unless the cluster has failed.
     async fn run_for_read(self: &Arc<Self>, rq: &Request) -> Error {
         match self.run(rq, || self.is_due_for_read()).await {
+            Err(Error::Errno(errno)) if is_full(errno) && self.own_journal().is_some() => {
+                self.set_waived(true)
+            }
+            // Half a replay may have brought old data back. QEMU would report an error of a read to the guest, so the read waits for space.
+            Err(Error::Errno(errno)) if is_full(errno) => {
+                while self.is_due_for_read()
+                    && self.run(rq, || true).await.is_err_and(|error| is_full(error.errno()))
+                {
+                    if let Err(errno) = rq.sleep(RETRY).await {
+                        return errno.into();
+                    }
+                }
+            }
             Err(Error::Errno(errno)) if self.is_due_for_read() => return errno.into(),
             Err(_) => self.set_waived(true),
             Ok(()) => {}
         }
         Changed::Journal.into()
+    }
+
+    /// The last journal, if it has all entries to replay, and knows which of them the image has.
+    fn own_journal(&self) -> Option<Arc<Journal>> {
+        let own = self.own.lock().clone();
+        own.filter(|(_, ownership)| self.lock.is_held_since(*ownership)).map(|(journal, _)| journal)
     }
 
     /// Makes one attempt to replay, unless another request has replayed meanwhile. The caller has no guard, and starts again afterwards.
@@ -183,6 +220,10 @@ impl Replay {
         let mut guard = self.lock.exclusive_if(rq, Purpose::Replay, is_needed).await?.ok_or(Changed::Lock)?;
         let ownership = self.lock.ownership();
         if let Some(old) = &guard.journal {
+            if self.own_journal().is_some() {
+                // Each request in a full pool tries a replay, which has few entries to read then.
+                self.state.header().ignore("the commit of the journal", old.commit(rq).await);
+            }
             old.abandon();
             old.settle(rq).await?;
         }
@@ -238,8 +279,10 @@ impl Replay {
                 header.commit(rq, &position).await?;
                 self.cache.truncate(self.state.size().unsigned_abs());
             }
-            guard.journal =
-                Some(Arc::new(Journal::start(rq, self.state.owner(), &metadata, position, &sizes).await?));
+            let journal =
+                Arc::new(Journal::start(rq, self.state.owner(), &metadata, position, &sizes).await?);
+            *self.own.lock() = self.state.config().aborts_on_full.then(|| (Arc::clone(&journal), ownership));
+            guard.journal = Some(journal);
             self.state.header().readiness.set(Reason::NeedsReplay, false);
             Ok::<_, Error>(())
         };
@@ -265,15 +308,17 @@ impl Replay {
         let (mut writes, mut begun, mut tag) = (Writes::default(), BTreeMap::new(), None);
         let flush =
             async |writes: &mut Writes| self.step(rq, ownership, async |task| writes.apply(task).await).await;
+        let own = self.own_journal();
         for number in 0..=count {
             let next =
                 if number < count { Some(player.next(rq).await?.ok_or(Changed::Journal)?) } else { None };
-            if mem::replace(&mut tag, next.as_ref().map(|(tag, _)| *tag)) != tag {
+            if mem::replace(&mut tag, next.as_ref().map(|(entry, _)| entry.tag)) != tag {
                 flush(&mut writes).await?;
                 for operation in mem::take(&mut begun).into_values() {
                     self.step(rq, ownership, async |task| execute(task, &operation).await).await?;
                 }
             }
+            let next = next.filter(|(entry, _)| !own.as_ref().is_some_and(|own| own.has_applied(*entry)));
             match next.map_or(Event::Nothing, |(_, event)| event) {
                 Event::Write(range, bytes) => {
                     for range in

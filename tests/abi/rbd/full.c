@@ -1,0 +1,151 @@
+/* SPDX-License-Identifier: GPL-2.0-or-later */
+/* Copyright (c) 2026 The qemu-block-rs authors */
+/* The map option "abort_on_full": a write to a full pool fails with ENOSPC, and succeeds when it is repeated with space. */
+
+#include "map.h"
+
+#include "../host/thread.h"
+
+#define BLOCK 4096
+
+static int64_t flush(BlockDriverState *bs)
+{
+    return rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = bs });
+}
+
+static int64_t write_at(BlockDriverState *bs, int64_t offset, size_t bytes, uint64_t position)
+{
+    QEMUIOVector *qiov = qiov_bytes(bytes, position);
+    int64_t ret = rbd_write(bs, offset, qiov);
+
+    qiov_free(qiov);
+    return ret;
+}
+
+/* Opens the image, and writes its first block. */
+static void open_aborting(BlockDriverState *bs, int flags)
+{
+    ceph_pool_setting("rbd_default_map_options", "abort_on_full");
+    rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR | flags);
+    CHECK_INT(write_at(bs, 0, BLOCK, 1), 0);
+    CHECK_INT(flush(bs), 0);
+}
+
+static void write_when_there_is_space(BlockDriverState *bs, int64_t offset, uint64_t position)
+{
+    ceph_full(0);
+    CHECK_INT(write_at(bs, offset, BLOCK, position), 0);
+}
+
+TEST(rbd_write_at_a_quota_fails_with_enospc_and_says_so_once)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
+    open_aborting(&bs, QBR_O_NOCACHE);
+    ceph_full(EDQUOT);
+    CHECK_INT(write_at(&bs, OBJECT, BLOCK, 2), -ENOSPC);
+    CHECK_INT(write_at(&bs, 2 * OBJECT, BLOCK, 2), -ENOSPC);
+    CHECK_INT(errors_reported(), 1);
+    CHECK_CONTAINS(last_error_reported(), "its pool is full");
+    check_image(&bs, 0, BLOCK, 1);
+    write_when_there_is_space(&bs, OBJECT, 2);
+    CHECK_INT(ceph_flags(IMAGE), 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_cached_writes_outlast_a_full_pool)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
+    open_aborting(&bs, 0);
+    ceph_full(ENOSPC);
+    CHECK_INT(write_at(&bs, OBJECT, BLOCK, 2), 0);
+    CHECK_INT(write_at(&bs, 2 * OBJECT, OBJECT, 3), 0);
+    CHECK_INT(flush(&bs), -ENOSPC);
+    check_image(&bs, 2 * OBJECT, OBJECT, 3);
+    ceph_full(0);
+    CHECK_INT(flush(&bs), 0);
+    rbd_close(&bs);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
+    check_image(&bs, OBJECT, BLOCK, 2);
+    check_image(&bs, 2 * OBJECT, OBJECT, 3);
+    rbd_close(&bs);
+}
+
+TEST(rbd_refused_copyup_leaves_the_data_of_the_parent)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image("parent", OBJECTS * OBJECT, ORDER, CEPH_LAYERING);
+    fill_objects("parent", 0, OBJECTS, 0);
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
+    ceph_set_parent(IMAGE, "parent", ceph_snapshot("parent", "s"), OBJECTS * OBJECT);
+    open_aborting(&bs, QBR_O_NOCACHE);
+    CHECK_INT(rbd_snapshot(&bs, "one"), 0);
+    ceph_full(EDQUOT);
+    CHECK_INT(write_at(&bs, OBJECT, BLOCK, 2), -ENOSPC);
+    check_image(&bs, OBJECT, OBJECT, OBJECT);
+    write_when_there_is_space(&bs, OBJECT, 2);
+    check_image(&bs, OBJECT + BLOCK, OBJECT - BLOCK, OBJECT + BLOCK);
+    CHECK_INT(ceph_flags(IMAGE), 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_growth_that_a_full_pool_refuses_leaves_the_map_valid)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
+    open_aborting(&bs, QBR_O_NOCACHE);
+    ceph_full(EDQUOT);
+    CHECK_INT(write_at(&bs, 4 * OBJECTS * OBJECT, BLOCK, 2), -ENOSPC);
+    write_when_there_is_space(&bs, 4 * OBJECTS * OBJECT, 2);
+    CHECK_INT(ceph_flags(IMAGE), 0);
+    rbd_close(&bs);
+}
+
+static void journaled_image_is_read_while_the_pool_is_full(void)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
+    ceph_journal(IMAGE, 14, 2);
+    open_aborting(&bs, QBR_O_NOCACHE);
+    ceph_full(EDQUOT);
+    ceph_log_clear();
+    CHECK_INT(write_at(&bs, OBJECT, BLOCK, 2), -ENOSPC);
+    check_image(&bs, 0, BLOCK, 1);
+    CHECK_INT(write_at(&bs, OBJECT, BLOCK, 2), -ENOSPC);
+    check_image(&bs, 0, BLOCK, 1);
+    write_when_there_is_space(&bs, OBJECT, 3);
+    check_image(&bs, OBJECT, BLOCK, 3);
+    /* No replay has written the acknowledged block again. */
+    CHECK_INT(ceph_log_count(ceph_data(IMAGE, 0)), 2);
+    rbd_close(&bs);
+    CHECK_TEXT(ceph_mirror_difference(), "");
+}
+
+TEST(rbd_image_is_read_while_its_journal_has_no_space)
+{
+    journaled_image_is_read_while_the_pool_is_full();
+}
+
+TEST(rbd_image_is_read_while_an_entry_of_its_journal_cannot_be_applied)
+{
+    ceph_journals_have_space();
+    journaled_image_is_read_while_the_pool_is_full();
+}
+
+TEST(rbd_change_of_abort_on_full_waits_for_the_next_open)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
+    open_aborting(&bs, QBR_O_NOCACHE);
+    ceph_image_setting(IMAGE, "rbd_default_map_options", "rw");
+    ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
+    CHECK_CONTAINS(warning_wait(), "the change of abort_on_full is not followed");
+    rbd_close(&bs);
+}
