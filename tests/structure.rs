@@ -52,13 +52,14 @@ mod tests {
 
     const IMAGE: &str = "src/driver/rbd/image/";
     /// The layers of an rbd image, the lowest first. Those from `dispatch` on may see `Image`.
-    const IMAGE_LAYERS: [&str; 9] = [
+    const IMAGE_LAYERS: [&str; 10] = [
         "state",
         "chain",
         "objects",
         "cache",
         "refresh",
         "exclusive_lock",
+        "blocklist",
         "operations",
         "dispatch",
         "worker",

@@ -244,7 +244,7 @@ def ours_that_was_blocklisted_stops_and_can_be_reopened(t):
         code = ours.wait_failure()
         said = ours.daemon.output()
         check(code == ESHUTDOWN, f"NBD error {code}, not {ESHUTDOWN}: {said}")
-        check("blocklisted" in said and "eopen" in said, said)
+        check("blocklisted" in said and "remove the entry" in said, said)
         begin = time.monotonic()
         ours.daemon.command("query-named-block-nodes")
         check_latency(seconds(begin) < 1, "the monitor waits")

@@ -10,6 +10,9 @@
  * Some images have a journal, whose mirror has to equal them in the end. Some images, and some parents, are the target of a live migration.
  * Readers stay open on snapshots and on their clones meanwhile; those of clones from before 'prepare' until after 'commit' or 'abort'.
  *
+ * Some trials have the map options abort_on_full and exclusive. Some end with a blocklisting, after which the client continues with all
+ * acknowledged writes, or, if the other client has taken over, writes nothing.
+ *
  * The trials "rbd_scan" are about the read-ahead of the image's own data: a guest owns the lock most of the time, and reads sequentially just
  * behind and ahead of its own changes, while the second client writes there now and then. Between the steps all that the guest reads is
  * compared with the cluster, and in the end an operator removes the lock.
@@ -98,6 +101,8 @@ static pthread_mutex_t tracking = PTHREAD_MUTEX_INITIALIZER;
 static atomic_bool trial_over;
 static bool has_parent_cache;
 static bool has_journal;
+/* A client has been blocklisted. */
+static bool is_blocklisted;
 /* The guests scan; the sector that they read next. */
 static bool scans;
 static atomic_uint cursor;
@@ -150,6 +155,9 @@ static bool succeeded(const char *what, int64_t ret)
         if (ret == -errors[i]) {
             return false;
         }
+    }
+    if (ret == -ESHUTDOWN && is_blocklisted) {
+        return false;
     }
     if (ret) {
         test_fail(__FILE__, __LINE__, "%s returns %lld: %s", what, (long long)ret, last_error_reported());
@@ -264,8 +272,11 @@ static void read_sectors(struct node *node, unsigned sector, unsigned count)
     QEMUIOVector *qiov = chaos_memory(count * SECTOR);
     unsigned char *bytes = malloc(count * SECTOR);
     uint64_t since = history_now();
+    int ret = rbd.co_preadv(&node->bs, (int64_t)sector * SECTOR, count * SECTOR, qiov, 0);
 
-    if (succeeded("a read", rbd.co_preadv(&node->bs, (int64_t)sector * SECTOR, count * SECTOR, qiov, 0))) {
+    /* QEMU would not pause the VM. */
+    CHECK(ret != -ENOSPC && ret != -EDQUOT);
+    if (succeeded("a read", ret)) {
         qiov_copy_out(qiov, bytes);
         history_check("a read", bytes, sector, count, since);
     }
@@ -1289,10 +1300,51 @@ static void break_lock(void)
     co_run(read_first_sector, nodes);
 }
 
+/* The cluster blocklists the first client while it owns the lock and is busy. QEMU stops the VM; the entry is removed; the VM continues. */
+static void blocklist(struct loop *loop, bool is_taken_over)
+{
+    struct co *workers[WORKERS];
+    uint64_t client;
+    unsigned i;
+
+    begin_step();
+    co_run(write_first_sector, nodes);
+    client = ceph_lock_holder(IMAGE);
+    is_blocklisted = true;
+    trial_over = false;
+    for (i = 0; i < WORKERS; i++) {
+        workers[i] = co_start(loop, many_requests, nodes);
+    }
+    usleep(chaos_below(3000));
+    ceph_block(client);
+    ceph_break_watches(ceph_header(IMAGE), ENOTCONN);
+    WAIT_UNTIL(rbd_run((struct rbd_request) { .op = R_TRUNCATE, .bs = &nodes->bs, .offset = (int64_t)sectors * SECTOR }) == -ESHUTDOWN);
+    hold_all();
+    if (is_taken_over) {
+        co_run(write_first_sector, &nodes[1]);
+        CHECK_INT(rbd.inactivate(&nodes[1].bs), 0);
+    }
+    ceph_unblock(client);
+    let_all_go();
+    usleep(chaos_below(5000));
+    trial_over = true;
+    for (i = 0; i < WORKERS; i++) {
+        co_join(workers[i]);
+    }
+    /* Any write without the lock is a violation. */
+    if (is_taken_over) {
+        CHECK_INT(rbd_truncate(&nodes->bs, (int64_t)sectors * SECTOR), -ESHUTDOWN);
+        CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    } else {
+        check_all();
+    }
+}
+
 static void trial(void)
 {
     static void (*const changes[])(void) = { resize, create_snapshot, create_snapshot, goto_snapshot, delete_snapshot, reopen, migrate, ask_size,
                                                operator_snapshot, operator_shrink, operator_flatten };
+    static const char *const map_options[] = { "", "", "abort_on_full", "exclusive", "exclusive,abort_on_full" };
     struct loop *loops[LOOPS];
     struct co *workers[CLIENTS][WORKERS];
     pthread_t troublemaker, operator;
@@ -1329,6 +1381,7 @@ static void trial(void)
     ceph_configure("rbd_mtime_update_interval", "60");
     ceph_configure("rbd_clone_copy_on_read", chaos_one_in(3) ? "true" : "false");
     ceph_monitor_setting("rbd_readahead_max_bytes", !scans && chaos_one_in(4) ? "0" : chaos_one_in(2) ? "8192" : "524288");
+    ceph_configure("rbd_default_map_options", map_options[chaos_below(clients == 1 ? 5 : 3)]);
     has_parent_cache = chaos_one_in(2);
     if (has_parent_cache) {
         daemon_start(DAEMON_WARM);
@@ -1353,6 +1406,7 @@ static void trial(void)
     for (i = 0; i < clients; i++) {
         /* A cache would repeat a write that has timed out. */
         rbd_open_ok(&nodes[i].bs, image_options(), QBR_O_RDWR | (is_quiet && chaos_one_in(2) ? QBR_O_NOCACHE : 0));
+        rbd.set_perm(&nodes[i].bs, QBR_PERM_WRITE, 0);
         nodes[i].sectors = sectors;
         nodes[i].bs.serialise = serialise;
     }
@@ -1434,6 +1488,9 @@ static void trial(void)
         break_lock();
     }
     CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
+    if (!scans && sectors && (ceph_image_features(IMAGE) & CEPH_EXCLUSIVE_LOCK) && chaos_one_in(2)) {
+        blocklist(loops[0], clients > 1 && chaos_one_in(2));
+    }
     for (i = 0; i < clients; i++) {
         rbd.close(&nodes[i].bs);
     }

@@ -58,8 +58,9 @@ TEST(rbd_client_that_was_shut_out_sends_no_more_writes)
     CHECK_INT(rbd_discard(&bs, 0, OBJECT), -ESHUTDOWN);
     CHECK_INT(rbd_truncate(&bs, 0), -ESHUTDOWN);
     CHECK_INT(ceph_count(CEPH_WRITE), writes);
-    /* Said once. */
-    CHECK_INT(errors_reported(), 1);
+    /* The cluster answers again, and the image has no lock. That is said once. */
+    CHECK_INT(errors_reported(), 2);
+    CHECK_CONTAINS(last_error_reported(), "stays down");
     rbd_close(&bs);
     qiov_free(qiov);
 }

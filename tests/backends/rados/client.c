@@ -616,3 +616,14 @@ void ceph_block(uint64_t number)
     }
     ceph_release_lock();
 }
+
+void ceph_unblock(uint64_t number)
+{
+    struct client *client;
+
+    ceph_acquire();
+    for (client = clients; client; client = client->next) {
+        client->blocked &= client->number != number;
+    }
+    ceph_release_lock();
+}

@@ -350,6 +350,8 @@ void ceph_lock_as(const char *image, uint64_t client, const char *cookie, const 
 uint64_t ceph_lock_holder(const char *image);
 /* Shuts a client out. */
 void ceph_block(uint64_t client);
+/* Removes its entry from the blocklist. */
+void ceph_unblock(uint64_t client);
 
 /* --- Objects, in the pool "rbd" and its default namespace ------------------------------------------------------------------ */
 

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u64)]
 pub(crate) enum Reason {
-    /// The cluster has blocklisted this client, which is final. Owner: the header handle.
+    /// The cluster has blocklisted this client, as far as it knows. Set by the header handle, cleared by `image::blocklist`.
     Blocklisted = 1,
     /// There is no working watch, so this client misses notifications. Owner: the image watcher.
     WatchLost = 2,

@@ -14,6 +14,7 @@ use super::objects::Journaled;
 use super::operations::{Progress, Task};
 use super::state::{Purpose, SharedGuard};
 use super::Image;
+use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::config::Config;
 use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::format::encryption::{Probe, PROBE_SIZE};
@@ -43,6 +44,9 @@ impl Image {
         rq: &Request,
         attempt: impl AsyncFn() -> Result<T, Error>,
     ) -> Result<T, Error> {
+        if self.state.header().readiness.has(Reason::Blocklisted) {
+            Box::pin(self.recovery.run(rq, &self.state, &self.lock)).await?;
+        }
         for left in (0..MAX_RESTARTS).rev() {
             let restart = match attempt().await {
                 Ok(value) => return Ok(value),

@@ -163,6 +163,8 @@ impl ExclusiveLock {
     /// The cluster's; what could not be written stays dirty.
     pub(super) async fn write_back(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
         while self.cache.is_dirty() {
+            // The entry may have expired, and the state of the lock is outdated.
+            self.state.header().check_not_blocklisted()?;
             // Unless this client owns the lock, another one may have shrunk the image.
             if self.owner().lock.state() != State::Locked {
                 self.make_ready(rq, context, Purpose::Write).await?;
@@ -194,6 +196,38 @@ impl ExclusiveLock {
             self.acquire(rq, &mut guard, Attempts::IMPATIENT).await?;
         }
         Ok(())
+    }
+
+    /// Ends a blocklisting, if the lock is still this client's: watches the header again, names the new watch in the lock, and reads what an
+    /// acquisition reads. False if another client has broken the lock. The caller has no guard.
+    ///
+    /// # Errors
+    /// The cluster's.
+    pub(super) async fn resume(&self, rq: &Request) -> Result<bool, Error> {
+        let (owner, mut guard) = (self.owner(), self.state.context().block_writes(rq).await?);
+        owner.transition(Event::Free);
+        owner.watcher.revive(&owner.header);
+        loop {
+            let Some(watch) = owner.watcher.wait_for_watch(rq, WATCH_TIMEOUT).await? else {
+                self.state.check_not_removed()?;
+                // This fails if the client was blocklisted again.
+                owner.find_own_cookie(rq).await?;
+                owner.watcher.revive(&owner.header);
+                continue;
+            };
+            let mut cookie = owner.cookie.write(rq).await?;
+            if owner.watcher.working_handle() == Some(watch) {
+                if !owner.confirm_lock(rq, watch, &mut cookie).await? {
+                    return Ok(false);
+                }
+                break;
+            }
+        }
+        // From here on the lock has a live owner again, which no client breaks.
+        owner.header.readiness.set(Reason::Blocklisted, false);
+        *self.reported.lock() = None;
+        self.cache.reset_report();
+        self.acquire(rq, &mut guard, Attempts::PATIENT).await.map(|()| true)
     }
 
     /// Refreshes, as far as that is needed.
@@ -482,7 +516,8 @@ impl ExclusiveLock {
     /// there was no lock, or if the cluster may still have it; then the worker tries again.
     pub(super) async fn unlock(&self, rq: &Request, context: &mut WriteContext) -> bool {
         let owner = self.owner();
-        let was_owner = owner.transition(Event::Release) == State::Locked;
+        let was_owner =
+            owner.transition(Event::Release) == State::Locked && owner.header.check_not_blocklisted().is_ok();
         owner.complete_requests_with_key(rq).await;
         let mut timed_out = self.objects.sender().wait_for_timed_out(rq).await;
         if let Some(journal) = &context.journal {

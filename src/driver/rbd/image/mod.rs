@@ -8,6 +8,7 @@
 //! | [`worker`] | the image's threads and notifications; open, reopen, migration and close |
 //! | [`dispatch`] | the way of each request through the layers; the one loop that starts a request again |
 //! | [`operations`] | resize, snapshots, flatten and other maintenance; the replay of a journal |
+//! | [`blocklist`] | continuing after a blocklisting that has ended |
 //! | [`exclusive_lock`] | guards under which the image may be changed; acquire and release |
 //! | [`refresh`] | reading the header again; validating reads |
 //! | [`cache`] | write-back and write-around |
@@ -17,6 +18,7 @@
 //!
 //! A layer that needs the lock, new parents or a replay, returns a [`Restart`](super::restart::Restart).
 
+mod blocklist;
 mod cache;
 mod chain;
 mod dispatch;
@@ -42,6 +44,7 @@ use super::jobs::Job;
 use super::refusal::Access;
 use crate::backend::rados::Cluster;
 use crate::host::Mutex;
+use blocklist::Recovery;
 use cache::Cache;
 use chain::Chain;
 use exclusive_lock::ExclusiveLock;
@@ -60,6 +63,7 @@ pub(crate) struct Image {
     cache: Arc<Cache>,
     refresh: Arc<Refresh>,
     lock: Arc<ExclusiveLock>,
+    recovery: Recovery,
     usage: DiskUsage,
     operations: Operations,
     node: NodeState,
@@ -106,6 +110,7 @@ impl Image {
         );
         Self {
             writer: Writer::new(Arc::clone(&objects)),
+            recovery: Recovery::default(),
             usage: DiskUsage::new(Arc::clone(&state), Arc::clone(&chain)),
             operations: Operations::new(replay),
             node: NodeState {

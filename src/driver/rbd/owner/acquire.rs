@@ -267,6 +267,26 @@ impl Owner {
         Ok(info.auto_owner().filter(|(owner, _)| is_own(owner)).map(|(_, watch)| watch))
     }
 
+    /// Names `watch` in a lock that this client has owned all along, in one step with the check of that. False if the lock is not its own.
+    ///
+    /// # Errors
+    /// The cluster's.
+    pub(crate) async fn confirm_lock(
+        &self,
+        rq: &Request,
+        watch: u64,
+        cookie: &mut Cookie,
+    ) -> Result<bool, Errno> {
+        *cookie = self.find_own_cookie(rq).await?;
+        let Some(old) = cookie.filter(|old| *old != watch) else { return Ok(cookie.is_some()) };
+        let renew = lock::set_cookie(&lock::auto_cookie(old), lock::AUTO_TAG, &lock::auto_cookie(watch));
+        *cookie = match self.header.call(rq, &renew).await {
+            Err(errno) if errno == Errno::EBUSY || errno == Errno::ENOENT => None,
+            renewed => renewed.map(|()| Some(watch))?,
+        };
+        Ok(cookie.is_some())
+    }
+
     /// Asks the cluster whether this client owns the lock with its present watch, for no request. Unless this fails, a thread of the library
     /// calls `ended` with the answer, which is `EBUSY` for no.
     ///

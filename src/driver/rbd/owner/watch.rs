@@ -35,6 +35,8 @@ struct State {
     is_lost: bool,
     /// No watch can be registered any more: the image was removed, or this client was blocklisted.
     is_unrecoverable: bool,
+    /// The watch thread is to try again, as this client is no longer blocklisted.
+    is_revived: bool,
     /// The error with which the cluster has denied the last registration, as the Ceph user has lost the permission to watch.
     refusal: Option<Errno>,
     /// Counts the notifications that may be about the lock.
@@ -84,6 +86,16 @@ impl ImageWatcher {
         self.wake(&mut state);
     }
 
+    /// Has the watch registered again, also if that has failed for good: a blocklisting has ended it. Does not block.
+    pub(crate) fn revive(&self, header: &Header) {
+        let mut state = self.state.lock();
+        if state.has_first {
+            (state.is_lost, state.is_unrecoverable, state.is_revived) = (true, false, true);
+            header.readiness.set(Reason::WatchLost, true);
+            self.wake(&mut state);
+        }
+    }
+
     /// Clears [`Reason::WatchLost`] after a re-registration, unless the new watch is lost, too. The caller must have requested a refresh
     /// before: the header may have changed while there was no watch. Does not block.
     pub(crate) fn mark_restored(&self, header: &Header) {
@@ -116,8 +128,11 @@ impl ImageWatcher {
     /// Waits until the watch is lost; false when the watcher is closed.
     fn wait_until_lost(&self) -> bool {
         // `watch` is `None` during the first registration; `register` wakes this thread when it has stored the watch.
-        let works = |state: &mut State| !state.is_closed && (!state.is_lost || state.watch.is_none());
-        let state = self.changed.wait_while(self.state.lock(), works);
+        let works = |state: &mut State| {
+            !state.is_closed && !state.is_revived && (!state.is_lost || state.watch.is_none())
+        };
+        let mut state = self.changed.wait_while(self.state.lock(), works);
+        state.is_revived = false;
         !state.is_closed
     }
 

@@ -200,10 +200,10 @@ impl<'a> WriteBack<'a> {
         cache.dirty().wait_for_detached(rq).await
     }
 
-    /// After an error: tells the user once that acknowledged bytes are lost, if this client is blocklisted.
+    /// After an error: tells the user once that acknowledged bytes can't be written, if this client is blocklisted.
     pub(crate) fn report_if_blocklisted(cache: &Cache) {
         if cache.state().header().check_not_blocklisted().is_err() {
-            cache.report("can't be written any more, as this client was blocklisted");
+            cache.report("can't be written while this client is blocklisted");
         }
     }
 }

@@ -1,0 +1,80 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Continuing after a blocklisting that has ended. Source: RBD format document, section 12.9.
+//!
+//! Only this client can put its instance id into the exclusive lock, and it acquires no lock while it counts as blocklisted. So if the lock
+//! still names this client, no other client has had it, and what this client has cached is the newest data. Without that proof the node stays
+//! down: the blocklisting may have fenced this host for a VM that runs elsewhere.
+//!
+//! Only a request begins the recovery, which for a paused VM is the operator's `cont`.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::exclusive_lock::ExclusiveLock;
+use super::state::ImageState;
+use crate::driver::rbd::cluster::readiness::Reason;
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::owner::lock::{Event, State as Lock};
+use crate::driver::rbd::refusal::Access;
+use crate::errno::ToErrno;
+use crate::host::{RangeLock, Request};
+
+/// The recovery of one image.
+#[derive(Debug, Default)]
+pub(super) struct Recovery {
+    /// Lets one request at a time recover.
+    running: RangeLock,
+    /// There is no proof, and there never will be.
+    is_down: AtomicBool,
+}
+
+impl Recovery {
+    /// Makes a blocklisted client usable again, if it can. The caller has no guard.
+    ///
+    /// # Errors
+    /// [`Error::Blocklisted`] if the entry is still there, or the node stays down; the cluster's.
+    // DIVERGES: a client continues when its blocklisting has ended, if the lock is still its own.
+    pub(super) async fn run(
+        &self,
+        rq: &Request,
+        state: &ImageState,
+        lock: &ExclusiveLock,
+    ) -> Result<(), Error> {
+        let (header, _range_guard) = (state.header(), self.running.lock(rq, 0..1).await?);
+        if !header.readiness.has(Reason::Blocklisted) {
+            return Ok(());
+        }
+        if self.is_down.load(Ordering::Acquire) {
+            return header.check_not_blocklisted();
+        }
+        // This fails while the entry exists.
+        let is_owner = state.owner().find_own_cookie(rq).await?.is_some();
+        let proof = if state.access() == Access::Read {
+            state.owner().watcher.revive(header);
+            state.require_refresh();
+            header.readiness.set(Reason::Blocklisted, false);
+            "the node only reads"
+        } else if is_owner && lock.resume(rq).await? {
+            "no other client has had its exclusive lock"
+        } else {
+            return Err(self.stay_down(state));
+        };
+        state.stats().warning(&format!(
+            "rbd image '{}': this client is no longer blocklisted, and continues: {proof}",
+            header.text()
+        ));
+        Ok(())
+    }
+
+    fn stay_down(&self, state: &ImageState) -> Error {
+        self.is_down.store(true, Ordering::Release);
+        let reason = match state.owner().transition(Event::Free) {
+            Lock::Disabled => "the image has no exclusive lock",
+            _ => "it does not own the exclusive lock",
+        };
+        let error = Error::Fenced { image: state.header().text(), reason };
+        state.stats().error(&error.to_string());
+        error.errno().into()
+    }
+}

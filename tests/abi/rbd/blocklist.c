@@ -1,0 +1,160 @@
+/* SPDX-License-Identifier: GPL-2.0-or-later */
+/* Copyright (c) 2026 The qemu-block-rs authors */
+/* A blocklisting that ends: the node continues if the lock is still its own, and writes nothing otherwise. */
+
+#include "map.h"
+
+#include "../host/thread.h"
+
+#define BLOCK 4096
+
+static int64_t flush(BlockDriverState *bs)
+{
+    return rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = bs });
+}
+
+static int64_t write_at(BlockDriverState *bs, int64_t offset, size_t bytes, uint64_t position)
+{
+    QEMUIOVector *qiov = qiov_bytes(bytes, position);
+    int64_t ret = rbd_write(bs, offset, qiov);
+
+    qiov_free(qiov);
+    return ret;
+}
+
+/* Acknowledges a small write and one of a whole object, which the cluster refuses. Returns the number of the client. */
+static uint64_t blocklist_with_cached_writes(BlockDriverState *bs)
+{
+    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(write_at(bs, 0, 2 * OBJECT, 0), 0);
+    CHECK_INT(flush(bs), 0);
+    ceph_block(ceph_last_client());
+    CHECK_INT(write_at(bs, 0, BLOCK, 1), 0);
+    CHECK_INT(write_at(bs, OBJECT, OBJECT, 2), 0);
+    ceph_break_watches(ceph_header(IMAGE), ENOTCONN);
+    CHECK_INT(flush(bs), -ESHUTDOWN);
+    CHECK_INT(flush(bs), -ESHUTDOWN);
+    return ceph_last_client();
+}
+
+static void continues(BlockDriverState *bs)
+{
+    uint64_t client = blocklist_with_cached_writes(bs);
+
+    ceph_unblock(client);
+    CHECK_INT(flush(bs), 0);
+    CHECK_CONTAINS(warning_take(), "no longer blocklisted, and continues");
+    CHECK_INT(ceph_lock_holder(IMAGE), client);
+    CHECK_INT(ceph_watches(ceph_header(IMAGE)), 1);
+    CHECK_INT(ceph_log_count(" unlock ["), 0);
+    CHECK_INT(write_at(bs, 2 * OBJECT, BLOCK, 3), 0);
+    rbd_close(bs);
+    rbd_open_ok(bs, IMAGE_OPTIONS, 0);
+    check_image(bs, 0, BLOCK, 1);
+    check_image(bs, OBJECT, OBJECT, 2);
+    check_image(bs, 2 * OBJECT, BLOCK, 3);
+    rbd_close(bs);
+}
+
+/* Nothing that QEMU may do next writes a byte. */
+static void stays_down(BlockDriverState *bs, uint64_t client, const char *reason)
+{
+    QEMUIOVector *qiov = qiov_flat(BLOCK);
+
+    ceph_unblock(client);
+    ceph_log_clear();
+    CHECK_INT(rbd_read(bs, 3 * OBJECT, qiov), -ESHUTDOWN);
+    CHECK_CONTAINS(last_error_reported(), reason);
+    CHECK_INT(flush(bs), -ESHUTDOWN);
+    CHECK_INT(write_at(bs, 0, BLOCK, 4), -ESHUTDOWN);
+    CHECK(rbd.inactivate(bs) < 0);
+    rbd_close(bs);
+    CHECK_INT(ceph_log_count("rbd_data."), 0);
+    qiov_free(qiov);
+}
+
+TEST(rbd_owner_continues_with_its_cached_writes_when_its_blocklisting_ends)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
+    continues(&bs);
+    CHECK_INT(ceph_flags(IMAGE), 0);
+}
+
+TEST(rbd_owner_of_a_journal_continues_when_its_blocklisting_ends)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
+    ceph_journal(IMAGE, 14, 2);
+    continues(&bs);
+    CHECK_TEXT(ceph_mirror_difference(), "");
+}
+
+TEST(rbd_blocklisted_client_stays_down_after_another_one_has_had_the_lock)
+{
+    BlockDriverState bs = { 0 }, other = { 0 };
+    uint64_t client;
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
+    client = blocklist_with_cached_writes(&bs);
+    rbd_open_ok(&other, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(write_at(&other, 0, BLOCK, 9), 0);
+    rbd.close(&other);
+    stays_down(&bs, client, "it does not own the exclusive lock");
+}
+
+TEST(rbd_blocklisted_writer_of_an_image_without_a_lock_stays_down)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_LAYERING);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(write_at(&bs, 0, BLOCK, 1), 0);
+    ceph_block(ceph_last_client());
+    CHECK_INT(flush(&bs), -ESHUTDOWN);
+    stays_down(&bs, ceph_last_client(), "the image has no exclusive lock");
+}
+
+TEST(rbd_lock_that_is_broken_during_the_recovery_keeps_the_node_down)
+{
+    BlockDriverState bs = { 0 };
+    struct rbd_request *flushing;
+    unsigned watches;
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
+    ceph_unblock(blocklist_with_cached_writes(&bs));
+    watches = ceph_count(CEPH_WATCH);
+    ceph_close_gate(CEPH_WATCH);
+    ceph_log_clear();
+    flushing = rbd_start(loop_default(), (struct rbd_request) { .op = R_FLUSH, .bs = &bs });
+    ceph_wait_for_log("get_info", 1);
+    ceph_wait_for(CEPH_WATCH, watches + 1);
+    ceph_lock_as(IMAGE, 0, "", "");
+    ceph_open_gate(CEPH_WATCH);
+    CHECK_INT(rbd_finish(flushing), -ESHUTDOWN);
+    rbd_close(&bs);
+    CHECK_INT(ceph_log_count("rbd_data."), 0);
+    /* The new watch may find the loss of the lock first. */
+    warnings_keep(0);
+}
+
+TEST(rbd_reader_continues_when_its_blocklisting_ends)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(BLOCK);
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_LAYERING);
+    fill_image();
+    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
+    ceph_block(ceph_last_client());
+    CHECK_INT(rbd_read(&bs, 0, qiov), -ESHUTDOWN);
+    ceph_unblock(ceph_last_client());
+    check_image(&bs, 0, BLOCK, 0);
+    CHECK_CONTAINS(warning_take(), "the node only reads");
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
