@@ -3,6 +3,8 @@
 
 A script is a list of rows that run one after the other on one image, `a`. Each driver gets a pool of its own, so that names and
 snapshot ids are the same. After each row ours must not be worse: exit status, errors of the guest, lock, data and metadata.
+
+The scripts also run with the map option `exclusive`. A command that it refuses is repeated as the manual says: with the option removed meanwhile.
 """
 
 import glob
@@ -44,23 +46,30 @@ class Row:
     frees_space: bool = False
     # The image is demoted before or afterwards. Nobody can write to it then: librbd acquires the lock all the same, and ours does not.
     is_demoted: bool = False
+    # The command acquires the lock itself, and so fails beside one writer.
+    is_second_writer: bool = False
 
 
 def refused(command, **more):
     return Row(command, fails=True, **more)
 
 
+def second_writer(command, **more):
+    return Row(command, is_second_writer=True, **more)
+
+
 SCRIPTS = {
     "readers and writers": [
         "info a", "status a", "disk-usage a", "lock list a", "watch a", "snap create a@s", "snap list a", "children a@s", "diff a",
         "export a exported", "export-diff a@s exported.diff", "copy a copied", "deep copy a deep", "bench --io-type read --io-total 64K a",
-        "import-diff operator.diff a", refused("import exported a"), refused("create -s 1M a"), refused("lock add a mine"),
-        "persistent-cache invalidate a", "persistent-cache flush a", Row("object-map check a", needs_the_lock=True),
-        Row("encryption format a luks1 passphrase", has_new_key=True),
-        Row("bench --io-type write --io-total 4K --io-threads 1 a", has_new_key=True)],
+        second_writer("import-diff operator.diff a"), refused("import exported a"), refused("create -s 1M a"), refused("lock add a mine"),
+        "persistent-cache invalidate a", "persistent-cache flush a", second_writer("object-map check a", needs_the_lock=True),
+        second_writer("encryption format a luks1 passphrase", has_new_key=True),
+        second_writer("bench --io-type write --io-total 4K --io-threads 1 a", has_new_key=True)],
     "snapshots": [
         "snap create a@s", refused("snap create a@s"), "snap create --skip-quiesce a@t", "snap rename a@t a@u", "snap protect a@s",
-        refused("snap remove a@s"), "snap unprotect a@s", "snap limit set --limit 2 a", refused("snap create a@v"), "snap limit clear a",
+        refused("snap remove a@s"), "snap unprotect a@s", second_writer("snap limit set --limit 2 a"), refused("snap create a@v"),
+        second_writer("snap limit clear a"),
         refused("snap rollback a@s"), "clone a@s child", "snap remove a@s", "snap create a@v", "remove child", "snap remove a@u",
         "snap create a@w", "snap purge a"],
     "size and space": [
@@ -78,26 +87,32 @@ SCRIPTS = {
         "config image remove a rbd_concurrent_management_ops", "config pool set {pool} rbd_concurrent_management_ops 5",
         "config pool remove {pool} rbd_concurrent_management_ops", "config global set client rbd_concurrent_management_ops 10",
         "config global remove client rbd_concurrent_management_ops", "create -s 1M b", refused("rename a b"), "rename a c", "rename c a",
-        refused("remove a"), "trash move a", refused("trash remove {id}"), refused("trash purge"), "trash restore {id}",
+        refused("remove a"), second_writer("trash move a"), refused("trash remove {id}"), refused("trash purge"), "trash restore {id}",
         "lock remove a {cookie} {locker}"],
     "groups": [
-        "group create g", "group image add g a", "group snap create g@s", "group snap rename g@s t", "group rename g h",
-        "group snap remove h@t", Row("group snap create h@u", is_steady=True), Row("group snap rollback h@u", is_steady=True),
-        "group snap remove h@u", "group image remove h a", "group image add h a", "group snap create h@v", "group remove h"],
+        "group create g", "group image add g a", second_writer("group snap create g@s"), "group snap rename g@s t", "group rename g h",
+        "group snap remove h@t", second_writer("group snap create h@u", is_steady=True), second_writer("group snap rollback h@u", is_steady=True),
+        "group snap remove h@u", "group image remove h a", "group image add h a", second_writer("group snap create h@v"), "group remove h"],
     "mirroring": [
         "mirror pool enable {pool} image", "mirror pool peer add {pool} client.peer@elsewhere", "image-meta set a color green",
-        "snap create a@s", "snap protect a@s", "snap limit set --limit 20 a", "mirror image enable a snapshot", "mirror image snapshot a",
+        "snap create a@s", "snap protect a@s", second_writer("snap limit set --limit 20 a"), "mirror image enable a snapshot",
+        "mirror image snapshot a",
         # The image's state needs several objects now.
         f"image-meta set a long {'x' * 9000}", "mirror image snapshot a", refused("mirror image resync a"), refused("mirror image promote a"),
         refused("mirror pool disable {pool}"), "mirror image disable a", "mirror image enable a snapshot",
-        *(Row(f"mirror {words}", is_demoted=True) for words in ("image demote a", "image promote a", "pool demote {pool}", "pool promote {pool}"))],
+        *(Row(f"mirror {words}", is_demoted=True, is_second_writer="demote" in words)
+          for words in ("image demote a", "image promote a", "pool demote {pool}", "pool promote {pool}"))],
     "journals": [
-        "feature enable a journaling", refused("feature disable a exclusive-lock"), "journal info --image a", "journal status --image a",
+        second_writer("feature enable a journaling"), refused("feature disable a exclusive-lock"), "journal info --image a",
+        "journal status --image a",
         refused("journal client disconnect --image a --client-id nobody"), "snap create a@s", "snap protect a@s", "snap unprotect a@s", "snap rename a@s a@t",
-        "snap limit set --limit 5 a", "image-meta set a color green", "resize -s 12M a", "sparsify a", "object-map rebuild a", "rename a b", "rename b a",
-        "snap remove a@t", *(Row(f"journal {words}", needs_the_lock=True, is_steady=True) for words in (
+        second_writer("snap limit set --limit 5 a"), "image-meta set a color green", "resize -s 12M a", "sparsify a", "object-map rebuild a",
+        "rename a b", "rename b a",
+        "snap remove a@t",
+        *(Row(f"journal {words}", needs_the_lock=True, is_steady=True, is_second_writer="reset" in words) for words in (
             "inspect --image a", "export --image a --path exported.journal", "reset --image a")),
-        "feature disable a journaling", "mirror pool enable {pool} image", "mirror image enable a journal", refused("feature disable a journaling"),
+        "feature disable a journaling", "mirror pool enable {pool} image", second_writer("mirror image enable a journal"),
+        refused("feature disable a journaling"),
         "mirror image disable a", "mirror pool enable {pool} pool", "mirror pool disable {pool}"],
     "the parent": [
         # After `migration commit --force` the C driver reads wrong data: test_rbd_live_migration.py has that for ours.
@@ -110,6 +125,8 @@ SCRIPTS = {
 }
 # The parent of a mirrored clone has to be mirrored, too.
 MIRRORED_PARENT = "mirror image enable parent snapshot"
+# Beside one writer this removes the journal, and can't create the new one.
+FAILS_HALFWAY = "journal reset"
 # librbd opens no encrypted image with a journal.
 IMPOSSIBLE = (("the parent", "plain image"), ("journals", "encrypted clone"))
 
@@ -150,7 +167,9 @@ def every_subcommand_is_a_row_or_is_listed(t):
 class Run:
     """One script with one driver."""
 
-    def __init__(self, t, other, kind, ceph, data_pool):
+    def __init__(self, t, other, kind, ceph, data_pool, has_one_writer):
+        # Whether the image is to have the map option `exclusive`, and whether it has.
+        self.has_one_writer, self.is_exclusive, self.is_ours = has_one_writer, False, False
         self.t, self.other, self.ceph, self.data_pool, self.kind = t, other, ceph, data_pool, kind
         self.passphrase = PASSPHRASE if kind == "encrypted clone" else None
         # What stands for the names in braces; the requests of the guest between which each snapshot was made.
@@ -175,9 +194,10 @@ class Run:
 
     def play(self, cell, pool, rows):
         """What there is to see after each row, and at the end."""
-        other, self.names["pool"] = self.other, pool
+        other, self.names["pool"], self.is_ours = self.other, pool, cell is self.t.cell
         other("enter_new_pool", pool)
         self._make_image()
+        self._set_exclusive(self.has_one_writer)
         self.names["id"] = other("spy", "a")
         served = Served(self.t, cell=cell, ceph=self.ceph, pool=pool, image="a", **(WITH_KEY if self.passphrase else {}))
         with served.daemon, served.client as client:
@@ -195,6 +215,22 @@ class Run:
         words = [word.format(**self.names) for word in command.split()]
         return Tool(self.t, *words, "--rbd-default-pool", self.names["pool"], "--rbd-default-clone-format", "2", ceph=self.ceph).wait(60)
 
+    def _set_exclusive(self, is_exclusive):
+        """This fails while the image is demoted."""
+        if is_exclusive != self.is_exclusive:
+            done = self._tool(f"config image set a rbd_default_map_options {'exclusive' if is_exclusive else 'rw'}")
+            self.is_exclusive ^= done.status == 0
+
+    def _run(self, row):
+        """Its Result, and whether one writer has refused it first."""
+        is_refused = False
+        if self.is_exclusive and row.is_second_writer:
+            is_refused = self.is_ours and (row.command.startswith(FAILS_HALFWAY) or self._tool(row.command).status != 0)
+            self._set_exclusive(False)
+        done = self._tool(row.command)
+        self._set_exclusive(self.has_one_writer)
+        return done, is_refused
+
     def _row(self, row, guest):
         other, image = self.other, self.names["id"]
         if "{locker}" in row.command:
@@ -202,13 +238,13 @@ class Run:
             self.names |= {"cookie": lock["id"], "locker": lock["locker"]}
         guest.changes_nothing, first = row.is_steady, guest.requests
         guest.only_reads = row.needs_the_lock
-        done = self._tool(row.command)
+        done, is_refused = self._run(row)
         guest.only_reads, last = False, guest.requests
         guest.go_on()
         seen = other("describe", image)
         for snapshot in seen["snapshots"]:
             self.windows.setdefault(snapshot.pop("id"), (first, last))
-        seen |= {"exit status": done.status, "said": done.err[-300:], "errors of the guest": sorted(guest.errors),
+        seen |= {"exit status": done.status, "said": done.err[-300:], "is refused": is_refused, "errors of the guest": sorted(guest.errors),
                  "owner": ["guest" if name == self.guest_name else "other" for name in other("lockers", image)],
                  "has lost the lock": any(name != self.guest_name for name in other("new_owners"))}
         if row.is_demoted:
@@ -258,14 +294,14 @@ def differences(ours, c):
         return [(at, one) for at, one in enumerate(value) if one not in other[at:at + 1]][:6] + [len(value)] if is_long else value
 
     is_better = {key: not ours.get(key) for key in ("has lost the lock", "flags", "invalid maps")} | {
-        "said": True,
+        "said": True, "is refused": True,
         "errors of the guest": set(ours.get("errors of the guest", ())) <= set(c.get("errors of the guest", ())),
         "space": all(size <= dict(c["space"]).get(number, -1) for number, size in ours.get("space", ()))}
     return [f"{key}: ours {shown(key, ours.get(key), c.get(key))}, C driver {shown(key, c.get(key), ours.get(key))}"
             for key in sorted(ours.keys() | c.keys()) if ours.get(key) != c.get(key) and not is_better.get(key)]
 
 
-def compare_drivers(t, script, kind, data_pool=None):
+def compare_drivers(t, script, kind, data_pool=None, has_one_writer=False):
     if kind == "encrypted clone" and t.cell.servers == "bookworm":
         raise Skip("librbd 16 gives a clone no key of its own")
     ceph, rows = t.clusters.sturdy() if data_pool else plain(t), rows_of(script)
@@ -285,11 +321,13 @@ def compare_drivers(t, script, kind, data_pool=None):
         for name, cell in (("c", c_cell(t)), ("ours", t.cell)):
             for path in glob.glob(t.path("exported*")):
                 os.unlink(path)
-            seen.append(Run(t, other, kind, ceph, data_pool).play(cell, t.image(name), rows))
+            seen.append(Run(t, other, kind, ceph, data_pool, has_one_writer).play(cell, t.image(name), rows))
     wrong = []
     for row, c, ours in zip([*rows, Row("at the end")], *seen):
         if bool(c.get("exit status")) != row.fails:
             wrong.append(f"{row.command[:60]}: the C driver does not do what the row says: {c['exit status']} {c['said']}")
+        if has_one_writer and ours.get("is refused", False) != row.is_second_writer:
+            wrong.append(f"{row.command[:60]}: one writer allows it")
         wrong += [f"{row.command[:60]}: {text} {ours.get('said', '') if 'status' in text or 'maps' in text else ''}"
                   for text in differences(ours, c)]
     check(not wrong and not seen[1][-1].get("invalid maps"), "\n".join(wrong) or seen[1][-1])
@@ -299,3 +337,5 @@ cases("rbd_commands", [(f"{name} on a busy {kind} are no worse than with the C d
                        for name, script in SCRIPTS.items() for kind in KINDS if (name, kind) not in IMPOSSIBLE])
 cases("rbd_commands", [("size and space with erasure coding are no worse than with the C driver", compare_drivers,
                         SCRIPTS["size and space"], "plain image", ERASURE_POOL)], alone=True)
+cases("rbd_commands", [(f"{name} beside one writer work or are refused as the table says", compare_drivers, script,
+                        "clone" if name == "the parent" else "plain image", None, True) for name, script in SCRIPTS.items()])
