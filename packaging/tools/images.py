@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Images as the user of `qemu-block-rs quorum` names them, and QEMU's programs, which do all I/O on them."""
+"""Images as the user of `qemu-block-rs quorum` names them, and QEMU's programs, which do all I/O on images."""
 
 import contextlib
 import ctypes
@@ -16,13 +16,22 @@ import time
 FORMATS = ("raw", "qcow2", "qed", "vdi", "vhdx", "vmdk", "vpc")
 # After this many seconds a short command says what it may be waiting for.
 PATIENCE = 15
-PR_SET_PDEATHSIG = 1
+PRCTL, PR_SET_PDEATHSIG = ctypes.CDLL(None).prctl, 1
 # A key in the name of an rbd image, the data of a secret object, and a password in a URL.
 SECRET = re.compile(r""":key=((?:\\.|[^:"])+)|^secret,(?:.*,)?data=((?:,,|[^,])+)|"data"\s*:\s*"([^"]+)|://[^/@]*?[:%]([^/@]+)@""")
 
 
 class Failure(Exception):
     """The command can't go on. The text is for the user."""
+
+
+class CommandError(Failure):
+    """QEMU has answered a command with an error, and still runs."""
+
+
+def end_with_parent(number=signal.SIGTERM):
+    """Has this process get a signal when its parent dies."""
+    PRCTL(PR_SET_PDEATHSIG, number)
 
 
 def without_secrets(text):
@@ -128,20 +137,21 @@ def explain(output, images):
 
 
 class Qemu:
-    """Starts QEMU's programs, each with the user's --object options."""
+    """Starts QEMU's programs, each with the user's --object options, and with `variables` in its environment."""
 
-    def __init__(self, objects):
+    def __init__(self, objects=(), **variables):
+        self._variables = variables
         self._objects = [word for text in objects for word in ("--object", text)]
 
     def start(self, command, *arguments, **popen):
         """Starts a program, which gets SIGTERM if this process dies. `command` includes the subcommand of qemu-img."""
-        words, prctl = command.split(), ctypes.CDLL(None).prctl
+        words = command.split()
         # A slow image is no reason to go on without it.
-        environment = {**os.environ, "LC_ALL": "C", "QBR_QUORUM_TIMEOUT": "0"}
+        environment = {**os.environ, "LC_ALL": "C", "QBR_QUORUM_TIMEOUT": "0", **self._variables}
         popen = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **popen}
         try:
             return subprocess.Popen([*words, *self._objects, *arguments], env=environment, text=True, errors="replace",
-                                    start_new_session=True, preexec_fn=lambda: prctl(PR_SET_PDEATHSIG, signal.SIGTERM), **popen)
+                                    start_new_session=True, preexec_fn=end_with_parent, **popen)
         except FileNotFoundError:
             raise Failure(f"{words[0]} is missing; install qemu-utils (Debian 12: and qemu-system-common)") from None
 
@@ -195,8 +205,13 @@ class Qemu:
                     time.sleep(0.02)
                 node = {"driver": "nbd", "node-name": f"image{number}", "discard": "unmap", "server": {"type": "unix", "path": path}}
                 nodes += ["--blockdev", json.dumps(node)]
-            process = stack.enter_context(running(self.start("qemu-storage-daemon", *nodes, "--chardev", "stdio,id=m", "--monitor", "chardev=m",
-                                                             stdin=subprocess.PIPE, stderr=log)))
+            yield stack.enter_context(self.monitor(nodes, log, images))
+
+    @contextlib.contextmanager
+    def monitor(self, arguments, log, images=()):
+        """A storage daemon with these arguments, whose messages go to the file `log`. Yields its Monitor."""
+        with running(self.start("qemu-storage-daemon", *arguments, "--chardev", "stdio,id=m", "--monitor", "chardev=m",
+                                stdin=subprocess.PIPE, stderr=log)) as process:
             yield Monitor(process, log, images)
 
 
@@ -224,6 +239,7 @@ class Monitor:
 
     def __init__(self, process, log, images):
         self._process, self._log, self._images = process, log, images
+        self.pid = process.pid
         self._receive("QMP")
         self.command("qmp_capabilities", {})
 
@@ -240,7 +256,7 @@ class Monitor:
     def _receive(self, key):
         for message in map(json.loads, self._process.stdout):
             if "error" in message:
-                raise Failure(explain(message["error"]["desc"], self._images))
+                raise CommandError(explain(message["error"]["desc"], self._images))
             if key in message:
                 return message[key]
         raise Failure(f"qemu-storage-daemon has exited: {self.log()}")
