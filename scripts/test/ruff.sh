@@ -7,7 +7,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 
 command -v ruff > /dev/null || cannot "ruff is not installed"
 cd "$QBR_TOP"
-if ruff check --quiet --no-cache --isolated --select E9,F benches packaging scripts tests packaging/tools/{disks,quorum,rebuild,status}; then
+if ruff check --quiet --no-cache --isolated --select E9,F benches packaging scripts tests packaging/tools/{check,disks,quorum,rebuild,status}; then
     echo "ok - ruff"
 else
     echo "not ok - ruff"

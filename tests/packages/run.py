@@ -308,13 +308,19 @@ class Life:
             providers = {driver: loaded["provider"] for driver, loaded in drivers.items()}
             check(providers == dict.fromkeys(("quorum", "rbd", "replication"), "qemu-block-rs"), drivers)
 
+    def check_finds_the_disks_of_running_vms_before_the_switch(self):
+        self.tree.shell("sh", "-c", "echo DRIVERS= > /etc/default/qemu-block-rs && qemu-block-rs select")
+        with virt.Domain(self.tree, self.ceph, self.gluster, is_secret_private=False) as domain:
+            virt.check_finds_the_disks_of_running_vms(domain, self.vm.pid)
+
     STEPS = (installed_package_is_used_and_changes_no_file_of_qemu, package_has_its_version_and_its_manuals,
              interrupted_apt_leaves_ours_selected, modules_and_archive_do_not_tell_where_they_were_built,
              example_compiles_against_the_installed_archive, installed_script_puts_the_drivers_into_a_qemu_tree,
              update_of_qemu_is_not_held_back, images_can_be_opened_in_the_middle_of_the_update, drivers_of_qemu_are_used_after_it,
              running_qemu_goes_on_after_it, rebuilt_package_is_used_at_once, running_qemu_survives_the_new_modules,
              removed_package_leaves_nothing_behind, package_can_be_installed_again, domain_of_libvirt_uses_it_without_a_setting,
-             top_and_metrics_show_the_disks_of_a_domain_of_libvirt, domain_of_libvirt_gets_our_quorum_by_one_line)
+             top_and_metrics_show_the_disks_of_a_domain_of_libvirt,
+             domain_of_libvirt_gets_our_quorum_by_one_line, check_finds_the_disks_of_running_vms_before_the_switch)
 
 
 def in_own_mount_namespace():

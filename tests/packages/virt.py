@@ -1,12 +1,13 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """A domain of the distribution's libvirt with a disk on Ceph and one on Gluster, in a private tree. Its guest has no system."""
 
+import json
 import os
 import re
 import signal
 import time
 
-from lib.harness import Skip, check
+from lib.harness import Skip, check, check_equal
 
 CONF = "/etc/libvirt"
 URI = "qemu:///system"
@@ -32,12 +33,12 @@ DOMAIN = """<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qe
 class Domain:
     """The domain "vm", and the libvirtd that looks after it; use as a context."""
 
-    def __init__(self, tree, ceph, gluster):
-        self.tree, self.ceph, self.gluster = tree, ceph, gluster
+    def __init__(self, tree, ceph, gluster, is_secret_private=True):
+        self.tree, self.ceph, self.gluster, self.is_secret_private = tree, ceph, gluster, is_secret_private
         self.daemon = None
 
-    def disk(self, protocol, name, target):
-        """The description of a disk as a management tool writes it."""
+    def disk(self, protocol, name, target, more=""):
+        """The description of a disk as a management tool writes it, with `more` elements."""
         if protocol == "rbd":
             (host, port), *_ = self.ceph.monitors
             auth = f"<auth username='vm'><secret type='ceph' uuid='{SECRET}'/></auth>"
@@ -45,7 +46,7 @@ class Domain:
             host, port, auth = self.gluster.host, self.gluster.port, ""
         return (f"<disk type='network' device='disk'><driver name='qemu' type='raw' cache='none' discard='unmap'/>{auth}"
                 f"<source protocol='{protocol}' name='{name}'><host name='{host}' port='{port}'/></source>"
-                f"<target dev='{target}' bus='scsi'/></disk>")
+                f"<target dev='{target}' bus='scsi'/>{more}</disk>")
 
     def write(self, name, text):
         path = self.tree.path(name)
@@ -81,7 +82,10 @@ class Domain:
         return self
 
     def add_secret(self):
-        self.virsh("secret-define", self.write("/repo/secret.xml", f"<secret ephemeral='no' private='yes'><uuid>{SECRET}</uuid>"
+        # libvirt does not let a private secret become readable.
+        self.tree.run("virsh", "-q", "-c", URI, "secret-undefine", SECRET, cwd="/")
+        private = "yes" if self.is_secret_private else "no"
+        self.virsh("secret-define", self.write("/repo/secret.xml", f"<secret ephemeral='no' private='{private}'><uuid>{SECRET}</uuid>"
                                                "<usage type='ceph'><name>vm</name></usage></secret>"))
         self.virsh("secret-set-value", SECRET, "--base64", self.ceph.key("vm"))
 
@@ -104,6 +108,8 @@ class Domain:
     def start(self, commandline="", **disks):
         """Define and start it; each disk is TARGET=(PROTOCOL, NAME)."""
         text = DOMAIN.format(name="vm", commandline=commandline, disks="".join(self.disk(*source, target) for target, source in disks.items()))
+        # An earlier step may have left its definition.
+        self.tree.run("virsh", "-q", "-c", URI, "undefine", "vm", cwd="/")
         self.virsh("define", self.write("/repo/vm.xml", text))
         self.virsh("start", "vm")
 
@@ -137,3 +143,47 @@ def disks_change_while_the_domain_runs(domain, more):
     check("/repo/copy.img" in domain.virsh("domblklist", "vm"), "the disk was not moved")
     domain.virsh("destroy", "vm")
     domain.virsh("undefine", "vm")
+
+
+def check_finds_the_disks_of_running_vms(domain, stranger):
+    """`qemu-block-rs check --vms`, for a Domain whose secret libvirt gives out. QEMU's own drivers are selected.
+
+    `stranger` is the process id of a VM with an rbd disk that libvirt doesn't know, so no check is complete.
+    """
+    tree, ceph = domain.tree, domain.ceph
+
+    def findings(status, *words):
+        done = tree.run("qemu-block-rs", "check", "--vms", "--json", *words, cwd="/")
+        found = json.loads(done.out)["findings"]
+        # The host's other VMs, if it has any, are unknown to this libvirt.
+        strangers = [subject["pid"] for finding in found for subject in finding["subjects"] if "pid" in subject]
+        check(stranger in strangers and domain.pid() not in strangers and done.status == status, done)
+        return {(finding["kind"], subject.get("disk"), subject.get("image") or subject["user"])
+                for finding in found for subject in finding["subjects"] if "pid" not in subject}
+
+    for name in ("tuned", "base"):
+        ceph.rbd("create", "-s", "16M", name)
+    ceph.rbd("snap", "create", "base@s")
+    ceph.rbd("config", "image", "set", "tuned", "rbd_cache", "true")
+    tree.shell("truncate", "-s", "1M", "/repo/stream")
+    source = json.dumps({"type": "raw", "stream": {"type": "file", "file_path": "/repo/stream"}})
+    tree.shell("rbd", "--conf", ceph.conf, "migration", "prepare", "--import-only", "--source-spec", source, "rbd/import")
+    domain.start(sda=("rbd", "rbd/tuned"), sdb=("gluster", "vol/a.img"))
+    check(all("/qemu-block-rs/" not in module for module in domain.modules()), domain.modules())
+    wanted = {("gluster", "sdb", "vol/a.img"), *((kind, "sda", "rbd/tuned") for kind in ("setting", "read-ahead", "disk-usage"))}
+    check_equal(findings(3), wanted)
+
+    snapshot = domain.disk("rbd", "rbd/base", "sdd", "<readonly/>").replace("</source>", "<snapshot name='s'/></source>")
+    for disk in (domain.disk("rbd", "rbd/import", "sdc"), snapshot):
+        domain.virsh("attach-device", "vm", domain.write("/repo/disk.xml", disk), "--live")
+    # Below an overlay, the image is only read.
+    domain.virsh("snapshot-create-as", "vm", "--disk-only", "--no-metadata", "--diskspec", "sda,file=/repo/overlay.qcow2",
+                 *(word for target in ("sdb", "sdc", "sdd") for word in ("--diskspec", f"{target},snapshot=no")))
+    wanted = {("gluster", "sdb", "vol/a.img"), ("disk-usage", "sda", "rbd/tuned"), ("refused", "sdc", "rbd/import"),
+              ("snapshot", "sdd", "rbd/base@s"), ("disk-usage", "sdd", "rbd/base@s")}
+    check_equal(findings(2, "--compare", "newest"), wanted)
+
+    domain.is_secret_private = True
+    domain.add_secret()
+    check({("not-checked", None, "client.vm"), ("not-checked", "sdc", "rbd/import")} <= findings(3), "the key is not missed")
+    check_equal(findings(2, "--keyring", ceph.keyring()), wanted)

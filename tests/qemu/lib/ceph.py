@@ -182,6 +182,10 @@ class Ceph:
         """The names of a pool's objects that begin with `prefix`, and their sizes."""
         return json.loads(self._python(SIZES, pool, prefix))
 
+    def in_pool(self, pool, source, *args):
+        """Run a script that has `rados` and the open `pool`; what it prints."""
+        return self._python(f"{IN_POOL}{source}\ncluster.shutdown()", pool, *args)
+
     def _python(self, source, *args):
         """Run a script in the Python of the tree; what it prints."""
         return self._tool("python3", "-c", PYTHON + source, *args).decode()

@@ -1,0 +1,163 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""What `check` asks Ceph's own libraries: the images of a pool, their properties, and the user's permission to blocklist.
+
+librbd opens images read-only, which takes neither a watch nor a lock. It runs in a child process, as a damaged header can abort it.
+"""
+
+import collections
+import concurrent.futures
+import contextlib
+import errno
+import functools
+import json
+import multiprocessing
+import os
+import signal
+
+from images import Failure, end_with_parent
+
+try:
+    import rados
+    import rbd
+except ImportError:
+    rados = rbd = None
+
+# `features`: names as in FEATURES. `snapshots`: the names of the user snapshots, the oldest first. `settings`: name -> Setting, as for librbd.
+Properties = collections.namedtuple("Properties", "features is_clone snapshots has_mirror_snapshots has_user_lock settings")
+# `level`: client, pool or image.
+Setting = collections.namedtuple("Setting", "value level")
+FEATURES = ("exclusive_lock", "object_map", "fast_diff", "journaling", "migrating")
+LEVELS = ("client", "pool", "image")
+# Settings that librbd lists for neither a pool nor an image.
+CLIENT_ONLY = ("rados_osd_op_timeout", "rbd_default_format")
+TIMEOUTS = ("rados_osd_op_timeout", "rados_mon_op_timeout")
+# A check must not write to the log files of VMs, or take their admin socket.
+QUIET = {"admin_socket": "", "log_file": ""}
+# `profile rbd` allows addresses of this form. The monitor checks the permission first, and then finds that this is no address.
+NO_ADDRESS = "qemu-block-rs-check/0"
+
+
+class Connection:
+    """A connection of librados. Only the child process has one."""
+
+    def __init__(self, client, timeout):
+        settings = {**QUIET, "client_mount_timeout": str(timeout)}
+        if client.monitors:
+            settings["mon_host"] = ",".join((f"[{host}]" if ":" in host else host) + ("" if port == "0" else f":{port}")
+                                            for host, port in client.monitors)
+        if client.key:
+            settings["key"] = client.key
+        self._cluster = rados.Rados(rados_id=client.user)
+        try:
+            self._cluster.conf_read_file(client.conf)
+        except rados.Error as error:
+            # As for the drivers, a missing default file is no error.
+            if client.conf:
+                raise Failure(f"can't read {client.conf}: {reason(error)}") from None
+        for name, value in settings.items():
+            self._cluster.conf_set(name, value)
+        self._cluster.connect()
+        self._settings = {name: Setting(self._cluster.conf_get(name) or "", "client") for name in CLIENT_ONLY}
+        for name in TIMEOUTS:
+            self._cluster.conf_set(name, str(timeout))
+
+    def _pool(self, pool, namespace):
+        context = self._cluster.open_ioctx(pool)
+        context.set_namespace(namespace)
+        return context
+
+    @functools.cache
+    def _pool_settings(self, pool):
+        """Unlike an image's settings, these include those for new images."""
+        with self._pool(pool, "") as context:
+            return settings_of(rbd.RBD().config_list(context))
+
+    def may_blocklist(self):
+        command = {"prefix": "osd blocklist", "blocklistop": "add", "addr": NO_ADDRESS}
+        code, _, text = self._cluster.mon_command(json.dumps(command), b"")
+        if -code in (errno.EACCES, errno.EPERM):
+            return False
+        if NO_ADDRESS not in text:
+            raise Failure(f"the monitor doesn't say whether the user may blocklist: {text or os.strerror(-code)}")
+        return True
+
+    def namespaces(self, pool):
+        with self._pool(pool, "") as context:
+            return sorted(rbd.RBD().namespace_list(context))
+
+    def images(self, pool, namespace):
+        with self._pool(pool, namespace) as context:
+            names = sorted(rbd.RBD().list(context))
+        if namespace and not names:
+            # A misspelt namespace looks empty. A user that is restricted to a namespace can't find that out.
+            with contextlib.suppress(rbd.PermissionError):
+                if namespace not in self.namespaces(pool):
+                    raise Failure("there is no such namespace")
+        return names
+
+    def properties(self, pool, namespace, name):
+        with self._pool(pool, namespace) as context, rbd.Image(context, name, read_only=True) as image:
+            bits, snapshots, lock = image.features(), list(image.list_snaps()), image.list_lockers()
+            try:
+                is_clone = bool(image.parent_id())
+            except rbd.ImageNotFound:
+                is_clone = False
+            return Properties(features={name for name in FEATURES if bits & getattr(rbd, f"RBD_FEATURE_{name.upper()}")},
+                              is_clone=is_clone,
+                              snapshots=[entry["name"] for entry in snapshots if entry["namespace"] == rbd.RBD_SNAP_NAMESPACE_TYPE_USER],
+                              has_mirror_snapshots=any(entry["namespace"] == rbd.RBD_SNAP_NAMESPACE_TYPE_MIRROR for entry in snapshots),
+                              has_user_lock=bool(lock) and lock["tag"] != "internal",
+                              settings=self._settings | self._pool_settings(pool) | settings_of(image.config_list()))
+
+
+def settings_of(entries):
+    return {entry["name"]: Setting(entry["value"], LEVELS[entry["source"]]) for entry in entries}
+
+
+def reason(error):
+    return os.strerror(abs(error.errno)) if getattr(error, "errno", None) else str(error)
+
+
+# In the child process: Client -> Connection.
+_connections = {}
+
+
+def _begin():
+    end_with_parent(signal.SIGKILL)
+    # The parent reports a crash in one line, and ends this process after Ctrl-C.
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+
+
+def _call(client, timeout, method, arguments):
+    try:
+        if client not in _connections:
+            _connections[client] = Connection(client, timeout)
+        return method(_connections[client], *arguments)
+    except (rados.Error, rbd.Error, UnicodeError) as error:
+        raise Failure(reason(error)) from None
+
+
+class Ceph:
+    """The child process."""
+
+    def __init__(self, timeout):
+        if rbd is None:
+            raise Failure("check needs the package python3-rbd")
+        self._timeout, self._child = timeout, None
+
+    def ask(self, client, method, *arguments):
+        """The result of a method of Connection. Raises Failure."""
+        self._child = self._child or concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("fork"), _begin)
+        try:
+            return self._child.submit(_call, client, self._timeout, method, arguments).result()
+        except concurrent.futures.BrokenExecutor:
+            self._child = None
+            raise Failure("librbd has crashed") from None
+
+    def close(self):
+        """The child has nothing to clean up, and may be waiting for the cluster."""
+        for child in multiprocessing.active_children():
+            child.kill()
+        if self._child:
+            self._child.shutdown()

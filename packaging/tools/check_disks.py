@@ -1,0 +1,96 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""What `check` looks at: Ceph clients and their disks, and the disks of the VMs that run on this host."""
+
+import collections
+import os
+import subprocess
+from xml.etree import ElementTree
+
+import processes
+from images import Failure
+
+# How to connect to a cluster. `monitors`: pairs of host and port. `key`: in base64. What is None or empty comes from Ceph's configuration.
+Client = collections.namedtuple("Client", "user conf monitors key", defaults=(None, (), None))
+# The cache modes of libvirt that mean cache.direct=on.
+DIRECT_MODES = ("none", "directsync")
+
+
+class Disk(collections.namedtuple("Disk", "client pool namespace image snapshot is_writable direct_modes vm target",
+                                  defaults=(None, True, (False, True), None, None))):
+    """An rbd image as a VM opens it. `direct_modes`: the values of cache.direct that it may have. `vm` and `target` are libvirt's names."""
+
+    def subject(self):
+        """How the report names the disk."""
+        image = "/".join(filter(None, (self.pool, self.namespace, self.image))) + (f"@{self.snapshot}" if self.snapshot else "")
+        return {"image": image, **({"vm": self.vm, "disk": self.target} if self.vm else {})}
+
+
+def virsh(*words):
+    """What virsh prints."""
+    command = ["virsh", "--quiet", "--connect", os.environ.get("LIBVIRT_DEFAULT_URI", "qemu:///system"), *words]
+    try:
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False)
+    except FileNotFoundError:
+        raise Failure("--vms needs libvirt's virsh; without libvirt, check the pools") from None
+    if done.returncode:
+        raise Failure(f"virsh {words[0]}: {' '.join(done.stderr.split())}")
+    return done.stdout
+
+
+def attribute(element, path, name):
+    """An attribute of the first element at `path`, or None."""
+    found = element.find(path)
+    return None if found is None else found.get(name)
+
+
+class Libvirt:
+    """The running domains. Their live definitions have the disks that were hot-plugged, too."""
+
+    def __init__(self):
+        self._keys = {}
+        self.names = [name for name in virsh("list", "--name").split("\n") if name]
+
+    def _key(self, secret):
+        """The key in a <secret>; None if libvirt keeps it private."""
+        uuid, usage = secret.get("uuid"), secret.get("usage")
+        if (uuid, usage) not in self._keys:
+            try:
+                listed = (line.split(maxsplit=2) for line in virsh("secret-list").split("\n"))
+                found = uuid or next((words[0] for words in listed if [word.strip() for word in words[1:]] == ["ceph", usage]), "")
+                self._keys[uuid, usage] = virsh("secret-get-value", "--secret", found).strip()
+            except Failure:
+                self._keys[uuid, usage] = None
+        return self._keys[uuid, usage]
+
+    def _client(self, layer):
+        """The Client of a <disk>, <backingStore> or <mirror>."""
+        auth = next(iter(layer.findall("source/auth") + layer.findall("auth")), None)
+        user, key = ("admin", None) if auth is None else (auth.get("username"), self._key(auth.find("secret")))
+        monitors = tuple((host.get("name"), host.get("port", "0")) for host in layer.findall("source/host"))
+        return Client(user, attribute(layer, "source/config", "file"), monitors, key)
+
+    def disks(self, vm):
+        """The Disks of a domain, with backing images and the targets of block copies; and the subjects of its images on Gluster."""
+        disks, on_gluster = [], []
+        for disk in ElementTree.fromstring(virsh("dumpxml", "--domain", vm)).findall("devices/disk"):
+            target, cache = attribute(disk, "target", "dev"), attribute(disk, "driver", "cache")
+            is_direct = cache in DIRECT_MODES if cache else disk.find("shareable") is not None
+            for layer in disk.iter():
+                protocol, name = attribute(layer, "source", "protocol"), attribute(layer, "source", "name")
+                if protocol == "gluster":
+                    on_gluster.append({"image": name, "vm": vm, "disk": target})
+                elif protocol == "rbd":
+                    pool, _, rest = name.partition("/")
+                    namespace, _, image = rest.rpartition("/")
+                    snapshot = attribute(layer, "source/snapshot", "name")
+                    is_writable = layer.tag != "backingStore" and disk.find("readonly") is None and not snapshot
+                    disks.append(Disk(self._client(layer), pool, namespace, image, snapshot, is_writable, (is_direct,), vm, target))
+        return disks, on_gluster
+
+    def other_vms(self):
+        """The subjects of the VMs that have loaded an rbd driver, and that libvirt doesn't know."""
+        running, _ = processes.running(processes.with_modules)
+        # A process's name ends at the first comma.
+        known = {name.partition(",")[0] for name in self.names}
+        return [{"vm": process.name or process.program, "pid": process.pid} for process in running
+                if "rbd" in (process.modules or ()) and process.name not in known and process.program.startswith(("qemu-system", "qemu-kvm", "kvm"))]

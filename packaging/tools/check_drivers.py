@@ -1,0 +1,147 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""What `check` asks the real rbd drivers, in storage daemons of its own: whether an image opens, with which warnings, and its bytes.
+
+Our driver acquires the lock at the first request, and changes nothing before. So a writable node that gets no request shows what a VM
+would meet. QEMU's own driver may read while it opens an image, and that can take the lock: it only ever gets snapshots.
+"""
+
+import collections
+import contextlib
+import itertools
+import os
+import re
+import tempfile
+import time
+
+import installation
+import processes
+from check_ceph import QUIET, TIMEOUTS
+from images import CommandError, Failure, Qemu, explain, image_options, running
+
+# `warnings`: without the name of the image. `size`: in bytes.
+Node = collections.namedtuple("Node", "name warnings size is_encrypted")
+WARNING = re.compile(r"(?m)^(?:qemu-storage-daemon: )?warning: rbd(?: image '.*?')?: (.*)$")
+MODULE = "block-rbd.so"
+
+
+def our_module(directory):
+    """The path of our module: in `directory`, or else the package's for the installed QEMU, whether or not that is selected."""
+    path = os.path.join(directory, MODULE) if directory else installation.module_for(installation.installed_stamp(), "rbd")
+    if not path:
+        raise Failure("there is no rbd module of qemu-block-rs for the installed QEMU; see 'qemu-block-rs status'")
+    if not installation.binary_at(path).is_ours:
+        raise Failure(f"{path} is no module of qemu-block-rs")
+    return path
+
+
+def qemus_module():
+    """The path of QEMU's own module, whether or not that is selected."""
+    for name in (f"{MODULE}.distrib", MODULE):
+        path = os.path.join(installation.QEMU_MODULES, name)
+        if (binary := installation.binary_at(path)).stamp and not binary.is_ours:
+            return path
+    raise Failure("--compare needs QEMU's own rbd module, of the package qemu-block-extra")
+
+
+class Driver:
+    """A storage daemon with one rbd module. `settings` are Ceph's, and win over its configuration."""
+
+    def __init__(self, module, timeout, **settings):
+        self._module = os.path.realpath(module)
+        self._settings = {**QUIET, **dict.fromkeys((*TIMEOUTS, "client_mount_timeout"), timeout), **settings}
+        self._stack, self._numbers = contextlib.ExitStack(), itertools.count()
+        try:
+            self._start()
+        except BaseException:
+            self.close()
+            raise
+
+    def _start(self):
+        directory = self._stack.enter_context(tempfile.TemporaryDirectory(prefix="qemu-block-rs-"))
+        os.symlink(self._module, os.path.join(directory, MODULE))
+        log = self._stack.enter_context(open(os.path.join(directory, "log"), "ab"))
+        self._log = self._stack.enter_context(open(log.name, encoding="utf-8", errors="replace"))
+        self._socket, self._secrets, self._last = {"type": "unix", "path": os.path.join(directory, "nbd")}, {}, None
+        arguments = [os.environ.get("CEPH_ARGS", ""), *(f"--{name}={value}" for name, value in self._settings.items())]
+        qemu = Qemu(QEMU_MODULE_DIR=directory, QBR_RBD_SHARE_CONNECTIONS="1", CEPH_ARGS=" ".join(arguments).strip())
+        self._monitor = self._stack.enter_context(qemu.monitor(["--nbd-server", image_options({"addr": self._socket})], log))
+        # QEMU silently takes another module if it doesn't find this one. A node that can't be opened loads the module, and touches no image.
+        try:
+            self._monitor.command("blockdev-add", {"driver": "rbd", "node-name": "none", "pool": "-", "image": "-", "conf": f"{directory}/none"})
+        except CommandError as error:
+            loaded = (processes.loaded_modules(self._monitor.pid) or {}).get("rbd")
+            if not loaded or not os.path.samefile(loaded.path, self._module):
+                raise Failure(f"QEMU doesn't load {self._module}: {error}") from None
+
+    def close(self):
+        self._stack.close()
+
+    def _command(self, name, arguments):
+        """Raises CommandError; or Failure if the daemon has died, and then there is a new one."""
+        try:
+            return self._monitor.command(name, arguments)
+        except CommandError:
+            raise
+        except Failure:
+            self.close()
+            self._start()
+            raise
+
+    def _client_options(self, client):
+        if client not in self._secrets:
+            self._secrets[client] = client.key and f"key{len(self._secrets)}"
+            if client.key:
+                self._command("object-add", {"qom-type": "secret", "id": self._secrets[client], "format": "base64", "data": client.key})
+        return {"user": client.user, "conf": client.conf, "key-secret": self._secrets[client],
+                "server": [{"host": host, "port": port} for host, port in client.monitors]}
+
+    def open(self, disk):
+        """Opens the disk in each of its cache modes, and returns the Node. Raises CommandError if the driver refuses.
+
+        The node stays until the next one is open, which can then share its connection.
+        """
+        name = f"node{next(self._numbers)}"
+        self._log.seek(0, os.SEEK_END)
+        options = {"driver": "rbd", "node-name": name, "pool": disk.pool, "namespace": disk.namespace, "image": disk.image,
+                   "snapshot": disk.snapshot, "read-only": not disk.is_writable, **self._client_options(disk.client)}
+        first, *others = ({**{key: value for key, value in options.items() if value}, "cache": {"direct": direct}} for direct in disk.direct_modes)
+        self._command("blockdev-add", first)
+        self.release()
+        self._last = name
+        for other in others if disk.is_writable else ():
+            self._command("blockdev-reopen", {"options": [other]})
+        (image,) = (node["image"] for node in self._command("query-named-block-nodes", {"flat": True}) if node["node-name"] == name)
+        is_encrypted = "encryption-format" in image.get("format-specific", {}).get("data", {})
+        return Node(name, list(dict.fromkeys(WARNING.findall(self._log.read()))), image["virtual-size"], is_encrypted)
+
+    def release(self):
+        """Closes the last node, which ends its watch."""
+        last, self._last = self._last, None
+        for export in self._command("query-block-exports", {}):
+            self._command("block-export-del", {"id": export["id"], "mode": "hard"})
+            # The export keeps the node until its requests have ended.
+            while self._command("query-block-exports", {}):
+                time.sleep(0.01)
+        if last:
+            self._command("blockdev-del", {"node-name": last})
+
+    def export(self, disk):
+        """Opens a snapshot. Returns its size, and the --image-opts with which it is read."""
+        node = self.open(disk)
+        self._command("block-export-add", {"type": "nbd", "id": node.name, "node-name": node.name})
+        return node.size, image_options({"driver": "nbd", "server": self._socket, "export": node.name})
+
+
+def compare(first, second):
+    """How two results of Driver.export() differ; None if they don't. Raises Failure.
+
+    An NBD server sends zeroes, without reading, where the block status reports zeroes. So a wrong status shows as wrong bytes, as it
+    would in a backup. That one driver reports data where the other one knows of zeroes is no difference.
+    """
+    if first[0] != second[0]:
+        return f"the size is {first[0]} bytes with qemu-block-rs, and {second[0]} with QEMU's driver"
+    with running(Qemu().start("qemu-img compare", "--image-opts", first[1], second[1])) as process:
+        out, error = process.communicate()
+    if process.returncode not in (0, 1):
+        raise Failure(explain(error, ()))
+    return out.strip() if process.returncode else None
