@@ -3,7 +3,7 @@
 /*
  * Every difference between the QEMU versions that the adapters support, and nothing else.
  *
- * Known: 7.2 (Debian 12), 10.0 (Debian 13), 10.2, 11.1 (backports of Debian 13).
+ * Tested: 7.2 (Debian 12), 10.0 (Debian 13), 10.2, 11.1 (backports of Debian 13). 10.1 and 11.0 are accepted, as they lie between these.
  */
 #ifndef QBR_COMPAT_H
 #define QBR_COMPAT_H
@@ -14,7 +14,8 @@
 #define QBR_QEMU_IS(major, minor) (QEMU_VERSION_MAJOR == (major) && QEMU_VERSION_MINOR == (minor))
 
 /* The adapters rely on rules of the block layer that no compiler checks. scripts/build/qemu-common.sh reads this list. */
-#if !(QBR_QEMU_IS(7, 2) || QBR_QEMU_IS(10, 0) || QBR_QEMU_IS(10, 2) || QBR_QEMU_IS(11, 1)) && !defined(QBR_UNTESTED_QEMU)
+#if !(QBR_QEMU_IS(7, 2) || QBR_QEMU_IS(10, 0) || QBR_QEMU_IS(10, 1) || QBR_QEMU_IS(10, 2) || QBR_QEMU_IS(11, 0) || \
+      QBR_QEMU_IS(11, 1)) && !defined(QBR_UNTESTED_QEMU)
 #error "qemu-block-rs was not tested with this version of QEMU. To try it anyway: configure --extra-cflags=-DQBR_UNTESTED_QEMU"
 #endif
 

@@ -6,7 +6,7 @@ usage: review-qemu.py SOURCE            one line for each finding, and nothing i
        review-qemu.py --accept SOURCE   record this source in review-qemu.json, after reading its changes and running its cell
 
 qemu-block-rs-auto builds no modules for a source with findings. Looked at are:
-- the minor version;
+- the minor version. It was tested, or is one of BETWEEN;
 - the functions of block/io.c that make overlapping requests wait. qbr_host_co_serialise() depends on their rules, and
   qbr_host_co_wait_serialising() takes part in them. Together they have to be those of one tested version, of which a stable
   release may have taken them over;
@@ -20,6 +20,8 @@ import re
 import sys
 
 RECORD = os.path.splitext(os.path.abspath(__file__))[0] + ".json"
+# Versions that lie between two tested ones, each with the one before it.
+BETWEEN = {"10.1": "10.0", "11.0": "10.2"}
 FUNCTIONS = ("tracked_request_begin", "tracked_request_end", "tracked_request_overlaps", "tracked_request_set_serialising",
              "bdrv_find_conflicting_request", "bdrv_wait_serialising_requests_locked", "bdrv_make_request_serialising")
 
@@ -47,11 +49,12 @@ def minor_version(source):
 
 def findings(source, known):
     version, functions = minor_version(source), checksums(source)
-    if version not in known["functions"]:
+    tested = known["functions"].get(version) or known["functions"].get(BETWEEN.get(version))
+    if tested is None:
         yield f"QEMU {version} was not tested"
         return
     if functions not in known["functions"].values():
-        changed = [name for name in FUNCTIONS if functions[name] != known["functions"][version].get(name)]
+        changed = [name for name in FUNCTIONS if functions[name] != tested.get(name)]
         yield f"block/io.c has changed in {', '.join(changed)}"
     if unknown := build_options(source).difference(known["options"]):
         yield f"Debian builds it with options that were not tested: {' '.join(sorted(unknown))}"

@@ -71,8 +71,15 @@ def new_option_and_new_macro_are_named(bench):
 
 
 def other_minor_version_is_a_finding(bench):
+    bench.write("VERSION", "9.2.0\n")
+    assert bench.review() == "QEMU 9.2 was not tested\n"
+
+
+def version_between_tested_ones_is_reviewed_as_they_are(bench):
     bench.write("VERSION", "10.1.0\n")
-    assert bench.review() == "QEMU 10.1 was not tested\n"
+    assert bench.review() == ""
+    bench.write("block/io.c", IO.replace("insert(req);", "insert(req);\n    wait(req);"))
+    assert bench.review() == "block/io.c has changed in tracked_request_begin\n"
 
 
 def untested_version_is_not_configured(bench):
@@ -82,17 +89,27 @@ def untested_version_is_not_configured(bench):
     assert done.returncode == 77 and "QBR_UNTESTED_QEMU=1" in done.stderr, done.stderr
 
 
-def untested_version_is_not_compiled_unless_asked_for(bench):
-    def said(*flags):
-        words = ["gcc", "-M", "-MG", "-DQEMU_VERSION_MAJOR=11", "-DQEMU_VERSION_MINOR=2", *flags, f"{TOP}/adapter/qbr-compat.h"]
-        return subprocess.run(words, cwd=bench.folder, capture_output=True, text=True, check=False).stderr
+def compiler_says(bench, major, minor, *flags):
+    words = ["gcc", "-M", "-MG", f"-DQEMU_VERSION_MAJOR={major}", f"-DQEMU_VERSION_MINOR={minor}", *flags, f"{TOP}/adapter/qbr-compat.h"]
+    return subprocess.run(words, cwd=bench.folder, capture_output=True, text=True, check=False).stderr
 
-    assert "To try it anyway" in said() and said("-DQBR_UNTESTED_QEMU") == "", said()
+
+def untested_version_is_not_compiled_unless_asked_for(bench):
+    assert "To try it anyway" in compiler_says(bench, 11, 2) and compiler_says(bench, 11, 2, "-DQBR_UNTESTED_QEMU") == ""
+
+
+def versions_between_tested_ones_are_configured_and_compiled(bench):
+    for major, minor in ((10, 1), (11, 0)):
+        bench.write("VERSION", f"{major}.{minor}.0\n")
+        script = f"source {TOP}/scripts/lib.sh; source {TOP}/scripts/build/qemu-common.sh; qemu_is_tested {bench.folder}"
+        assert subprocess.run(["bash", "-c", script], check=False).returncode == 0, (major, minor)
+        assert compiler_says(bench, major, minor) == "", (major, minor)
 
 
 TESTS = [other_comments_and_other_functions_are_no_finding, changed_function_is_named, functions_of_another_tested_version_are_no_finding,
          new_option_and_new_macro_are_named, other_minor_version_is_a_finding, untested_version_is_not_configured,
-         untested_version_is_not_compiled_unless_asked_for]
+         untested_version_is_not_compiled_unless_asked_for, version_between_tested_ones_is_reviewed_as_they_are,
+         versions_between_tested_ones_are_configured_and_compiled]
 
 
 def main():
