@@ -14,6 +14,8 @@ and build/lib/libqemu_block_rs.a, or the archive that was installed with this sc
 to date with the adapters and changes nothing that is up to date already. revert restores every byte and removes every
 file that apply added. The originals and the list of what was done are kept in TREE/.qemu-block-rs until then.
 
+A setting of Ceph that a distribution has added to its block/rbd.c, as Proxmox has for the cache, is kept.
+
 Both refuse to touch a file that somebody else has changed since.
 """
 
@@ -77,6 +79,22 @@ DRIVERS = {
     },
 }
 LIST_START = r"^modsrc = \[\]\nforeach m : \[\n"
+
+# A setting of Ceph with a fixed value in block/rbd.c: indentation, name and value. QEMU itself only has rbd_cache.
+CEPH_SETTING = r'^([ \t]*).*?\brados_conf_set\([^,()]+,\s*"(?!rbd_cache")(\w+)",\s*"([^"\\]*)"\s*\)'
+# The linker sends the archive's calls of rados_connect() here, so the settings have the same rank as in the C driver.
+SETTINGS_WRAPPER = """
+/* Added by integrate.py: the settings of the block/rbd.c that this file replaces. */
+#include <rados/librados.h>
+
+int __real_rados_connect(rados_t cluster);
+int __wrap_rados_connect(rados_t cluster);
+
+__attribute__((used)) int __wrap_rados_connect(rados_t cluster)
+{{
+{calls}    return __real_rados_connect(cluster);
+}}
+"""
 
 SCHEMA = "qapi/block-core.json"
 
@@ -206,11 +224,22 @@ def archive_text(archive):
     )
 
 
-def dependency_text(name, driver):
+def ceph_settings(source):
+    """The names and values of the settings that a distribution has added to block/rbd.c."""
+    code = re.sub(r"/\*.*?\*/|//[^\n]*", "", source.decode(), flags=re.DOTALL)
+    found = re.findall(CEPH_SETTING, code, re.MULTILINE)
+    for indentation, name, _ in found:
+        if indentation != "    ":
+            raise Refused(f"block/rbd.c sets {name} under a condition, which can't be kept; remove that, and make the setting in ceph.conf")
+    return [(name, value) for _, name, value in found]
+
+
+def dependency_text(name, driver, has_wrapper):
     """The Meson lines that define what one driver's module is linked with."""
     library = driver.get("dependency")
     if library:
-        value = f"{library}.found() ? declare_dependency(dependencies: [qbr, {library}]) : {library}"
+        link_args = ", link_args: ['-Wl,--wrap=rados_connect']" if has_wrapper and name == "rbd" else ""
+        value = f"{library}.found() ? declare_dependency(dependencies: [qbr, {library}]{link_args}) : {library}"
     elif driver["condition"]:
         value = f"{driver['condition']} ? qbr : dependency('', required: false)"
     else:
@@ -218,7 +247,7 @@ def dependency_text(name, driver):
     return f"qbr_{name} = {value}\n"
 
 
-def edit_meson(text, names, archive):
+def edit_meson(text, names, archive, has_wrapper):
     """block/meson.build with the given drivers replaced."""
     added = ""
     for name in names:
@@ -231,7 +260,7 @@ def edit_meson(text, names, archive):
             text = substitute(text, driver["row"], literal(row), f"the module row of {name}")
         else:
             added += row
-    definitions = archive_text(archive) + "".join(dependency_text(name, DRIVERS[name]) for name in names)
+    definitions = archive_text(archive) + "".join(dependency_text(name, DRIVERS[name], has_wrapper) for name in names)
     start = "modsrc = []\n" + definitions + "foreach m : [\n" + added
     return substitute(text, LIST_START, literal(start), "the list of block modules")
 
@@ -273,7 +302,11 @@ def wanted_files(original_of, names, archive):
         files[target] = read(path)
         if target.endswith(".c"):
             check_names(path, files[target])
-    files[MESON] = edit_meson((files.get(MESON) or original_of(MESON)).decode(), names, archive).encode()
+    settings = ceph_settings(original_of("block/rbd.c")) if "rbd" in names else []
+    if settings:
+        calls = "".join(f'    rados_conf_set(cluster, "{name}", "{value}");\n' for name, value in settings)
+        files["block/rbd.c"] += SETTINGS_WRAPPER.format(calls=calls).encode()
+    files[MESON] = edit_meson((files.get(MESON) or original_of(MESON)).decode(), names, archive, bool(settings)).encode()
     if any("library" in DRIVERS[name] for name in names):
         files[TOP_MESON] = edit_top_meson((files.get(TOP_MESON) or original_of(TOP_MESON)).decode(), names).encode()
     return files
@@ -437,6 +470,8 @@ def main():
             names = chosen_drivers(args.drivers)
             done = apply(tree, names, archive)
             print(f"{tree.path}: {', '.join(names)} {'put in' if done else 'in place already'}")
+            for name, value in ceph_settings(tree.original("block/rbd.c")) if "rbd" in names else ():
+                print(f"{tree.path}: {name}={value} of block/rbd.c is kept")
         elif args.command == "revert":
             print(f"{tree.path}: {'as it was before' if revert(tree) else 'nothing to revert'}")
         elif tree.record is None:

@@ -171,9 +171,40 @@ def misleading_text_in_an_adapter_is_refused(bench):
     assert snapshot(bench.tree) == bench.before
 
 
+def add_to_rbd(bench, lines):
+    """Put lines before the C driver's connect, as a distribution's patch does."""
+    connect = "    r = rados_connect(*cluster);\n"
+    text = text_of(bench.tree, "block/rbd.c")
+    assert connect in text
+    with open(os.path.join(bench.tree, "block/rbd.c"), "w", encoding="utf-8") as stream:
+        stream.write(text.replace(connect, lines + connect))
+    bench.before = snapshot(bench.tree)
+
+
+def cache_default_of_a_distribution_is_kept(bench):
+    assert bench.run("apply")[0] and "--wrap" not in text_of(bench.tree, "block/meson.build")
+    assert text_of(bench.tree, "block/rbd.c") == text_of(TOP, "adapter/rbd.c") and bench.run("revert")[0]
+    add_to_rbd(bench, '    rados_conf_set(*cluster, "rbd_cache_writethrough_until_flush",\n                   "false");\n'
+                      '    /* rados_conf_set(*cluster, "rbd_cache_size", "0"); */\n')
+    for _ in range(2):
+        done, output = bench.run("apply")
+        assert done and "rbd_cache_writethrough_until_flush=false of block/rbd.c is kept" in output, output
+        assert text_of(bench.tree, "block/rbd.c").endswith('{\n    rados_conf_set(cluster, "rbd_cache_writethrough_until_flush", "false");\n'
+                                                           "    return __real_rados_connect(cluster);\n}\n")
+        assert text_of(bench.tree, "block/meson.build").count("--wrap=rados_connect") == 1
+    assert bench.run("revert")[0] and snapshot(bench.tree) == bench.before
+
+
+def setting_under_a_condition_is_refused(bench):
+    add_to_rbd(bench, '    if (cache) {\n        rados_conf_set(*cluster, "rbd_cache_size", "0");\n    }\n')
+    done, output = bench.run("apply")
+    assert not done and "rbd_cache_size under a condition" in output, output
+    assert snapshot(bench.tree) == bench.before and bench.run("apply", "--drivers", "quorum")[0]
+
+
 TESTS = [apply_and_revert, second_apply_touches_nothing, new_adapter_is_taken_over, all_four_drivers,
          rbd_looks_for_librados_alone, gluster_has_its_options_once, foreign_change_is_refused, unknown_text_is_refused,
-         misleading_text_in_an_adapter_is_refused]
+         misleading_text_in_an_adapter_is_refused, cache_default_of_a_distribution_is_kept, setting_under_a_condition_is_refused]
 
 
 def main():
