@@ -11,18 +11,24 @@ project('qemu-block-rs', 'c',
         # Optimisation and warnings are those that QEMU compiles its own drivers with.
         default_options: ['buildtype=plain', 'warning_level=0', 'werror=true', 'b_lundef=false'])
 
-qemu_source = get_option('qemu_source')
-qemu_build = get_option('qemu_build')
-if qemu_source == '' or qemu_build == ''
-  error('give -Dqemu_source=FOLDER and -Dqemu_build=FOLDER (or run scripts/modules.sh, which does)')
-endif
+drivers = get_option('drivers')
 
-qemu_cflags = run_command(find_program('python3'), files('scripts/build/qemu-cflags.py'), qemu_build,
-                          check: true).stdout().strip().split('\n')
-# The names of source files in messages don't tell where it was built.
-qemu_cflags += ['-ffile-prefix-map=' + meson.current_source_dir() + '=qemu-block-rs',
-                '-ffile-prefix-map=' + qemu_build + '=qemu', '-ffile-prefix-map=' + qemu_source + '=qemu']
-our_cflags = qemu_cflags + ['-Wextra', '-Wno-unused-parameter', '-Wno-sign-compare', '-Wno-missing-field-initializers']
+# Without drivers only the loader and the files for programmers are left, which need no QEMU.
+if drivers.length() > 0
+  qemu_source = get_option('qemu_source')
+  qemu_build = get_option('qemu_build')
+  if qemu_source == '' or qemu_build == ''
+    error('give -Dqemu_source=FOLDER and -Dqemu_build=FOLDER (or run scripts/modules.sh, which does)')
+  endif
+
+  qemu_cflags = run_command(find_program('python3'), files('scripts/build/qemu-cflags.py'), qemu_build,
+                            check: true).stdout().strip().split('\n')
+  # The names of source files in messages don't tell where it was built.
+  qemu_cflags += ['-ffile-prefix-map=' + meson.current_source_dir() + '=qemu-block-rs',
+                  '-ffile-prefix-map=' + qemu_build + '=qemu', '-ffile-prefix-map=' + qemu_source + '=qemu']
+  our_cflags = qemu_cflags + ['-Wextra', '-Wno-unused-parameter', '-Wno-sign-compare', '-Wno-missing-field-initializers']
+  stamp = static_library('module-common', files(qemu_source / 'module-common.c'), c_args: qemu_cflags, pic: true)
+endif
 
 # The Rust archive with all drivers, and the header it comes with.
 if get_option('archive') != ''
@@ -51,7 +57,6 @@ if module_dir == ''
                            check: true).stdout().strip()
 endif
 
-drivers = get_option('drivers')
 libraries = {}
 services = {'rbd': ['adapter/qbr-image.c'],
             'quorum': ['adapter/qbr-child.c', 'adapter/qbr-quorum.c'],
@@ -79,7 +84,6 @@ link_args = [
 if get_option('package_version') != ''
   link_args += ['-Xlinker', '--package-metadata={"type":"deb","name":"qemu-block-rs","version":"@0@"}'.format(get_option('package_version'))]
 endif
-stamp = static_library('module-common', files(qemu_source / 'module-common.c'), c_args: qemu_cflags, pic: true)
 
 foreach driver : drivers
   shared_module('block-' + driver,

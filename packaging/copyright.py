@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""Print debian/copyright for an unpacked source package: this project, QEMU's source, and what each crate says of itself.
+"""Print debian/copyright for an unpacked source package: this project, and what each crate says of itself.
 
 usage: copyright.py FOLDER
 """
@@ -13,18 +13,12 @@ import tomllib
 
 HEAD = """Format: https://www.debian.org/doc/packaging-manuals/copyright-format/1.0/
 Upstream-Name: qemu-block-rs
-Comment: The modules and the archive have QEMU's headers, and the crates that Cargo.toml lists as dependencies, in them.
- The other crates serve to build and to test.
+Comment: The modules and the archive have the crates that Cargo.toml lists as dependencies in them. The other crates serve to build
+ and to test. The modules are made with headers of QEMU (2003-2026 Fabrice Bellard and the QEMU developers) that may be used under GPL-2+.
 
 Files: *
 Copyright: 2026 The qemu-block-rs authors
 License: GPL-2+
-
-Files: qemu/*
-Copyright: 2003-2026 Fabrice Bellard and the QEMU developers
-License: GPL-2 and others
- QEMU as a whole is under version 2 of the GNU General Public License, and parts of it under others: qemu/*/LICENSE and
- qemu/*/debian/copyright have the details. The modules are made with headers that may be used under GPL-2+.
 """
 TAIL = """
 License: GPL-2+

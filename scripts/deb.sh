@@ -2,20 +2,26 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # make deb: Debian packages for the QEMU of Debian 12 and of Debian 13, in build/deb/SUITE/, source packages included.
 #
-# Usage: deb.sh [SUITE...]      bookworm, trixie; default: both
+# Usage: deb.sh [--current] [SUITE...]      bookworm, trixie; default: both
+# The modules are for the QEMU of the release's private tree. --current: for each QEMU that Debian offers now for the release; packages
+# that were built before from this version of the project are kept.
 # Variables: QBR_REFRESH=1 (look for a newer QEMU in the archive first), DEB_BUILD_OPTIONS (default: nocheck, as `make check` runs
 # the unit tests), QBR_ARCHIVE (a ready archive, to try the packaging), QBR_BUILD, QBR_SRC.
 # Each is built in a private tree of its release, with the release's own Rust, by a user without rights, and without network:
-# crates and QEMU's source are in the source package.
+# the crates are in the source package.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 need_root "$@"
 need_mounts
+qemus=installed
+if [[ ${1:-} == --current ]]; then
+    qemus=current
+    shift
+fi
 (($#)) || set -- bookworm trixie
 OUT=$QBR_BUILD/deb
-SRC=${QBR_SRC:-$QBR_BUILD/src}
 need_packages xz-utils git python3
 need_rust
 take_lock deb
@@ -73,56 +79,35 @@ pack() {
     mv "$2.new" "$2"
 }
 
-# The programs of the release take the package's modules: with one that doesn't load, virtual machines would not start.
-try_modules() {
-    local suite=$1 tree=$2 package=$3 folder
-    dpkg-deb -x "$package" "$tree/build/try"
-    for folder in "$tree"/build/try/usr/lib/*/qemu-block-rs/*/; do
-        cp "$folder/../qbr-loader.so" "$folder"
-        "$QBR_TOP/scripts/servers/in-root" "$suite" "$QBR_TOP/scripts/build/try-modules.sh" "${folder#"$tree"}" ||
-            die "QEMU in the $suite tree doesn't load the modules of the package"
-    done
-    rm -rf "$tree/build/try"
-}
-
+# All packages but those with the modules.
 package() {
-    local suite=$1 out=$OUT/$1 tree source binary build folder version work number
+    local suite=$1 out=$OUT/$1 tree folder version revision work number
     "$QBR_TOP/scripts/servers/root.sh" create "$suite"
     tree=$("$QBR_TOP/scripts/servers/root.sh" path "$suite")
-    # The build of QEMU in the tree is the newest one of the release (with QBR_REFRESH=1).
-    binary=$(dpkg-query --admindir="$tree/var/lib/dpkg" -W -f '${Version}' qemu-utils)
-    source=$("$QBR_TOP/scripts/servers/in-root" "$suite" "QBR_BUILD=$QBR_BUILD/in-$suite" "QBR_SRC=$SRC" \
-        "$QBR_TOP/scripts/build/qemu-source.sh" installed)
-    build=${binary#*:}
-    version=$(project_version)+qemu${build//-/.}
+    number=$(sed -n 's/^VERSION_ID="\(.*\)"/\1/p' "$tree/etc/os-release")
+    version=$(project_version) revision=1+deb$number
+    if [[ $qemus == current ]] && compgen -G "$out/qemu-block-rs_$version-${revision}_*.deb" > /dev/null; then return; fi
+    vendor
     folder=qemu-block-rs-$version
     # In the tree, where a user without rights can get to.
     work=$tree/build/qemu-block-rs
-    step "source package qemu-block-rs $version-1"
-    rm -rf "$work" "$out"
-    mkdir -p "$work/$folder" "$out"
+    step "source package qemu-block-rs $version-$revision"
+    rm -rf "$work" "$out" "$out.new"
+    mkdir -p "$work/$folder"
 
     copy_project "$work/$folder"
     SOURCE_DATE_EPOCH=$(git -C "$QBR_TOP" log -1 --format=%ct 2> /dev/null || stat -c %Y "$QBR_TOP/Cargo.lock")
     export SOURCE_DATE_EPOCH
     pack "$work/$folder" "$work/qemu-block-rs_$version.orig.tar.xz"
-    mkdir "$work/$folder/qemu"
-    # Firmware is of no use to block drivers.
-    cp -a "$source" "$work/$folder/qemu/$build"
-    rm -rf "$work/$folder/qemu/$build/roms"
-    echo "Debian $binary" > "$work/$folder/qemu/$build/.pkgversion"
-    pack "$work/$folder/qemu" "$OUT/cache/qemu-$build.tar.xz"
-    cp "$OUT/cache/qemu-$build.tar.xz" "$work/qemu-block-rs_$version.orig-qemu.tar.xz"
     cp -a "$OUT/vendor" "$work/$folder/"
     pack "$OUT/vendor" "$OUT/cache/vendor.tar.xz"
     cp "$OUT/cache/vendor.tar.xz" "$work/qemu-block-rs_$version.orig-vendor.tar.xz"
 
     cp -a "$work/$folder/packaging/debian" "$work/$folder/"
-    number=$(sed -n 's/^VERSION_ID="\(.*\)"/\1/p' "$tree/etc/os-release")
     cat > "$work/$folder/debian/changelog" << END
-qemu-block-rs ($version-1) $suite; urgency=medium
+qemu-block-rs ($version-$revision) $suite; urgency=medium
 
-  * Modules for QEMU $binary, which is that of Debian $number.
+  * Built for Debian $number.
 
  -- $(sed -n 's/^Maintainer: //p' "$work/$folder/debian/control")  $(date -u -R -d "@$SOURCE_DATE_EPOCH")
 END
@@ -133,7 +118,7 @@ END
 
     # shellcheck disable=SC2016
     run_logged "deb-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" DEBIAN_FRONTEND=noninteractive env -C "${work#"$tree"}" \
-        sh -ec 'apt-get -q -y build-dep ./*.dsc; apt-get -q -y install lintian' ||
+        sh -ec 'apt="apt-get -q -y -o DPkg::Lock::Timeout=600"; $apt build-dep ./*.dsc; $apt install lintian' ||
         die "what the packages are built with could not be installed in the $suite tree"
 
     step "building it for Debian $number (minutes)"
@@ -144,16 +129,17 @@ END
         env -C "${work#"$tree"}" sh -ec 'dpkg-source -x ./*.dsc source; cd source; dpkg-buildpackage -us -uc -b; dpkg-genchanges -S > ../source.changes' ||
         die "the packages for $suite could not be built"
     chown -R root:root "$work"
-    # What QEMU's source and the crates bring along is their affair.
+    # What the crates bring along is their affair.
     # shellcheck disable=SC2016
     run_logged "lintian-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" env -C "${work#"$tree"}" \
         sh -ec 'lintian --allow-root --fail-on error ./*_amd64.changes' || die "lintian finds errors in the packages for $suite"
-    try_modules "$suite" "$tree" "$(echo "$work"/qemu-block-rs_*_amd64.deb)"
     rm -rf "$work/source"
-    mv "$work"/* "$out/"
-    rmdir "$work"
-    ls "$out"/*.deb >&2
+    mv "$work" "$out.new"
+    mv "$out.new" "$out"
 }
 
-vendor
-for suite; do package "$suite"; done
+for suite; do
+    package "$suite"
+    "$QBR_TOP/scripts/build/module-packages.sh" "$suite" "$qemus"
+    ls "$OUT/$suite"/*.deb >&2
+done

@@ -65,6 +65,11 @@ ExecStart=unshare --mount sh -c "while umount -l /sys; do :; done; umount -al -t
 """
 
 
+def built_packages():
+    """Without the modules for the backports, which the service is to build."""
+    return [path for path in glob.glob(os.path.join(BUILD, "deb", "trixie", "*.deb")) if "bpo" not in os.path.basename(path)]
+
+
 def own_control_group():
     mounts = subprocess.run(["findmnt", "-n", "-t", "cgroup2", "-o", "TARGET"], capture_output=True, text=True, check=False).stdout.split()
     with open("/proc/self/cgroup", encoding="utf-8") as groups:
@@ -205,8 +210,8 @@ class Updates:
         self.write("/etc/apt/sources.list.d/ceph.list", "deb [trusted=yes] file:/vendor trixie main\n")
 
     def installed_packages_are_used_without_a_build(self):
-        packages = glob.glob(os.path.join(BUILD, "deb", "trixie", "*.deb"))
-        check(len(packages) == 3, "there are no packages; scripts/deb.sh trixie makes them")
+        packages = built_packages()
+        check(len(packages) >= 4, "there are no packages; scripts/deb.sh trixie makes them")
         with open(self.tree.path("/etc/apt/sources.list"), encoding="utf-8") as sources:
             self.write("/etc/apt/sources.list.d/backports.list", sources.readline().replace(" trixie ", " trixie-backports "))
         self.add_source_of_another_vendor()
@@ -377,7 +382,7 @@ class Updates:
 
     def update_of_our_packages_without_a_rebuild_is_a_warning(self):
         old = self.status()[1]["version"]
-        self.tree.shell("python3", os.path.join(HERE, "rebuild.py"), "0" * 40, "+next", "/next", *glob.glob(os.path.join(BUILD, "deb", "trixie", "*.deb")))
+        self.tree.shell("python3", os.path.join(HERE, "rebuild.py"), "0" * 40, "+next", "/next", *built_packages())
         with self.setting(SERVICE, "[Service]\nPrivateNetwork=yes\n"):
             self.tree.apt("install", *(f"/next/{name}" for name in os.listdir(self.tree.path("/next"))))
             self.wait_for_service()

@@ -119,7 +119,7 @@ class Life:
         self.images = {"rbd": ceph.url("rbd/a"), "gluster": gluster.url("vol", "a.img")}
         self.gluster = gluster
         self.packages = os.path.join(BUILD, "deb", tree.release)
-        self.vm = None
+        self.vm = self.modules = None
 
     def publish(self, *packages):
         """Put packages into the repository that apt sees besides the usual ones."""
@@ -145,14 +145,16 @@ class Life:
         qemu = [line.split()[1] for line in installed if line.startswith("qemu ")]
         os.makedirs(self.tree.path("/made/qemu"))
         self.tree.shell("apt-get", "-q", "download", *qemu, cwd="/made/qemu")
-        ours = glob.glob(os.path.join(self.packages, "qemu-block-rs_*.deb"))
-        check(len(ours) == 1, f"{self.packages} has no package; scripts/deb.sh {self.tree.release} makes it")
+        self.modules = "qemu-block-rs-modules-" + self.tree.shell("dpkg-query", "-W", "-f", "${Version}", "qemu-utils").split(":")[1]
+        ours = [path for name in ("qemu-block-rs", self.modules) for path in glob.glob(os.path.join(self.packages, f"{name}_*.deb"))]
+        check(len(ours) == 2, f"{self.packages} lacks the packages; scripts/deb.sh {self.tree.release} makes them")
         os.makedirs(self.tree.path("/made/next"))
-        shutil.copy(ours[0], self.tree.path("/made/qemu"))
+        for package in ours:
+            shutil.copy(package, self.tree.path("/made/qemu"))
         shutil.copy(os.path.join(HERE, "rebuild.py"), self.tree.path("/made"))
         self.tree.shell("sh", "-c", f"python3 /made/rebuild.py {stamp} +next /made/next /made/qemu/*.deb")
         self.next_qemu = [path for path in glob.glob(self.tree.path("/made/next/*.deb")) if "qemu-block-rs" not in path]
-        (self.next_ours,) = glob.glob(self.tree.path("/made/next/qemu-block-rs_*.deb"))
+        self.next_ours = glob.glob(self.tree.path("/made/next/qemu-block-rs*.deb"))
         self.publish(*glob.glob(os.path.join(self.packages, "*.deb")), self.probe("1", "qemu-block-extra"))
         self.tree.apt("install", "probe", *LOCAL)
 
@@ -171,7 +173,7 @@ class Life:
 
     def installed_package_is_used_and_changes_no_file_of_qemu(self):
         self.expect("QEMU's")
-        self.tree.apt("install", "qemu-block-rs", "libqemu-block-rs-dev", *LOCAL)
+        self.tree.apt("install", self.modules, "libqemu-block-rs-dev", *LOCAL)
         self.expect("ours")
         check(self.tree.shell("dpkg", "--verify", "qemu-utils", "qemu-block-extra") == "", "dpkg --verify")
 
@@ -248,7 +250,7 @@ class Life:
         settings = "DRIVERS='rbd gluster' # both\n"
         with open(self.tree.path("/etc/default/qemu-block-rs"), "w", encoding="utf-8") as file:
             file.write(settings)
-        self.publish(self.next_ours)
+        self.publish(*self.next_ours)
         self.tree.apt("upgrade", *LOCAL)
         self.expect("ours")
         check_equal(self.tree.shell("cat", "/etc/default/qemu-block-rs"), settings)
@@ -278,7 +280,7 @@ class Life:
         check(left == "", left)
 
     def package_can_be_installed_again(self):
-        self.tree.apt("install", "qemu-block-rs", *LOCAL)
+        self.tree.apt("install", self.modules, *LOCAL)
         self.expect("ours")
 
     def domain_of_libvirt_uses_it_without_a_setting(self):

@@ -162,7 +162,7 @@ def build_without_modules_is_a_warning(bench):
     bench.install_qemu(NEW)
     bench.select()
     found = bench.status(1)
-    assert set(providers(found).values()) == {"qemu"} and "qemu-block-rs-auto would" in found["drivers"]["rbd"]["reason"], found
+    assert set(providers(found).values()) == {"qemu"} and "upgrade qemu-block-rs-modules" in found["drivers"]["rbd"]["reason"], found
 
 
 def failed_rebuild_gives_its_reason(bench):
@@ -188,6 +188,11 @@ def selected_module_of_an_earlier_version_is_a_warning(bench):
             assert (entry["state"], entry["version"]) == ("warning", version) and entry["reason"].endswith("has failed: no network"), entry
     bench.add_modules(f"rebuilt/{NEW}", "2.0")
     bench.status(0)
+
+
+def packaged_module_of_an_earlier_version_names_its_package(bench):
+    bench.install_package("2.0")
+    assert bench.status(1)["drivers"]["rbd"]["reason"].endswith("upgrade or remove its package, qemu-block-rs-modules-*")
 
 
 def failure_of_an_earlier_version_is_not_reported(bench):
@@ -330,7 +335,8 @@ def exception_is_the_state_unknown(bench):
 
 TESTS = [selected_modules_are_ok, driver_that_is_not_wanted_is_ok, wrong_setting_is_a_warning, gluster_is_on_request_where_qemu_has_none,
          build_without_modules_is_a_warning, failed_rebuild_gives_its_reason, killed_rebuild_is_told_from_a_running_one,
-         selected_module_of_an_earlier_version_is_a_warning, failure_of_an_earlier_version_is_not_reported,
+         selected_module_of_an_earlier_version_is_a_warning, packaged_module_of_an_earlier_version_names_its_package,
+         failure_of_an_earlier_version_is_not_reported,
          running_vm_with_an_earlier_version_is_a_warning, module_that_was_built_by_hand_has_no_version_to_compare,
          module_of_another_build_is_critical, running_machine_is_listed_with_its_name_and_driver,
          running_machine_with_the_driver_of_qemu_is_a_warning,

@@ -1,0 +1,123 @@
+#!/usr/bin/env bash
+# SPDX-License-Identifier: GPL-2.0-or-later
+# The part of scripts/deb.sh that adds the packages qemu-block-rs-modules-QEMU_VERSION to the other packages in build/deb/SUITE/.
+#
+# Usage: module-packages.sh SUITE installed    for the QEMU of the private tree
+#        module-packages.sh SUITE current      for each QEMU that Debian offers now for the release, with Debian 13's backports
+# A package that exists is kept. If one build fails, the others are still made, and the exit status is 1.
+# Each package is built and tested in a temporary overlay of the private tree, in which that QEMU is installed.
+set -euo pipefail
+# shellcheck source=scripts/lib.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
+# shellcheck source=scripts/build/qemu-common.sh
+source "$(dirname "${BASH_SOURCE[0]}")/qemu-common.sh"
+
+SELF=$QBR_TOP/scripts/build/module-packages.sh
+(($# >= 2)) || die "usage: module-packages.sh SUITE installed|current"
+suite=$1
+OUT=$QBR_BUILD/deb/$suite
+
+# in_overlay ARG...: runs this script in an overlay that is in memory, and ends with the script.
+in_overlay() {
+    mkdir -p "$QBR_BUILD/deb/overlay"
+    # shellcheck disable=SC2016
+    unshare --mount --propagation private sh -ec '
+        mount -t tmpfs overlay "$1"
+        mkdir "$1/upper" "$1/work" "$1/root"
+        mount -t overlay overlay -o "lowerdir=$0,upperdir=$1/upper,workdir=$1/work" "$1/root"
+        shift
+        exec "$@"' "$QBR_BUILD/roots/$suite" "$QBR_BUILD/deb/overlay" \
+        "$QBR_TOP/scripts/servers/in-root" "$QBR_BUILD/deb/overlay/root" DEBIAN_FRONTEND=noninteractive "$SELF" "$suite" "$@"
+}
+
+# The name of a package can't have a colon or a tilde.
+package_name() {
+    local version=${1#*:}
+    echo "qemu-block-rs-modules-${version//\~/.}"
+}
+
+installed_qemu() { dpkg-query -W -f "\${$1}" qemu-utils; }
+
+read_lists() {
+    [[ $suite != trixie* ]] || sed -n '1s/ trixie / trixie-backports /p' /etc/apt/sources.list > /etc/apt/sources.list.d/backports.list
+    run_logged "modules-$suite" apt-get -q update --error-on=any || die "the package lists for $suite could not be read"
+}
+
+# A line for each build of QEMU in the archive: its version, and a suite that has it.
+offered_qemus() {
+    apt-cache madison "qemu-utils:$(installed_qemu Architecture)" | awk '$NF == "Packages" && !seen[$3]++ { sub("/.*", "", $6); print $3, $6 }'
+}
+
+# install_qemu VERSION DEBIAN_SUITE
+install_qemu() {
+    local packages
+    read_lists
+    mapfile -t packages < <(dpkg-query -W -f '${source:Package} ${db:Status-Status} ${Package}:${Architecture}\n' |
+        awk -v version="$1" '$1 == "qemu" && $2 == "installed" && $3 ~ /^qemu-(utils|block|system)/ { print $3 "=" version }')
+    mkdir -p /build/archives/partial
+    run_logged "modules-$suite" apt-get -q -y -o Dir::Cache::archives=/build/archives --allow-downgrades -t "$2" install "${packages[@]}" ||
+        die "QEMU $1 could not be installed"
+}
+
+# Writes debian/ in the current directory, for QEMU $1 and our package $2.
+write_packaging() {
+    local name maintainer
+    name=$(package_name "$1") maintainer=$(dpkg-deb -f "$2" Maintainer)
+    cp -r "$QBR_TOP/packaging/modules" debian
+    sed -i "s|@PACKAGE@|$name|; s|@MAINTAINER@|$maintainer|; s|@QEMU@|$1|; s|@QEMU_SOURCE@|$(installed_qemu source:Version)|" debian/control
+    cp kit/usr/share/doc/libqemu-block-rs-dev/copyright debian/
+    cat > debian/changelog << END
+$name ($(dpkg-deb -f "$2" Version)) ${suite%%-*}; urgency=medium
+
+  * Modules for QEMU $1.
+
+ -- $maintainer  $(date -u -R -r kit/usr/share/doc/libqemu-block-rs-dev/copyright)
+END
+}
+
+# build VERSION [DEBIAN_SUITE]
+build() {
+    local qemu=$1 kit=("$OUT"/libqemu-block-rs-dev_*.deb "$OUT"/qemu-block-rs-auto_*.deb) package source findings
+    step "modules for QEMU $qemu"
+    [[ $(installed_qemu Version) == "$qemu" ]] || install_qemu "$@"
+    source=$("$QBR_TOP/scripts/build/qemu-source.sh" installed)
+    findings=$("$QBR_TOP/scripts/build/review-qemu.py" "$source")
+    [[ -z $findings ]] || die "QEMU $qemu needs a newer qemu-block-rs: ${findings//$'\n'/; }"
+    # shellcheck disable=SC2046
+    need_packages debhelper $(qemu_packages "$(< "$source/VERSION")") $(blkio_packages "$(< "$source/VERSION")")
+
+    # The user nobody may have no access to the checkout.
+    mkdir -p /build/qemu /build/modules/source
+    mount --bind "$source" /build/qemu
+    cd /build/modules/source
+    for package in "${kit[@]}"; do dpkg-deb -x "$package" kit; done
+    write_packaging "$qemu" "${kit[0]}"
+    chown -R nobody:nogroup /build/modules
+    run_logged "modules-$suite" unshare --net setpriv --reuid=nobody --regid=nogroup --clear-groups --no-new-privs \
+        env QEMU_SOURCE=/build/qemu dpkg-buildpackage -us -uc -b -nc || die "the modules for QEMU $qemu could not be built"
+    run_logged "lintian-modules-$suite" lintian --allow-root --fail-on error ../*.deb || die "lintian finds errors in the package for QEMU $qemu"
+    # An interrupted copy must not count as a package.
+    package=$(basename ../*.deb)
+    install -m 644 "../$package" "$OUT/new"
+    mv "$OUT/new" "$OUT/$package"
+}
+
+case $2 in
+installed | current)
+    need_root "$@"
+    builds=$(in_overlay "--list-$2")
+    [[ -n $builds ]] || die "Debian's archive has no QEMU for $suite"
+    status=0
+    while read -r qemu from; do
+        compgen -G "$OUT/$(package_name "$qemu")_*.deb" > /dev/null || in_overlay --build "$qemu" "$from" < /dev/null || status=1
+    done <<< "$builds"
+    exit "$status"
+    ;;
+--list-installed) installed_qemu Version ;;
+--list-current)
+    read_lists
+    offered_qemus
+    ;;
+--build) build "${@:3}" ;;
+*) die "usage: module-packages.sh SUITE installed|current" ;;
+esac
