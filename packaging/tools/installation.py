@@ -13,6 +13,8 @@ QEMU_MODULES = "/usr/lib/x86_64-linux-gnu/qemu"
 # One folder for each build of QEMU, named by its stamp. `select` and qbr-loader.c look in the same places, in the same order.
 OURS = "/usr/lib/x86_64-linux-gnu/qemu-block-rs"
 REBUILT = f"{OURS}/rebuilt"
+# The values of QEMU_MODULE_DIR that give one VM our rbd and gluster, or QEMU's own, whatever the host has.
+OVERRIDES = {f"{TOOLS}/{name}": name for name in ("on", "off")}
 SETTINGS = "/etc/default/qemu-block-rs"
 SETTING_NAMES = ("DRIVERS", "SCRATCH_IMAGES", "MIRROR", "SECURITY_MIRROR")
 RUN = "/run/qemu-block-rs"

@@ -22,6 +22,8 @@ class Bench:
         self.modules, self.ours = os.path.join(folder, "qemu"), os.path.join(folder, "qemu-block-rs")
         self.settings = os.path.join(folder, "default")
         os.mkdir(self.modules)
+        self.canary = os.path.join(folder, "on", "block-rbd.so")
+        os.mkdir(os.path.dirname(self.canary))
         self.install_qemu(OLD)
         os.symlink(DISTRIBUTION, os.path.join(self.modules, "block-rbd.so"))
         os.makedirs(os.path.join(self.ours, OLD))
@@ -113,6 +115,24 @@ def own_module_of_qemu_is_chosen_for_a_driver_that_is_not_wanted(bench):
     assert bench.chosen() == DISTRIBUTION
 
 
+def canary_gets_our_module_whatever_the_settings_say(bench):
+    for text, status in (("DRIVERS=", 0), ("DRIVERS=ceph", 1)):
+        bench.select("--distribution")
+        bench.write(bench.settings, text)
+        bench.select(status=status)
+        assert (bench.chosen(), os.readlink(bench.canary)) == (DISTRIBUTION, f"{bench.ours}/{OLD}/block-rbd.so"), text
+
+
+def canary_never_finds_a_module_of_another_build(bench):
+    bench.select()
+    bench.select("--distribution")
+    assert not os.path.lexists(bench.canary), "during an update"
+    bench.select()
+    bench.install_qemu(NEW)
+    bench.select()
+    assert not os.path.lexists(bench.canary), "after an update"
+
+
 def settings_have_the_spellings_of_the_shell(bench):
     for text in ("DRIVERS=rbd", "DRIVERS='rbd'", 'DRIVERS="rbd" # only Ceph', "DRIVERS=rbd\t# it's \"Ceph\"", ' export DRIVERS="gluster\trbd" ',
                  'DRIVERS="rbd"\r\n\r\n', "DRIVERS=\nDRIVERS=rbd", '#DRIVERS="gluster"\nSCRATCH_IMAGES="rbd:a/b:mon_host=c\\:1"\n', ""):
@@ -155,7 +175,8 @@ def file_that_is_no_link_stays(bench):
 TESTS = [our_module_of_the_same_build_is_chosen, own_module_of_qemu_is_chosen_for_another_build,
          rebuilt_module_is_chosen_for_another_build, module_that_qemu_has_dropped_is_deselected_silently,
          lock_that_cannot_be_made_stops_nothing, own_module_of_qemu_is_chosen_until_apt_has_ended,
-         own_module_of_qemu_is_chosen_for_a_driver_that_is_not_wanted, settings_have_the_spellings_of_the_shell,
+         own_module_of_qemu_is_chosen_for_a_driver_that_is_not_wanted, canary_gets_our_module_whatever_the_settings_say,
+         canary_never_finds_a_module_of_another_build, settings_have_the_spellings_of_the_shell,
          wrong_settings_are_refused_and_change_nothing, module_of_another_build_is_deselected_despite_wrong_settings,
          file_that_is_no_link_stays]
 

@@ -91,9 +91,10 @@ class Bench:
         self.write(f"{TOOLS}/rebuild", "")
         self.write("run/qemu-block-rs/rebuild.json", json.dumps({"stamp": NEW, "version": "1.0", "pid": 99, **state}))
 
-    def start(self, pid, words, module, shown=None):
+    def start(self, pid, words, module, shown=None, environment=""):
         """A process that has mapped the file `module`, which its maps name as `shown`."""
         self.write(f"proc/{pid}/cmdline", "\0".join(words) + "\0")
+        self.write(f"proc/{pid}/environ", environment)
         self.write(f"proc/{pid}/maps", f"00007f00-00007f10 r--p 00000000 fe:00 12      {self.path(shown or module)}\n")
         os.symlink(os.path.join("/usr/bin", words[0]), self.path(f"proc/{pid}/exe"))
         os.mkdir(self.path(f"proc/{pid}/map_files"))
@@ -235,6 +236,20 @@ def running_machine_with_the_driver_of_qemu_is_a_warning(bench):
     assert bench.status(1)["running"][0]["drivers"]["rbd"]["provider"] == "qemu"
 
 
+def vm_that_asks_for_the_driver_of_qemu_is_ok(bench):
+    bench.start(7, ["kvm"], f"{QEMU}/block-rbd.so.distrib", environment=f"HOME=/\0QEMU_MODULE_DIR={bench.path(TOOLS)}/off/\0")
+    assert bench.status(0)["running"][0]["override"] == "off"
+    assert "rbd: QEMU's own; overridden: off\n" in bench.run().stdout
+
+
+def canary_that_has_not_got_our_driver_is_a_warning(bench):
+    bench.write("etc/default/qemu-block-rs", "DRIVERS=\n")
+    bench.select()
+    bench.start(7, ["kvm"], f"{QEMU}/block-rbd.so.distrib", environment=f"OLD_QEMU_MODULE_DIR={bench.path(TOOLS)}/on\0")
+    bench.start(8, ["kvm"], f"{QEMU}/block-rbd.so.distrib", environment=f"QEMU_MODULE_DIR={bench.path(TOOLS)}/on\0")
+    assert [(entry["override"], entry["state"]) for entry in bench.status(1)["running"]] == [(None, "ok"), ("on", "warning")]
+
+
 def vm_of_a_replaced_qemu_is_marked_with_the_drivers_that_it_cannot_load(bench):
     bench.write("opt/block-iscsi.so", "")
     bench.write("usr/bin/kvm (deleted)", f"qemu_stamp_{OLD}")
@@ -339,7 +354,8 @@ TESTS = [selected_modules_are_ok, driver_that_is_not_wanted_is_ok, wrong_setting
          failure_of_an_earlier_version_is_not_reported,
          running_vm_with_an_earlier_version_is_a_warning, module_that_was_built_by_hand_has_no_version_to_compare,
          module_of_another_build_is_critical, running_machine_is_listed_with_its_name_and_driver,
-         running_machine_with_the_driver_of_qemu_is_a_warning,
+         running_machine_with_the_driver_of_qemu_is_a_warning, vm_that_asks_for_the_driver_of_qemu_is_ok,
+         canary_that_has_not_got_our_driver_is_a_warning,
          vm_of_a_replaced_qemu_is_marked_with_the_drivers_that_it_cannot_load, unknown_option_is_the_state_unknown,
          huge_mapped_file_is_not_read, fifo_in_the_place_of_a_mapped_file_is_not_opened, link_in_the_place_of_a_mapped_file_is_not_followed,
          mapped_device_is_not_opened, module_that_other_users_can_write_is_not_believed, names_are_escaped_and_short,
