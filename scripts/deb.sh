@@ -2,7 +2,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # make deb: Debian packages for the QEMU of Debian 12 and of Debian 13, in build/deb/SUITE/, source packages included.
 #
-# Usage: deb.sh [--current] [SUITE...]      bookworm, trixie; default: both
+# Usage: deb.sh [--current] [SUITE...]      bookworm, trixie, trixie-arm64 (a cross build); default: the first two
 # The modules are for the QEMU of the release's private tree. --current: for each QEMU that Debian offers now for the release; packages
 # that were built before from this version of the project are kept.
 # Variables: QBR_REFRESH=1 (look for a newer QEMU in the archive first), DEB_BUILD_OPTIONS (default: nocheck, as `make check` runs
@@ -81,10 +81,12 @@ pack() {
 
 # All packages but those with the modules.
 package() {
-    local suite=$1 out=$OUT/$1 tree folder version revision work number
+    local suite=$1 out=$OUT/$1 tree folder version revision work number architecture cross=''
     "$QBR_TOP/scripts/servers/root.sh" create "$suite"
     tree=$("$QBR_TOP/scripts/servers/root.sh" path "$suite")
     number=$(sed -n 's/^VERSION_ID="\(.*\)"/\1/p' "$tree/etc/os-release")
+    architecture=$(tree_architecture "$suite")
+    [[ $architecture == "$(dpkg --print-architecture)" ]] || cross="-a$architecture -Pcross"
     version=$(project_version) revision=1+deb$number
     if [[ $qemus == current ]] && compgen -G "$out/qemu-block-rs_$version-${revision}_*.deb" > /dev/null; then return; fi
     vendor
@@ -105,7 +107,7 @@ package() {
 
     cp -a "$work/$folder/packaging/debian" "$work/$folder/"
     cat > "$work/$folder/debian/changelog" << END
-qemu-block-rs ($version-$revision) $suite; urgency=medium
+qemu-block-rs ($version-$revision) ${suite%%-*}; urgency=medium
 
   * Built for Debian $number.
 
@@ -117,22 +119,21 @@ END
     rm -rf "${work:?}/$folder"
 
     # shellcheck disable=SC2016
-    run_logged "deb-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" DEBIAN_FRONTEND=noninteractive env -C "${work#"$tree"}" \
-        sh -ec 'apt="apt-get -q -y -o DPkg::Lock::Timeout=600"; $apt build-dep ./*.dsc; $apt install lintian' ||
+    run_logged "deb-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" DEBIAN_FRONTEND=noninteractive "cross=$cross" env -C "${work#"$tree"}" \
+        sh -ec 'apt="apt-get -q -y -o DPkg::Lock::Timeout=600"; $apt build-dep $cross ./*.dsc; $apt install lintian' ||
         die "what the packages are built with could not be installed in the $suite tree"
 
     step "building it for Debian $number (minutes)"
     chown -R nobody:nogroup "$work"
     # shellcheck disable=SC2016
-    run_logged "deb-$suite" unshare --net "$QBR_TOP/scripts/servers/in-root" "$suite" "DEB_BUILD_OPTIONS=${DEB_BUILD_OPTIONS-nocheck}" \
+    run_logged "deb-$suite" unshare --net "$QBR_TOP/scripts/servers/in-root" "$suite" "DEB_BUILD_OPTIONS=${DEB_BUILD_OPTIONS-nocheck}" "cross=$cross" \
         setpriv --reuid=nobody --regid=nogroup --clear-groups --no-new-privs \
-        env -C "${work#"$tree"}" sh -ec 'dpkg-source -x ./*.dsc source; cd source; dpkg-buildpackage -us -uc -b; dpkg-genchanges -S > ../source.changes' ||
+        env -C "${work#"$tree"}" sh -ec 'dpkg-source -x ./*.dsc source; cd source; dpkg-buildpackage $cross -us -uc -b; dpkg-genchanges -S > ../source.changes' ||
         die "the packages for $suite could not be built"
     chown -R root:root "$work"
     # What the crates bring along is their affair.
-    # shellcheck disable=SC2016
     run_logged "lintian-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" env -C "${work#"$tree"}" \
-        sh -ec 'lintian --allow-root --fail-on error ./*_amd64.changes' || die "lintian finds errors in the packages for $suite"
+        sh -ec "lintian --allow-root --fail-on error ./*_$architecture.changes" || die "lintian finds errors in the packages for $suite"
     rm -rf "$work/source"
     mv "$work" "$out.new"
     mv "$out.new" "$out"

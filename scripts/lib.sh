@@ -15,6 +15,7 @@
 #   dev_cargo ARG...                       cargo for the dev profile, with the one target folder and settings that all tests share
 #   host_suite                             print the private tree that is nearest to this machine: bookworm or trixie
 #   need_tree_name NAME                    end with a message unless a private tree can have this name (scripts/servers/root.sh)
+#   tree_architecture NAME                 print the architecture of the QEMU in a private tree
 #   take_lock NAME                         one holder at a time among all commands that use this build folder
 #   release_lock                           release the lock that this script took last; the others last until it ends
 #   at_exit CMD                            run CMD when the script ends, however it ends; last added runs first
@@ -25,6 +26,8 @@
 #   pid_alive PID, wait_gone SECONDS PID...
 #
 # Variables set here: QBR_TOP (the checkout), QBR_BUILD (where all state goes; default QBR_TOP/build), QBR_LOG.
+# In a cross build, which `dpkg-architecture -a ARCH -c` and dpkg-buildpackage announce: CROSS, the prefix of the compiler and of
+# binutils, and EMULATOR, the words that run a binary of the target. Both are empty otherwise.
 
 QBR_TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)
 QBR_BUILD=${QBR_BUILD:-$QBR_TOP/build}
@@ -36,6 +39,9 @@ export QBR_LOCKS=${QBR_LOCKS:-}
 QBR_LOCK_FDS=()
 QBR_AT_EXIT=()
 declare -A QBR_LOG_STARTED=()
+CROSS='' EMULATOR=()
+# shellcheck disable=SC2034
+[[ -z ${DEB_BUILD_ARCH:-} || $DEB_BUILD_ARCH == "$DEB_HOST_ARCH" ]] || CROSS=$DEB_HOST_GNU_TYPE- EMULATOR=("qemu-$DEB_HOST_GNU_CPU")
 
 say() { printf '%s\n' "    $*" >&2; }
 step() { printf '%s\n' "==> $*" >&2; }
@@ -108,9 +114,13 @@ host_suite() {
 
 need_tree_name() {
     case $1 in
-    bookworm | trixie | trixie-backports | trixie-forky | trixie-bare) ;;
-    *) die "the trees are bookworm (Debian 12), trixie (Debian 13), trixie-backports, trixie-forky and trixie-bare, not '$1'" ;;
+    bookworm | trixie | trixie-backports | trixie-forky | trixie-bare | trixie-arm64) ;;
+    *) die "the trees are bookworm (Debian 12), trixie (Debian 13), trixie-backports, trixie-forky, trixie-bare and trixie-arm64, not '$1'" ;;
     esac
+}
+
+tree_architecture() {
+    if [[ $1 == *-arm64 ]]; then echo arm64; else dpkg --print-architecture; fi
 }
 
 package_installed() {

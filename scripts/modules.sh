@@ -19,7 +19,7 @@ WORK=$QBR_BUILD/modules-work
 # The programs of the installed QEMU that load block modules.
 programs() {
     local program
-    for program in qemu-img qemu-io qemu-nbd qemu-storage-daemon qemu-system-x86_64; do
+    for program in qemu-img qemu-io qemu-nbd qemu-storage-daemon qemu-system-x86_64 qemu-system-aarch64; do
         [[ ! -x /usr/bin/$program ]] || echo "/usr/bin/$program"
     done
 }
@@ -36,7 +36,8 @@ verify() {
         [[ ! -f $stock || $(symbols --defined-only "$stock") == *"$stamp"* ]] || die "$stock has another stamp than $module"
     done
     while read -r program; do
-        mapfile -t libraries < <(ldd "$program" "$module" | sed -n 's/.*=> //; s/^[[:space:]]*\(\/[^ ]*\) .*/\1/p' | sort -u)
+        mapfile -t libraries < <(LD_TRACE_LOADED_OBJECTS=1 LD_PRELOAD=$module "${EMULATOR[@]}" "$program" |
+            sed -n 's/.*=> //; s/^[[:space:]]*\(\/[^ ]*\) .*/\1/p' | sort -u)
         missing=$(comm -23 <(symbols --undefined-only "$module" | awk '$1 == "U" { print $2 }' | sort -u) \
             <(symbols --defined-only "$program" "${libraries[@]}" | awk '{ print $NF }' | sort -u))
         [[ -z $missing ]] || die "$program lacks what $(basename "$module") needs: ${missing//$'\n'/ }"
@@ -46,7 +47,7 @@ verify() {
 need_build "$@"
 take_lock modules
 [[ -x /usr/bin/qemu-img ]] || die "no distribution QEMU is installed here: apt-get install qemu-utils qemu-block-extra"
-version=$(/usr/bin/qemu-img --version | sed -n 1p)
+version=$("${EMULATOR[@]}" /usr/bin/qemu-img --version | sed -n 1p)
 pkgversion=$(sed -n 's/^[^(]*(\(.*\))$/\1/p' <<< "$version")
 step "building modules for ${version}"
 # All that the steps below need, in one go, so that it is said beforehand what it takes.
@@ -71,7 +72,8 @@ drivers=$(IFS=, && echo "${DRIVERS[*]}")
 key=$(printf '%s\n' "$src" "$headers" "$(< "$headers/.configured")" "$QBR_ARCHIVE" "$drivers" "${QBR_PACKAGE_VERSION:-}")
 if [[ ! -f $WORK/build/build.ninja || ! -f $WORK/key || $(< "$WORK/key") != "$key" ]]; then
     rm -rf "$WORK/build"
-    run_logged modules meson setup "$WORK/build" "$QBR_TOP" -Dqemu_source="$src" -Dqemu_build="$headers" \
+    [[ -z $CROSS ]] || run_logged modules meson env2mfile --cross --debarch "$DEB_HOST_ARCH" -o "$WORK/cross"
+    run_logged modules meson setup ${CROSS:+"--cross-file=$WORK/cross"} "$WORK/build" "$QBR_TOP" -Dqemu_source="$src" -Dqemu_build="$headers" \
         -Darchive="$QBR_ARCHIVE" -Ddrivers="$drivers" -Dmodules_only=true -Dpackage_version="${QBR_PACKAGE_VERSION:-}" ||
         die "the modules could not be configured"
     printf '%s\n' "$key" > "$WORK/key"

@@ -24,6 +24,12 @@ need_rust
 
 options=(--locked --lib --manifest-path "$QBR_TOP/Cargo.toml")
 [[ -z ${QBR_FEATURES:-} ]] || options+=(--no-default-features --features "$QBR_FEATURES")
+target=''
+if [[ -n $CROSS ]]; then
+    target=$DEB_HOST_GNU_CPU-unknown-linux-gnu
+    options+=(--target "$target" --config "target.$target.linker='${CROSS}gcc'")
+    export PKG_CONFIG=${CROSS}pkg-config CXX=${CROSS}g++ NM=${CROSS}nm OBJCOPY=${CROSS}objcopy AR=${CROSS}ar
+fi
 # Two at once would cut the same object.
 take_lock "archive-$profile"
 step "Rust archive ($profile)"
@@ -38,16 +44,16 @@ else
         run_logged cargo-archive cargo build --release "${options[@]}"
 fi
 
-raw=$QBR_BUILD/cargo/$profile/libqemu_block_rs.a
+raw=$QBR_BUILD/cargo/${target:+$target/}$profile/libqemu_block_rs.a
 if [ "$raw" -nt "$lib/libqemu_block_rs.a" ]; then
     # One relocatable object, so that symbols can become local to it. Sections stay apart: a module drops what it doesn't use,
     # such as the drivers that it isn't for.
-    ld -r --whole-archive "$raw" -o "$work/all.o"
+    "${CROSS}ld" -r --whole-archive "$raw" -o "$work/all.o"
     # The standard library brings the compiler's intermediate code along, which no linker here needs.
-    objcopy --wildcard --keep-global-symbol='qbr_*' --remove-section=.llvmbc --remove-section=.llvmcmd \
+    "${CROSS}objcopy" --wildcard --keep-global-symbol='qbr_*' --remove-section=.llvmbc --remove-section=.llvmcmd \
         "$work/all.o" "$work/qemu_block_rs.o"
     rm -f "$work/libqemu_block_rs.a"
-    ar crs "$work/libqemu_block_rs.a" "$work/qemu_block_rs.o"
+    "${CROSS}ar" crs "$work/libqemu_block_rs.a" "$work/qemu_block_rs.o"
     mv "$work/libqemu_block_rs.a" "$lib/libqemu_block_rs.a"
     rm -f "$work/all.o" "$work/qemu_block_rs.o"
 fi

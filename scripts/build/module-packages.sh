@@ -16,6 +16,7 @@ SELF=$QBR_TOP/scripts/build/module-packages.sh
 (($# >= 2)) || die "usage: module-packages.sh SUITE installed|current"
 suite=$1
 OUT=$QBR_BUILD/deb/$suite
+ARCHITECTURE=$(tree_architecture "$suite")
 
 # in_overlay ARG...: runs this script in an overlay that is in memory, and ends with the script.
 in_overlay() {
@@ -45,7 +46,7 @@ read_lists() {
 
 # A line for each build of QEMU in the archive: its version, and a suite that has it.
 offered_qemus() {
-    apt-cache madison "qemu-utils:$(installed_qemu Architecture)" | awk '$NF == "Packages" && !seen[$3]++ { sub("/.*", "", $6); print $3, $6 }'
+    apt-cache madison "qemu-utils:$ARCHITECTURE" | awk '$NF == "Packages" && !seen[$3]++ { sub("/.*", "", $6); print $3, $6 }'
 }
 
 # install_qemu VERSION DEBIAN_SUITE
@@ -83,8 +84,10 @@ build() {
     source=$("$QBR_TOP/scripts/build/qemu-source.sh" installed)
     findings=$("$QBR_TOP/scripts/build/review-qemu.py" "$source")
     [[ -z $findings ]] || die "QEMU $qemu needs a newer qemu-block-rs: ${findings//$'\n'/; }"
+    # The tree of a cross build has these from the start.
     # shellcheck disable=SC2046
-    need_packages debhelper $(qemu_packages "$(< "$source/VERSION")") $(blkio_packages "$(< "$source/VERSION")")
+    [[ $ARCHITECTURE != "$(dpkg --print-architecture)" ]] ||
+        need_packages debhelper $(qemu_packages "$(< "$source/VERSION")") $(blkio_packages "$(< "$source/VERSION")")
 
     # The user nobody may have no access to the checkout.
     mkdir -p /build/qemu /build/modules/source
@@ -94,7 +97,7 @@ build() {
     write_packaging "$qemu" "${kit[0]}"
     chown -R nobody:nogroup /build/modules
     run_logged "modules-$suite" unshare --net setpriv --reuid=nobody --regid=nogroup --clear-groups --no-new-privs \
-        env QEMU_SOURCE=/build/qemu dpkg-buildpackage -us -uc -b -nc || die "the modules for QEMU $qemu could not be built"
+        env QEMU_SOURCE=/build/qemu dpkg-buildpackage "-a$ARCHITECTURE" -us -uc -b -nc || die "the modules for QEMU $qemu could not be built"
     run_logged "lintian-modules-$suite" lintian --allow-root --fail-on error ../*.deb || die "lintian finds errors in the package for QEMU $qemu"
     # An interrupted copy must not count as a package.
     package=$(basename ../*.deb)

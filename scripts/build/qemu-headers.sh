@@ -49,6 +49,7 @@ if grep -qs -- '^# --enable-blkio' "$src/debian/control"; then
         die "package libblkio-dev is needed (Debian built QEMU with it) and cannot be found"
     fi
 fi
+[[ -z $CROSS ]] || options+=(--cross-prefix="$CROSS")
 case $(<"$src/VERSION") in
 7.*) options+=(--with-git-submodules=ignore) ;;
 *) options+=(--disable-download) ;;

@@ -19,7 +19,7 @@ at_exit "rm -rf '$scratch'"
 cd "$scratch"
 
 # qemu PROGRAM ARG...: leaves what it prints in $said.
-qemu() { said=$(timeout 120 env LC_ALL=C "QEMU_MODULE_DIR=$folder" "LD_PRELOAD=$folder/qbr-loader.so" "/usr/bin/$1" "${@:2}" 2>&1); }
+qemu() { said=$(timeout 120 env LC_ALL=C "QEMU_MODULE_DIR=$folder" "LD_PRELOAD=$folder/qbr-loader.so" "${EMULATOR[@]}" "/usr/bin/$1" "${@:2}" 2>&1); }
 
 # refused DRIVER PROGRAM ARG...: the driver is found, and refuses to open an image.
 refused() {

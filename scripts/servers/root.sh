@@ -10,7 +10,7 @@
 #
 # SUITE: bookworm, trixie, or a copy of trixie with newer packages: trixie-backports (QEMU of the backports), trixie-forky (Ceph and
 # Gluster of Debian's testing). Where those packages can't be fetched, create ends with status 77. trixie-bare has
-# systemd and little else, for tests of the packages.
+# systemd and little else, for tests of the packages. trixie-arm64 has a cross compiler, qemu-user, and the QEMU and libraries of arm64.
 # QBR_REFRESH=1 create also upgrades what is installed. Packages come from QBR_MIRROR, or the Debian mirror that this machine's apt uses,
 # with the proxy and certificates it uses; apt here is neither changed nor used. They are in build/cache/apt until they are installed.
 set -euo pipefail
@@ -27,6 +27,13 @@ usage() {
 packages() {
     if [[ $1 == trixie-bare ]]; then
         echo ca-certificates procps systemd dbus
+        return
+    fi
+    if [[ $1 == trixie-arm64 ]]; then
+        echo ca-certificates procps strace xz-utils python3 python3-venv qemu-user
+        echo build-essential crossbuild-essential-arm64 rustc cargo libclang-dev meson ninja-build
+        echo {qemu-utils,qemu-block-extra,qemu-system-x86,pkgconf,libstd-rust-dev}:arm64
+        echo lib{aio,blkio,cryptsetup,glib2.0,glusterfs,rados,radospp,ssl,uring,zstd}-dev:arm64 zlib1g-dev:arm64
         return
     fi
     echo ca-certificates procps iproute2 attr strace e2fsprogs xz-utils python3
@@ -104,6 +111,7 @@ configure() {
     printf '#!/bin/sh\nexit 101\n' > "$root/usr/sbin/policy-rc.d"
     chmod 755 "$root/usr/sbin/policy-rc.d"
     touch "$root/etc/host-ca-certificates.crt" "$root/etc/resolv.conf" "$root/etc/hosts"
+    [[ $suite != *-arm64 ]] || "$QBR_TOP/scripts/servers/in-root" "$root" dpkg --add-architecture arm64
 }
 
 stamp_matches() { [[ -f $2/.complete && $(< "$2/.complete") == "$(packages "$1" && newer_packages "$1")" ]]; }
