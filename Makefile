@@ -25,6 +25,7 @@ help:
 	@echo 'make servers-stop  stop them'
 	@echo 'make bench         compare with the C drivers and the bare library, into build/bench/DRIVER/; BENCH_DRIVER=quorum: that one only'
 	@echo 'make deb           Debian packages for the QEMU of Debian 12 and 13, with their source packages, into build/deb/'
+	@echo '                   For many hosts: scripts/repository.sh KEY DIRECTORY SUITE... (docs/installing.md)'
 	@echo 'make help          this table'
 	@echo
 	@echo 'They run on Debian 12 and 13, from any folder (make -C FOLDER), twice in a row, and install what they need. What'
