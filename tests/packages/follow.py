@@ -35,6 +35,8 @@ SETTINGS, WORK = "/etc/default/qemu-block-rs", "/var/cache/qemu-block-rs/work"
 OURS, USER = f"{MODULES}-block-rs", "_qemu-block-rs"
 QEMU = ("qemu-system-x86", "qemu-system-common", "qemu-system-data", "qemu-utils", "qemu-block-extra")
 NOBODY = ("setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups", "env")
+QUORUM = ("<qemu:arg value='-blockdev'/><qemu:arg value='driver=quorum,node-name=q,vote-threshold=1,children.0.driver=null-co'/>"
+          f"<qemu:env name='LD_PRELOAD' value='{OURS}/qbr-loader.so'/>")
 # Seconds that a rebuild may take on a busy machine.
 DEADLINE = 1800
 # systemd can't change the kernel's settings, and sees no device and no control group of this machine.
@@ -65,6 +67,19 @@ ExecStart=unshare --mount sh -c "while umount -l /sys; do :; done; umount -al -t
 """
 
 
+def poll(condition, what):
+    wait_for(lambda: condition() or time.sleep(0.5), DEADLINE, what)
+
+
+def create_bare_tree():
+    made = subprocess.run([os.path.join(TOP, "scripts", "servers", "root.sh"), "create", "trixie-bare"], capture_output=True, check=False)
+    check_server(made, "the bare tree")
+
+
+def add_backports(tree):
+    tree.shell("sh", "-c", "sed -n '1s/ trixie / trixie-backports /p' /etc/apt/sources.list > /etc/apt/sources.list.d/backports.list")
+
+
 def built_packages():
     """Without the modules for the backports, which the service is to build."""
     return [path for path in glob.glob(os.path.join(BUILD, "deb", "trixie", "*.deb")) if "bpo" not in os.path.basename(path)]
@@ -82,12 +97,12 @@ def own_control_group():
 class Booted(Scratch):
     """A copy of the bare tree in which systemd runs."""
 
-    def __init__(self):
-        super().__init__("trixie", "trixie-bare")
+    def __init__(self, name):
+        super().__init__("trixie", "trixie-bare", name)
         self.container = self.group = self.init = None
 
     def boot(self):
-        self.group = os.path.join(own_control_group(), f"qbr-follow-{os.getpid()}")
+        self.group = os.path.join(own_control_group(), f"qbr-{os.path.basename(self.base)}-{os.getpid()}")
         os.mkdir(self.group)
         self.container = spawn(["sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', self.group,
                                 "unshare", "--pid", "--kill-child", "--uts", "--ipc", "--cgroup",
@@ -108,6 +123,13 @@ class Booted(Scratch):
         """Boot again without a shutdown."""
         self.power_off()
         self.boot()
+
+    def wait_for_autostart(self):
+        self.run("systemctl", "is-system-running", "--wait", timeout=DEADLINE)
+        virsh = virt.Domain(self, None, None).virsh
+        poll(lambda: "shut off" not in virsh("list", "--all") or "Failed to autostart" in self.shell("journalctl", "-b", "-u", "libvirtd"),
+             "the start of the domains")
+        poll(lambda: "paused" not in virsh("list"), "the start of the domains")
 
     def power_off(self):
         if self.container:
@@ -156,14 +178,11 @@ class Updates:
         self.tree.shell("journalctl", "--sync")
         return self.tree.shell("journalctl", "-u", SERVICE, "-o", "cat", "--cursor-file=/run/cursor")
 
-    def poll(self, condition, what):
-        wait_for(lambda: condition() or time.sleep(0.5), DEADLINE, what)
-
     def wait_for_service(self):
-        self.poll(lambda: SERVICE not in self.tree.shell("systemctl", "list-jobs"), "the end of the service")
+        poll(lambda: SERVICE not in self.tree.shell("systemctl", "list-jobs"), "the end of the service")
 
     def wait_for_compiler(self):
-        self.poll(lambda: self.tree.run("pgrep", "-u", USER, "-f", "scripts/modules.sh").status == 0, "the build")
+        poll(lambda: self.tree.run("pgrep", "-u", USER, "-f", "scripts/modules.sh").status == 0, "the build")
 
     def update_to_backports(self):
         self.tree.apt("install", "-t", "trixie-backports", *QEMU)
@@ -212,8 +231,7 @@ class Updates:
     def installed_packages_are_used_without_a_build(self):
         packages = built_packages()
         check(len(packages) >= 4, "there are no packages; scripts/deb.sh trixie makes them")
-        with open(self.tree.path("/etc/apt/sources.list"), encoding="utf-8") as sources:
-            self.write("/etc/apt/sources.list.d/backports.list", sources.readline().replace(" trixie ", " trixie-backports "))
+        add_backports(self.tree)
         self.add_source_of_another_vendor()
         self.tree.apt("update")
         check(self.tree.shell("apt-get", "indextargets", "--format", "$(REPO_URI) $(RELEASE)").count("file:/vendor/ trixie") == 1, "apt ignores the vendor")
@@ -403,9 +421,7 @@ class Updates:
         self.tree.apt("install", "-o", "DPkg::Options::=--force-confold", *LIBVIRT["trixie"])
         libvirt = virt.Domain(self.tree, self.ceph, None)
         libvirt.add_secret()
-        quorum = ("<qemu:arg value='-blockdev'/><qemu:arg value='driver=quorum,node-name=q,vote-threshold=1,children.0.driver=null-co'/>"
-                  f"<qemu:env name='LD_PRELOAD' value='{OURS}/qbr-loader.so'/>")
-        for name, disks, commandline in (("rbd", libvirt.disk("rbd", "rbd/b", "sda"), ""), ("quorum", "", quorum)):
+        for name, disks, commandline in (("rbd", libvirt.disk("rbd", "rbd/b", "sda"), ""), ("quorum", "", QUORUM)):
             libvirt.virsh("define", libvirt.write("/repo/vm.xml", virt.DOMAIN.format(name=name, disks=disks, commandline=commandline)))
             libvirt.virsh("autostart", name)
         (host, port), *_ = self.ceph.monitors
@@ -420,11 +436,7 @@ class Updates:
         self.update_to_backports()
         self.tree.reset()
         check(not glob.glob(self.tree.path(f"{OURS}/rebuilt/*/*.so")), "the reboot was too late")
-        self.tree.run("systemctl", "is-system-running", "--wait", timeout=DEADLINE)
-        libvirt = virt.Domain(self.tree, self.ceph, None)
-        self.poll(lambda: "shut off" not in libvirt.virsh("list", "--all") or "Failed to autostart" in self.tree.shell("journalctl", "-b", "-u", "libvirtd"),
-                  "the start of the domains")
-        self.poll(lambda: "paused" not in libvirt.virsh("list"), "the start of the domains")
+        self.tree.wait_for_autostart()
         status, found = self.status()
         loaded = {entry["name"]: entry["drivers"].get(entry["name"], {}).get("provider") for entry in found["running"] if entry["name"]}
         check_equal((status, loaded), (0, {"rbd": "qemu-block-rs", "quorum": "qemu-block-rs"}))
@@ -479,11 +491,10 @@ class Updates:
 
 def main():
     in_own_mount_namespace()
-    tree, ceph = Booted(), Ceph("packages-follow", "trixie")
+    tree, ceph = Booted("follow"), Ceph("packages-follow", "trixie")
 
     def prepare():
-        made = subprocess.run([os.path.join(TOP, "scripts", "servers", "root.sh"), "create", "trixie-bare"], capture_output=True, check=False)
-        check_server(made, "the bare tree")
+        create_bare_tree()
         ceph.destroy()
         tree.mount()
         tree.boot()

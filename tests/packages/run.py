@@ -53,11 +53,11 @@ class Emulator(Daemon):
 class Scratch(Cell):
     """A copy of a private tree, with the programs that are installed in it."""
 
-    def __init__(self, suite, tree=None):
+    def __init__(self, suite, tree=None, name=None):
         # To Cell these are the distribution's programs, in a tree that is named by its folder.
         super().__init__({"bookworm": "debian12", "trixie": "debian13"}[suite], is_stock=True)
         self.release = tree or suite
-        self.base = os.path.join(BUILD, "packages", self.release)
+        self.base = os.path.join(BUILD, "packages", name or self.release)
         self.suite = os.path.join(self.base, "root")
 
     def mount(self):
@@ -75,6 +75,9 @@ class Scratch(Cell):
             options = f"lowerdir={lower},upperdir={layers}/upper,workdir={layers}/work"
             if subprocess.run(["mount", "-t", "overlay", "overlay", "-o", options, self.suite], check=False,
                               stderr=subprocess.DEVNULL).returncode == 0:
+                # apt locks its cache, so copies of one tree can't share it.
+                with open(self.path("/etc/apt/apt.conf.d/91own-cache"), "w", encoding="utf-8") as file:
+                    file.write('Dir::Cache::archives "/var/cache/apt/archives/";\n')
                 return
         raise Skip("this kernel has no overlay file system")
 

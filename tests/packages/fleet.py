@@ -1,0 +1,312 @@
+#!/usr/bin/env python3
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""The roll-out of docs/installing.md, with the commands of that manual: repository, canary, live migration, update of QEMU, the way back.
+
+usage: fleet.py     (after scripts/deb.sh trixie)
+
+Two bare Debian 13 hosts are booted with systemd and libvirt, with a real Ceph beside them. Neither gets a compiler. A third tree is a
+container image. The steps depend on each other, so the first that fails is the last.
+"""
+
+import contextlib
+import functools
+import glob
+import http.server
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+import uuid
+
+HERE = os.path.dirname(os.path.abspath(__file__))
+sys.path[:0] = [HERE, os.path.join(os.path.dirname(HERE), "qemu")]
+sys.dont_write_bytecode = True
+
+from follow import DEADLINE, LIBVIRTD, OURS, QEMU, QUORUM, Booted, add_backports, create_bare_tree  # noqa: E402
+from lib.ceph import Ceph  # noqa: E402
+from lib.cell import BUILD, TOP, Tree, kill_all  # noqa: E402
+from lib.harness import check, check_equal  # noqa: E402
+from run import LIBVIRT, Scratch, in_own_mount_namespace, module_in_use, run_steps  # noqa: E402
+import virt  # noqa: E402
+
+US, STOCK = "qemu-block-rs", "qemu"
+KEY, KEY_FILE = "packages@example.org", "qemu-block-rs.asc"
+# Each of these domains has the rbd image of the same name.
+DOMAINS = ("web", "canary", "plain", "exempt")
+
+
+def manual(heading, pattern=r"```\w+\n(.*?)```"):
+    """The first match below a heading of docs/installing.md; by default its first example."""
+    with open(os.path.join(TOP, "docs", "installing.md"), encoding="utf-8") as file:
+        return re.search(rf"# {re.escape(heading)}\n.*?{pattern}", file.read(), re.DOTALL)[1]
+
+
+class Repository:
+    """The build host: a key, the repository, and a web server for it."""
+
+    class Handler(http.server.SimpleHTTPRequestHandler):
+        def log_message(self, *_):
+            pass
+
+    def __init__(self, folder):
+        self.folder = os.path.join(folder, "www")
+        self.environment = {**os.environ, "GNUPGHOME": folder}
+        self.server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(self.Handler, directory=self.folder))
+        threading.Thread(target=self.server.serve_forever, daemon=True).start()
+
+    def close(self):
+        self.server.shutdown()
+        subprocess.run(["gpgconf", "--kill", "all"], env=self.environment, check=False)
+
+    def create_key(self):
+        command = manual("Build a repository", r"\ngpg ([^#]*)").split()
+        subprocess.run(["gpg", "--batch", "--passphrase", "", *command], env=self.environment, capture_output=True, check=True)
+
+    def publish(self, *prefix, key=KEY):
+        return subprocess.run([*prefix, os.path.join(TOP, "scripts", "repository.sh"), key, self.folder, "trixie"], env=self.environment,
+                              capture_output=True, text=True, check=False)
+
+    def index(self):
+        with open(os.path.join(self.folder, "dists", "trixie", "main", "binary-amd64", "Packages"), encoding="utf-8") as file:
+            return file.read()
+
+    def run_in(self, tree, commands, *prefix):
+        """Run commands of the manual in a tree that has the public key. The Result."""
+        shutil.copy(os.path.join(self.folder, KEY_FILE), tree.path("/etc/apt/keyrings"))
+        with open(tree.path("/etc/apt/apt.conf.d/99test"), "w", encoding="utf-8") as file:
+            file.write('APT::Get::Assume-Yes "true";\nAcquire::http::Proxy::127.0.0.1 "DIRECT";\n')
+        commands = commands.replace("https://apt.example.org/qemu-block-rs", f"http://127.0.0.1:{self.server.server_port}")
+        return tree.run(*prefix, "sh", "-ec", commands, cwd="/", variables={"DEBIAN_FRONTEND": "noninteractive"}, timeout=DEADLINE)
+
+
+class Host(Booted):
+    """A hypervisor. Other hosts reach its libvirt by a socket in the build directory."""
+
+    def __init__(self, name, ceph):
+        super().__init__(name)
+        self.host_name, self.ceph, self.libvirt = name, ceph, virt.Domain(self, ceph, None)
+        self.socket = os.path.join(self.base, "socket")
+
+    def set_up(self):
+        self.mount()
+        write = self.libvirt.write
+        write("/etc/hostname", self.host_name)
+        write(f"{virt.CONF}/qemu.conf", virt.SETTINGS)
+        write(f"{virt.CONF}/libvirtd.conf", f'host_uuid = "{uuid.uuid4()}"\nauth_unix_rw = "none"\n')
+        write("/etc/systemd/system/libvirtd.service.d/container.conf", LIBVIRTD)
+        write("/etc/systemd/system/libvirtd.socket.d/shared.conf",
+              f"[Socket]\nListenStream=\nListenStream={self.socket}\nSocketMode=0600\nSymlinks=/run/libvirt/libvirt-sock\n")
+        self.boot()
+        add_backports(self)
+        self.apt("update")
+        self.apt("install", "-o", "DPkg::Options::=--force-confold", *QEMU, *LIBVIRT["trixie"])
+        self.libvirt.add_secret()
+
+    def start_domain(self, name, commandline=""):
+        disks = self.libvirt.disk("rbd", f"rbd/{name}", "sda") if name in DOMAINS else ""
+        self.libvirt.virsh("define", self.libvirt.write("/repo/vm.xml", virt.DOMAIN.format(name=name, disks=disks, commandline=commandline)))
+        self.libvirt.virsh("start", name)
+
+    def restart_domain(self, name):
+        self.libvirt.virsh("destroy", name)
+        self.libvirt.virsh("start", name)
+
+    def write_disk(self, name, number):
+        """Fill the MiB `number` of a domain's disk with that number."""
+        said = self.libvirt.virsh("qemu-monitor-command", name, "--hmp", f'qemu-io -d scsi0-0-0-0 "write -f -P {number} {number}M 1M"')
+        check_equal(said.strip(), "")
+
+    def migrate(self, name, destination):
+        command = manual("4. Migrate the other VMs").replace(" web ", f" {name} ")
+        command = command.replace("qemu+ssh://host2/system", f"qemu+unix:///system?socket={destination.socket}")
+        self.shell(*command.split(), "--migrateuri", "tcp://127.0.0.1", "--listen-address", "127.0.0.1")
+
+    def expect(self, exit_status, **providers):
+        """These domains run, and no others. Each has its disk's driver from this provider."""
+        done = self.run("qemu-block-rs", "status", "--json")
+        running = {entry["name"]: entry["drivers"]["rbd" if entry["name"] in DOMAINS else "quorum"]["provider"]
+                   for entry in json.loads(done.out)["running"] if entry["name"]}
+        check((done.status, running) == (exit_status, providers), f"{running}\n{self.run('qemu-block-rs', 'status')}")
+
+    def module_packages(self):
+        listed = self.shell("dpkg-query", "-W", "-f", "${db:Status-Status} ${Package}\n", "qemu-block-rs-modules-*")
+        return set(re.findall(r"^installed (.*)", listed, re.MULTILINE))
+
+
+class RollOut:
+    """The steps, in their order."""
+
+    def __init__(self, repository, ceph, first, second, image):
+        self.repository, self.ceph, self.first, self.second, self.image = repository, ceph, first, second, image
+
+    def follow_manual(self, host, heading):
+        done = self.repository.run_in(host, manual(heading))
+        check(done.status == 0, done)
+
+    def build_image(self):
+        """As in a container, the commands see no other process."""
+        return self.repository.run_in(self.image, manual("Containers", r"\nRUN (.*?)```"), "unshare", "--pid", "--fork", "--mount-proc")
+
+    def unknown_key_is_refused(self):
+        done = self.repository.publish(key="nobody@example.org")
+        check(done.returncode == 1 and "no secret key 'nobody@example.org'" in done.stderr and not os.path.exists(self.repository.folder), done)
+
+    def repository_gets_what_there_is_if_a_build_fails(self):
+        """So far the repository has no modules for the backports, as if that QEMU were yet to come."""
+        for path in glob.glob(os.path.join(BUILD, "deb", "trixie", "*bpo*.deb")):
+            os.remove(path)
+        self.repository.create_key()
+        done = self.repository.publish("unshare", "--net")
+        check(done.returncode == 1 and "not all packages could be built" in done.stderr, done)
+        check("Package: qemu-block-rs-modules-10.0." in self.repository.index(), done)
+
+    def container_image_gets_our_driver_without_systemd(self):
+        self.image.mount()
+        self.image.apt("purge", "--allow-remove-essential", "systemd", "dbus")
+        add_backports(self.image)
+        self.image.apt("update")
+        self.image.apt("install", "qemu-utils", "strace")
+        done = self.build_image()
+        check(done.status == 0, done)
+        check_equal(module_in_use(self.image, "rbd", self.ceph.url("rbd/web"), self.ceph.conf), "ours")
+        check_equal(self.image.run("sh", "-c", "command -v systemctl || command -v cc", cwd="/").out, "")
+
+    def build_of_a_container_image_fails_without_modules_for_its_qemu(self):
+        self.image.apt("install", "-t", "trixie-backports", "qemu-utils", "qemu-block-extra")
+        done = self.build_image()
+        check(done.status == 1 and "there is no module for this build of QEMU" in done.out, done)
+
+    def installation_changes_no_vm(self):
+        for host in (self.first, self.second):
+            host.set_up()
+        self.first.start_domain("web")
+        self.first.write_disk("web", 1)
+        for host in (self.first, self.second):
+            self.follow_manual(host, "Install on each host")
+        self.first.start_domain("plain")
+        self.first.expect(0, web=STOCK, plain=STOCK)
+
+    def canary_gets_our_driver_on_a_host_with_that_of_qemu(self):
+        self.first.start_domain("canary", manual("2. Start a canary", r"(<qemu:env .*?>)"))
+        self.first.write_disk("canary", 1)
+        self.first.expect(0, web=STOCK, plain=STOCK, canary=US)
+
+    def canary_keeps_our_driver_in_a_live_migration(self):
+        self.first.migrate("canary", self.second)
+        self.second.expect(0, canary=US)
+        self.second.migrate("canary", self.first)
+
+    def vm_gets_our_driver_by_a_live_migration_to_a_switched_host(self):
+        self.follow_manual(self.second, "3. Switch the hosts")
+        self.first.migrate("web", self.second)
+        self.second.write_disk("web", 2)
+        self.second.expect(0, web=US)
+
+    def vm_goes_back_by_a_live_migration_to_a_host_that_is_not_switched(self):
+        self.second.migrate("web", self.first)
+        self.first.write_disk("web", 3)
+        self.first.expect(0, web=STOCK, plain=STOCK, canary=US)
+        self.first.libvirt.virsh("destroy", "web")
+        self.first.libvirt.virsh("undefine", "web")
+
+    def switched_host_warns_until_its_vms_are_restarted(self):
+        self.follow_manual(self.first, "3. Switch the hosts")
+        self.first.expect(1, plain=STOCK, canary=US)
+        self.first.restart_domain("plain")
+        self.first.expect(0, plain=US, canary=US)
+
+    def one_vm_gets_the_driver_of_qemu_on_a_switched_host(self):
+        self.first.start_domain("exempt", manual("Going back", r"(<qemu:env .*?>)"))
+        self.first.expect(0, plain=US, canary=US, exempt=STOCK)
+
+    def repository_gets_the_modules_for_a_new_qemu_once(self):
+        done = self.repository.publish()
+        index = self.repository.index()
+        check(done.returncode == 0 and re.search(r"^Package: qemu-block-rs-modules-.*bpo", index, re.MULTILINE), done)
+        done = self.repository.publish()
+        check(done.returncode == 0 and "==> modules" not in done.stderr and self.repository.index() == index, done)
+
+    def modules_for_the_new_qemu_are_installed_before_it(self):
+        before = self.first.module_packages()
+        self.follow_manual(self.first, "With a repository")
+        self.first.apt("autoremove")
+        check(before < self.first.module_packages(), self.first.module_packages())
+        self.first.restart_domain("plain")
+        self.first.start_domain("quorum", QUORUM)
+        self.first.expect(0, plain=US, canary=US, exempt=STOCK, quorum=US)
+
+    def domains_have_their_drivers_after_an_update_of_qemu_and_a_reboot_at_once(self):
+        for name in ("plain", "canary", "exempt", "quorum"):
+            self.first.libvirt.virsh("autostart", name)
+        self.first.apt("install", "-t", "trixie-backports", *QEMU)
+        self.first.reset()
+        self.first.wait_for_autostart()
+        check("version 11." in self.first.shell("qemu-system-x86_64", "--version"), "QEMU was not updated")
+        self.first.expect(0, plain=US, canary=US, exempt=STOCK, quorum=US)
+        self.first.write_disk("canary", 2)
+
+    def hosts_have_no_compiler(self):
+        for host in (self.first, self.second):
+            check_equal([path for name in ("cc", "*gcc*", "clang*", "rustc", "ld") for path in glob.glob(host.path(f"/usr/bin/{name}"))], [])
+
+    def host_goes_back_and_its_canary_keeps_our_driver(self):
+        self.first.shell("sh", "-ec", """echo 'DRIVERS=""' > /etc/default/qemu-block-rs; qemu-block-rs select""")
+        for name in ("plain", "canary"):
+            self.first.restart_domain(name)
+        self.first.expect(0, plain=STOCK, canary=US, exempt=STOCK, quorum=US)
+
+    def images_have_the_writes_of_both_drivers(self):
+        for name, count in (("web", 3), ("canary", 2)):
+            check(self.ceph.export(f"rbd/{name}")[:(count + 1) << 20] == b"".join(bytes([number]) * (1 << 20) for number in range(count + 1)), name)
+
+    def canary_starts_with_the_driver_of_qemu_without_modules(self):
+        self.first.apt("remove", *(name for name in self.first.module_packages() if "bpo" in name))
+        self.first.restart_domain("canary")
+        self.first.expect(1, plain=STOCK, canary=STOCK, exempt=STOCK, quorum=US)
+
+    def removed_packages_leave_no_file_and_domains_still_start(self):
+        self.first.apt("purge", "qemu-block-rs")
+        check_equal([path for path in (OURS, "/usr/lib/qemu-block-rs") if os.path.exists(self.first.path(path))], [])
+        check_equal(self.first.shell("dpkg", "--verify", "qemu-block-extra"), "")
+        for name in ("canary", "exempt"):
+            self.first.restart_domain(name)
+
+    STEPS = (unknown_key_is_refused, repository_gets_what_there_is_if_a_build_fails, container_image_gets_our_driver_without_systemd,
+             build_of_a_container_image_fails_without_modules_for_its_qemu, installation_changes_no_vm,
+             canary_gets_our_driver_on_a_host_with_that_of_qemu, canary_keeps_our_driver_in_a_live_migration,
+             vm_gets_our_driver_by_a_live_migration_to_a_switched_host, vm_goes_back_by_a_live_migration_to_a_host_that_is_not_switched,
+             switched_host_warns_until_its_vms_are_restarted,
+             one_vm_gets_the_driver_of_qemu_on_a_switched_host, repository_gets_the_modules_for_a_new_qemu_once,
+             modules_for_the_new_qemu_are_installed_before_it, domains_have_their_drivers_after_an_update_of_qemu_and_a_reboot_at_once,
+             hosts_have_no_compiler, host_goes_back_and_its_canary_keeps_our_driver, images_have_the_writes_of_both_drivers,
+             canary_starts_with_the_driver_of_qemu_without_modules, removed_packages_leave_no_file_and_domains_still_start)
+
+
+def main():
+    in_own_mount_namespace()
+    ceph = Ceph("packages-fleet", "trixie")
+    trees = Host("host1", ceph), Host("host2", ceph), Scratch("trixie", "trixie-bare", "image")
+
+    with contextlib.ExitStack() as cleanup:
+        repository = cleanup.enter_context(contextlib.closing(Repository(cleanup.enter_context(tempfile.TemporaryDirectory()))))
+        for action in (*(tree.remove for tree in trees), ceph.destroy, Tree.close_all, kill_all):
+            cleanup.callback(action)
+
+        def prepare():
+            create_bare_tree()
+            ceph.destroy()
+            ceph.start()
+            ceph.pool("rbd")
+            for name in DOMAINS:
+                ceph.rbd("create", "-s", "16M", name)
+            return RollOut(repository, ceph, *trees)
+
+        return run_steps("fleet", prepare)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
