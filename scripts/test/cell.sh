@@ -4,7 +4,8 @@
 #
 # Usage: cell.sh [--prepare-only] CELL [ARGUMENT-OF-RUN.PY...]
 # CELL: debian12, debian13, debian13-backports, debian13-forky (the distribution's own programs with the drop-in modules, in a private
-# tree), qemu-VERSION (programs with our driver as a module), qemu-VERSION-builtin (with the driver in them).
+# tree), debian13-arm64 (the same under qemu-user, with the modules of the Debian package),
+# qemu-VERSION (programs with our driver as a module), qemu-VERSION-builtin (with the driver in them).
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -36,9 +37,20 @@ tree() {
         "$QBR_TOP/scripts/modules.sh" > /dev/null
 }
 
+# The modules and the loader from the Debian packages of a tree.
+packaged() {
+    local folder=$QBR_BUILD/in-$1 package
+    "$QBR_TOP/scripts/deb.sh" "$1"
+    rm -rf "$folder/packages" "$folder/modules"
+    mkdir -p "$folder/modules"
+    for package in "$QBR_BUILD/deb/$1"/qemu-block-rs{_,-modules-}*.deb; do dpkg-deb -x "$package" "$folder/packages"; done
+    find "$folder/packages" -type f -name '*.so' -exec cp -t "$folder/modules" {} +
+}
+
 case $cell in
 debian12) tree bookworm ;;
 debian13 | debian13-backports | debian13-forky) tree "trixie${cell#debian13}" ;;
+debian13-arm64) packaged trixie-arm64 ;;
 qemu-*)
     version=${cell#qemu-}
     builtin=''
@@ -47,7 +59,7 @@ qemu-*)
     QEMU=${version%-builtin} BUILTIN=$builtin SYSTEM=1 "$QBR_TOP/scripts/qemu.sh" > /dev/null
     [[ -n $builtin ]] || "$QBR_TOP/scripts/build/c-modules.sh" "$version" > /dev/null
     ;;
-*) die "there is no cell '$cell': debian12, debian13, debian13-backports, debian13-forky, qemu-VERSION or qemu-VERSION-builtin" ;;
+*) die "there is no cell '$cell': debian12, debian13, debian13-backports, debian13-forky, debian13-arm64, qemu-VERSION or qemu-VERSION-builtin" ;;
 esac
 [[ -z $only ]] || exit 0
 

@@ -36,7 +36,7 @@ def steps(driver, host):
 
     `driver`: the one driver to test, or None. `host`: the private tree of this machine's release.
     """
-    return [*downloads(), *quick(driver), *builds(host), *core(), *others(driver, host), *cells(host)]
+    return [*downloads(), *quick(driver), *builds(host), *core(), *others(driver, host), *packages(), *cells(host)]
 
 
 def downloads():
@@ -126,6 +126,15 @@ def others(driver, host):
         yield Step(f"adapters-{version}", tiers, 1, f"scripts/test/adapters.sh {version}", (f"source-{version}",))
     for suite, tiers in (("trixie", CHECK), ("bookworm", ALL), ("trixie-forky", ALL)):
         yield Step(f"fake-rados-{suite}", tiers, 0.5, f"scripts/test/fake-rados.sh {suite}", (f"tree-{suite}",), drivers=("rbd",))
+
+
+def packages():
+    """The Debian packages: the roll-out to a fleet, and those for arm64 under qemu-user."""
+    yield Step("deb-trixie", SETUP, 1, "scripts/deb.sh trixie", ("tree-trixie",))
+    yield Step("fleet", ALL, 1, "python3 tests/packages/fleet.py", ("deb-trixie",), drivers=("quorum", "rbd"))
+    yield Step("build@debian13-arm64", SETUP, 1, "scripts/test/cell.sh --prepare-only debian13-arm64")
+    for driver in ("rbd", "quorum"):
+        yield qemu_tests(f"{driver}-core", ALL, 1.5, "debian13-arm64", driver, "trixie", "--core --jobs 2", "QBR_QUORUM_TABLE=quick")
 
 
 def cells(host):

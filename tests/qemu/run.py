@@ -8,7 +8,7 @@ Prints `ok - NAME`, `not ok - NAME` (with the reason in lines that begin with `#
 test; exit status 1 when one failed. A test also fails if a process with our drivers has crashed. Only a test that has met a known fault of
 the environment (`Environment` in lib/harness.py) is run a second time, alone; its `ok - NAME` then says so.
 
-Cells: debian12, debian13, debian13-backports and debian13-forky (the distribution's own programs
+Cells: debian12, debian13, debian13-backports, debian13-forky and debian13-arm64 (the distribution's own programs
 with the drop-in modules), qemu-VERSION and qemu-VERSION-builtin (programs with our driver in them). Drivers: gluster, quorum, rbd, replication;
 default: all. --topic: the tests of test_NAME.py. --core: the tests of `make check`. --part: only the tests that are marked `alone`, or only the others; runs with
 different cells, drivers or parts have servers of their own, and can run side by side. --servers: the Debian tree of the servers

@@ -31,6 +31,7 @@ def reported(daemon, node, kinds=("read", "write", "flush")):
 
 @test(core=True, alone=True, needs_gluster=True)
 def backend_that_dies_one_that_is_corrupted_and_one_that_comes_back_end_up_equal(t):
+    t.needs_native_qemu("the tree lacks Gluster's translators")
     t.gluster.volume(VOLUME, "plain")
     t.img("create", "-q", "-f", "raw", t.url(volume=VOLUME), str(SIZE))
     file, = raw_files(t, 1, SIZE)

@@ -37,6 +37,7 @@ def nobody_gets_our_quorum_unasked(t):
 
 @test(core=True)
 def emulator_in_a_sandbox_gets_our_quorum(t):
+    t.needs_native_qemu("there is no seccomp")
     needs_loader(t)
     with Machine(t.cell, t.work, "-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny") as machine:
         check(is_ours(t, machine), "QEMU's own quorum is used")
@@ -59,6 +60,7 @@ def other_programs_are_left_alone(t):
 
 @test(core=True)
 def qemu_without_modules_ends(t):
+    t.needs_native_qemu("a native binary can't preload the loader")
     needs_loader(t)
     t.ok("cp", "/usr/bin/true", "qemu-system-x86_64")
     t.fails("./qemu-system-x86_64", names=[f"{REFUSAL} this QEMU was built without modules"])

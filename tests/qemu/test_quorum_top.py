@@ -13,6 +13,7 @@ SIZE = 1 << 20
 
 @test(core=True)
 def slow_child_is_named(t):
+    t.needs_native_qemu("top doesn't recognise the process")
     children = raw_children(t, 3, SIZE)
     children[1] = {"driver": "throttle", "node-name": "sick", "throttle-group": "slow", "file": children[1]}
     with Daemon(t.cell, t.work) as daemon:

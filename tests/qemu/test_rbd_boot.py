@@ -45,6 +45,7 @@ class Boot:
 
 @test(core=True)
 def guest_boots_from_a_clone_is_killed_and_comes_back_clean(t):
+    t.needs_native_qemu("the guest would be emulated twice")
     if t.cell.suite is None:
         raise Skip("the guest is booted in the distribution's QEMU")
     ceph, files = plain(t), guest_files(t.cell.suite)

@@ -117,6 +117,7 @@ def queries_of_the_monitor_take_no_round_trip(t):
 
 @test(core=True)
 def settings_of_the_monitors_win_over_the_tuning_of_the_driver(t):
+    t.needs_native_qemu("the tree lacks the ceph tool")
     ceph, user = plain(t), t.image("user")
     wanted = {"objecter_inflight_ops": 2, "objecter_inflight_op_bytes": MIB, "ms_tcp_prefetch_max_size": 8192, "client_mount_timeout": 77}
     ceph.cli("auth", "get-or-create", f"client.{user}", "mon", "profile rbd", "osd", "profile rbd", "-o", t.path("keyring"))

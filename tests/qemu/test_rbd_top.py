@@ -95,6 +95,7 @@ def busy_disk_on_a_healthy_cluster_has_no_cause_and_no_look_up(t):
 
 @test(core=True)
 def figures_agree_with_query_blockstats_in_a_vm_with_seccomp(t):
+    t.needs_native_qemu("there is no seccomp")
     make(t)
     sandbox = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"
     has_sandbox = t.cell.suite is not None

@@ -18,6 +18,7 @@ CELLS = {
     "debian13": ("trixie", (10, 0), "in-trixie/modules"),
     "debian13-backports": ("trixie-backports", (11, 1), "in-trixie-backports/modules"),
     "debian13-forky": ("trixie-forky", (10, 0), "in-trixie-forky/modules"),
+    "debian13-arm64": ("trixie-arm64", (10, 0), "in-trixie-arm64/modules"),
     "qemu-7.2": (None, (7, 2), "qemu-7.2"),
     "qemu-7.2-builtin": (None, (7, 2), "qemu-7.2-builtin"),
     "qemu-10.0": (None, (10, 0), "qemu-10.0"),
@@ -27,6 +28,9 @@ CELLS = {
     "qemu-11.1": (None, (11, 1), "qemu-11.1"),
     "qemu-11.1-builtin": (None, (11, 1), "qemu-11.1-builtin"),
 }
+
+# The trees whose QEMU is of another architecture: its emulator, and the tree that has the servers.
+EMULATED = {"trixie-arm64": ("qemu-aarch64", "trixie")}
 
 # The signals of a crash. Tests end processes with others.
 CRASH_SIGNALS = (signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV, signal.SIGSYS, signal.SIGTRAP)
@@ -121,7 +125,8 @@ class Cell:
         suite, version, folder = CELLS[name]
         self.name, self.version, self.is_stock, self.is_c, self.prefix = name, version, is_stock, is_c, ()
         self.folder, self.driver = os.path.join(BUILD, folder), driver
-        self.suite, self.servers = suite, servers or suite or host_suite()
+        self.emulator, native = EMULATED.get(suite, (None, suite))
+        self.suite, self.servers = suite, servers or native or host_suite()
         self._started = []
         if is_stock and suite is None:
             # An integrated build has no C driver; the distribution's programs are the reference.
@@ -188,12 +193,22 @@ class Cell:
                 variables.setdefault("QEMU_MODULE_DIR", self.folder)
             if self.loader():
                 variables.setdefault("LD_PRELOAD", self.loader())
-            return Tree.get(self.suite).argv(cwd, variables, [*self.prefix, program, *args])
+            words = [*self.prefix, program, *args]
+            return Tree.get(self.suite).argv(cwd, *(self._emulated(variables, words) if self.emulator else (variables, words)))
         path = os.path.join(self.folder, program)
         if self.is_c:
             variables["QEMU_MODULE_DIR"] = self.c_modules()
         words = [f"{name}={value}" for name, value in variables.items()]
         return ["/usr/bin/env", "-C", cwd, "LC_ALL=C", *words, *self.prefix, path if os.path.exists(path) else program, *args]
+
+    def _emulated(self, variables, words):
+        """The variables and words with the emulator before QEMU's binary. Native binaries can't preload the loader."""
+        preload = variables.pop("LD_PRELOAD", None)
+        for index, word in enumerate(words):
+            if word.startswith("qemu-"):
+                return variables, [*words[:index], self.emulator, *(("-E", f"LD_PRELOAD={preload}") if preload else ()), f"/usr/bin/{word}",
+                                   *words[index + 1:]]
+        return variables, words
 
     def start(self, program, *args, cwd=None, variables=None, **popen):
         child = spawn(self.argv(program, args, cwd, variables), **popen)

@@ -141,6 +141,11 @@ class Context:
         self.id = name
         self.notes, self.folders = [], []
 
+    def needs_native_qemu(self, reason):
+        """Skip the test under qemu-user."""
+        if self.cell.emulator:
+            raise Skip(f"under {self.cell.emulator} {reason}")
+
     def note(self, text):
         """A line of the test's output, for figures."""
         self.notes.append(text)

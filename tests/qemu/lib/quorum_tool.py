@@ -25,6 +25,7 @@ def start_tool(t, *arguments, **popen):
 
 def tool(t, *arguments, status=0, cell=None):
     """Run the tool, which must exit with that status."""
+    t.needs_native_qemu("the tool can't start QEMU's binaries")
     cell = cell or t.cell
     done = cell.run("python3", "-B", TOOL, *arguments, cwd=t.work, variables=_environment(cell))
     check(done.status == status and "Traceback" not in done.err, done)
