@@ -284,10 +284,10 @@ impl Image {
     /// # Errors
     /// The first one; what could not be written stays dirty.
     pub(super) async fn make_durable(&self, rq: &Request) -> Result<(), Error> {
-        let has_write_arounds = self.cache.has_write_arounds();
+        let failed = self.cache.failed_write_arounds();
         let mut written = self.write_back(rq, None).await;
         self.cache.wait_for_write_arounds(rq, None).await?;
-        if has_write_arounds && written.is_ok() && self.cache.has_failed() {
+        if written.is_ok() && self.cache.failed_write_arounds() != failed {
             // The bytes of a write-around are dirty now.
             written = self.write_back(rq, None).await;
         }

@@ -66,6 +66,8 @@ pub(super) struct DirtyObjects {
     pool: BufferPool,
     /// How many bytes may be dirty, as the last write has said.
     limit: AtomicUsize,
+    /// How often [`DirtyObjects::put_failed`] has succeeded.
+    failed_write_arounds: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
@@ -323,8 +325,14 @@ impl DirtyObjects {
         let had = extents.bytes();
         extents.put(range.offset, as_len(range.length), copy)?;
         self.bytes.fetch_add(extents.bytes().saturating_sub(had), Ordering::AcqRel);
+        self.failed_write_arounds.fetch_add(1, Ordering::AcqRel);
         drop(state);
         Ok(())
+    }
+
+    /// How many write-arounds have become dirty bytes.
+    pub(super) fn failed_write_arounds(&self) -> usize {
+        self.failed_write_arounds.load(Ordering::Acquire)
     }
 
     /// Frees unused buffers until they and the dirty bytes together are within `limit` bytes.

@@ -307,14 +307,9 @@ impl Cache {
         self.dirty.bytes() > 0
     }
 
-    /// Whether write-arounds are in flight.
-    pub(crate) fn has_write_arounds(&self) -> bool {
-        self.arounds.bytes() > 0
-    }
-
-    /// Whether there are dirty bytes of an object whose last operation has failed.
-    pub(crate) fn has_failed(&self) -> bool {
-        self.dirty.has_failed()
+    /// How many write-arounds have become dirty bytes.
+    pub(crate) fn failed_write_arounds(&self) -> usize {
+        self.dirty.failed_write_arounds()
     }
 
     /// Whether all acknowledged bytes are durable.
