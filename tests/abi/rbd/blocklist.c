@@ -5,6 +5,7 @@
 #include "map.h"
 
 #include "../host/thread.h"
+#include "../stats.h"
 
 #define BLOCK 4096
 
@@ -140,6 +141,24 @@ TEST(rbd_lock_that_is_broken_during_the_recovery_keeps_the_node_down)
     CHECK_INT(ceph_log_count("rbd_data."), 0);
     /* The new watch may find the loss of the lock first. */
     warnings_keep(0);
+}
+
+TEST(rbd_client_that_stays_down_does_not_take_a_lock_that_becomes_free)
+{
+    BlockDriverState bs = { 0 }, other = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
+    CHECK_INT(write_at(&bs, 0, BLOCK, 1), 0);
+    /* The entry goes before the watch is lost. */
+    ceph_fail_object("rbd_data.", CEPH_ANY, 0, 1, ESHUTDOWN);
+    CHECK_INT(write_at(&bs, 0, BLOCK, 2), -ESHUTDOWN);
+    rbd_open_ok(&other, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(write_at(&other, 0, BLOCK, 9), 0);
+    rbd.close(&other);
+    WAIT_UNTIL(stats_has_event("Reacquire has failed") || ceph_lock_holder(IMAGE));
+    CHECK_INT(write_at(&bs, 0, BLOCK, 2), -ESHUTDOWN);
+    rbd_close(&bs);
 }
 
 TEST(rbd_reader_continues_when_its_blocklisting_ends)

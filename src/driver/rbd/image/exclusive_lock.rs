@@ -415,6 +415,8 @@ impl ExclusiveLock {
         let mut guard = self.state.context().block_writes(rq).await?;
         let mut cookie = owner.cookie.write(rq).await?;
         let Some(watch) = owner.watcher.working_handle() else { return Ok(()) };
+        // A new lock would pass for the proof that no other client has had it.
+        owner.header.check_not_blocklisted()?;
         if !owner.lock.should_reacquire() || !owner.header.lock_info(rq).await?.lockers.is_empty() {
             return Ok(());
         }
