@@ -189,7 +189,7 @@ def migrating_pair(t):
 
 
 @test()
-def one_writer_migrates_and_its_source_cannot_continue(t):
+def one_writer_migrates_and_its_source_cannot_write(t):
     with migrating_pair(t) as (source, target):
         before = owner(t)
         Move(source, target).finish()
@@ -197,7 +197,8 @@ def one_writer_migrates_and_its_source_cannot_continue(t):
         wait_for(lambda: target.status() == "running", 60, "the target")
         target.works()
         check(owner(t) != before, before)
-        check("keeps the lock" in (refusal(lambda: source.command("cont")) or ""), source.output())
+        source.command("cont")
+        wait_for(lambda: "keeps the lock" in source.output(), 60, "the refusal")
         compare(bytes(target.works().content), exported(t), "the image")
 
 
@@ -216,6 +217,23 @@ def one_writer_continues_after_a_cancelled_migration_and_is_still_protected(t):
         wait_for(lambda: source.status() == "running", 60, "the source")
         compare(bytes(source.works().content), exported(t), "the image")
         check("keeps the lock" in t.cell.run("qemu-io", "-f", "raw", "-c", "write 0 4k", url(t), cwd=t.work).err, "no refusal")
+
+
+@test()
+def source_survives_a_failed_migration_during_which_a_second_writer_has_started(t):
+    with migrating_pair(t) as (source, target):
+        source.flush()
+        move = Move(source, target, "return-path")
+        os.kill(target.pid, signal.SIGSTOP)
+        move.go_on()
+        wait_for(lambda: not plain(t).rbd_json("lock", "ls", spec(t)), 60, "the release of the lock")
+        with Served(t):
+            target.kill()
+            wait_for(lambda: source.status() == "running", 60, "the source")
+            source.drive.submit(0, [Request(WRITE, 0, data=b"x" * BLOCK)])
+            (_, status, _), = wait_for(lambda: list(source.drive.done(0)), 60, "the end of the write")
+            check(status != 0, "the source has written")
+        compare(bytes(source.content), exported(t), "the image")
 
 
 @test(alone=True)

@@ -312,7 +312,7 @@ impl Rbd {
     /// acquires the exclusive lock. Main loop; blocks on the network then.
     ///
     /// # Errors
-    /// `EROFS` if another client keeps the lock; why the lock can't be acquired.
+    /// Only for the node's first writer: `EROFS` if another client keeps the lock; why the lock can't be acquired.
     pub fn check_perm(&self, has_writer: bool) -> Result<(), Error> {
         Claim(&self.image).prepare(has_writer)
     }

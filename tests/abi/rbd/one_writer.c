@@ -135,7 +135,7 @@ TEST(rbd_aborted_change_of_permissions_leaves_no_writer)
     rbd_close(&bs);
 }
 
-TEST(rbd_one_writer_migrates_and_the_source_cannot_continue_beside_the_target)
+TEST(rbd_one_writer_migrates_and_the_source_never_writes_once_it_was_refused)
 {
     BlockDriverState source = { 0 }, target = { 0 };
 
@@ -148,11 +148,29 @@ TEST(rbd_one_writer_migrates_and_the_source_cannot_continue_beside_the_target)
     CHECK_INT(attach(&target, NULL), 0);
     CHECK_INT(write_one(&target), 0);
     rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &source });
-    /* A slow host lets the activation pass, and then the write is refused. */
-    CHECK(attach(&source, NULL) == -EROFS || write_one(&source) == -EROFS);
-    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
-    rbd.close(&source);
-    rbd_close(&target);
+    /* QEMU would abort after a failure. */
+    CHECK_INT(attach(&source, NULL), 0);
+    CHECK_INT(write_one(&source), -EROFS);
+    rbd.close(&target);
+    CHECK_INT(write_one(&source), -EROFS);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    rbd_close(&source);
+}
+
+TEST(rbd_node_that_has_had_a_writer_gets_it_back_although_it_is_blocklisted)
+{
+    BlockDriverState bs = { 0 };
+
+    exclusive_image(MAPPED);
+    ceph_block(start_vm(&bs));
+    detach(&bs);
+    CHECK_INT(rbd.inactivate(&bs), 0);
+    rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &bs });
+    CHECK_INT(attach(&bs, NULL), 0);
+    detach(&bs);
+    CHECK_INT(attach(&bs, NULL), 0);
+    rbd_close(&bs);
+    warnings_keep(0);
 }
 
 TEST(rbd_outage_does_not_fail_the_activation_of_one_writer)

@@ -417,6 +417,7 @@ impl ExclusiveLock {
         let Some(watch) = owner.watcher.working_handle() else { return Ok(()) };
         // A new lock would pass for the proof that no other client has had it.
         owner.header.check_not_blocklisted()?;
+        owner.check_not_refused()?;
         if !owner.lock.should_reacquire() || !owner.header.lock_info(rq).await?.lockers.is_empty() {
             return Ok(());
         }

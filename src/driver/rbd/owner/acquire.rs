@@ -103,6 +103,7 @@ impl Owner {
         cookie: &mut Cookie,
         attempts: &mut Attempts,
     ) -> Result<Next, Error> {
+        self.check_not_refused()?;
         let info = self.header.lock_info(rq).await?;
         *self.other_owner.lock() = info.lockers.first().map(describe);
         if info.lockers.is_empty() {
@@ -147,6 +148,9 @@ impl Owner {
                 return Ok(Next::Wait(RETRY));
             }
             let errno = Errno::from_code(code.saturating_neg());
+            if self.keeps_lock() {
+                *self.refused_by.lock() = Some(describe(owner));
+            }
             return Err(Error::LockRefused { image: self.header.text(), holder: describe(owner), errno });
         }
         if reply.was_watching(owner_id) {
@@ -163,6 +167,22 @@ impl Owner {
             };
         }
         self.break_lock(rq, owner, &info).await
+    }
+
+    /// With one writer a refusal is final: what this client's guest knows of the disk is outdated, also when the other VM has ended.
+    ///
+    /// # Errors
+    /// That refusal.
+    pub(crate) fn check_not_refused(&self) -> Result<(), Error> {
+        let holder = self.refused_by.lock().clone().filter(|_| self.settings.config().is_exclusive);
+        holder.map_or(Ok(()), |holder| {
+            Err(Error::LockRefused { image: self.header.text(), holder, errno: Errno::EROFS })
+        })
+    }
+
+    /// Forgets a refusal, as no guest has run on the node.
+    pub(crate) fn forget_refusal(&self) {
+        *self.refused_by.lock() = None;
     }
 
     // DIVERGES: a lock that goes back and forth gives a warning.

@@ -37,6 +37,8 @@ pub(super) struct Owner {
     pub(super) jobs: JobQueue,
     /// The client that owned the lock at the last attempt to acquire it, for messages.
     other_owner: Mutex<Option<String>>,
+    /// The client that has refused the lock to this one, which wanted to keep it, too.
+    refused_by: Mutex<Option<String>>,
     turns: Turns,
     pub(super) requests: Arc<Requests>,
 }
@@ -52,6 +54,7 @@ impl Owner {
             watcher: ImageWatcher::default(),
             jobs: JobQueue::default(),
             other_owner: Mutex::default(),
+            refused_by: Mutex::default(),
             turns: Turns::default(),
             requests: Arc::default(),
         }

@@ -24,6 +24,9 @@ pub(crate) struct ClaimState {
     is_committed: AtomicBool,
     /// The lock has been claimed since that became due.
     is_claimed: AtomicBool,
+    /// The node has had a writer. QEMU takes the permission from such a node and gives it back where a failure aborts the process: at the end
+    /// of a block job, and after a failed migration.
+    has_had_writer: AtomicBool,
     /// The node has been inactive, so a VM is stopped while the node gets a writer.
     has_migrated: AtomicBool,
 }
@@ -37,7 +40,7 @@ impl<'a> Claim<'a> {
         &self.0.node.claim
     }
 
-    /// Prepares a change of QEMU's permissions. Main loop; blocks as [`Claim::wait`].
+    /// Prepares a change of QEMU's permissions. Main loop; for the node's first writer this blocks as [`Claim::wait`].
     ///
     /// # Errors
     /// As [`Claim::wait`]; then nothing is changed.
@@ -50,12 +53,20 @@ impl<'a> Claim<'a> {
             return Ok(());
         }
         self.begin();
+        if self.state().has_had_writer.load(Ordering::Acquire) {
+            self.0.state.owner().jobs.add(Job::Claim);
+            return Ok(());
+        }
+        if self.0.state.owner().lock.state() == Lock::Locked {
+            return Ok(());
+        }
         self.wait().inspect_err(|_| self.abort())
     }
 
     /// Commits a change of QEMU's permissions. Does not block.
     pub(crate) fn commit(self, has_writer: bool) {
         self.state().is_committed.store(has_writer, Ordering::Release);
+        self.state().has_had_writer.fetch_or(has_writer, Ordering::AcqRel);
         self.0.state.owner().lock.set_has_writer(has_writer);
     }
 
@@ -66,6 +77,9 @@ impl<'a> Claim<'a> {
         if lock.has_writer() && !has_writer {
             // A node that was refused must not take the lock when it becomes free.
             lock.set_wanted(lock.state() == Lock::Locked);
+            if !self.state().has_had_writer.load(Ordering::Acquire) {
+                self.0.state.owner().forget_refusal();
+            }
         }
         self.commit(has_writer);
     }
@@ -107,7 +121,7 @@ impl<'a> Claim<'a> {
         self.0.state.owner().lock.set_wanted(true);
     }
 
-    /// Has the worker claim the lock, and waits for it: as an open does, also until a dead owner's watch has expired. A migration only waits
+    /// Has the worker claim the lock, and waits for it: as an open does, also until a dead owner's watch has expired. The target of a migration only waits
     /// as long as a live owner needs to refuse; then its writes wait, as in any outage.
     ///
     /// # Errors
@@ -127,7 +141,7 @@ impl<'a> Claim<'a> {
         };
         match result {
             Err(Error::LockRefused { .. }) => result,
-            // After a failed migration QEMU starts the VM whatever this returns.
+            // The first write tries again.
             Err(error) if has_migrated => {
                 lock.report(&error);
                 Ok(())

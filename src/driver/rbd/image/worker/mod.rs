@@ -114,7 +114,10 @@ impl Image {
             let released = run(async |rq| self.lock.release(rq, Duration::ZERO).await);
             let is_free =
                 if lock.state().is_stale() { Err(Errno::from_code(libc::ETIMEDOUT).into()) } else { Ok(()) };
-            released.and(is_free).map_err(failed("giving its lock back"))?;
+            released
+                .and(is_free)
+                .map_err(failed("giving its lock back"))
+                .inspect_err(|_| Claim(self).forget())?;
         } else {
             self.watch().map_err(|errno| failed("watching it")(errno.into()))?;
         }
