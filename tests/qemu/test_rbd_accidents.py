@@ -258,6 +258,10 @@ def vm_pauses_at_a_quota(t, kind, cache):
         ceph.load(spec(t, "parent"), content, "--object-size", f"{OBJECT}B")
         ceph.rbd("snap", "create", "--no-progress", spec(t, "parent") + "@s")
         ceph.rbd("clone", "--rbd-default-clone-format", "2", "--rbd-default-features", str(features), spec(t, "parent") + "@s", image)
+    elif kind == "fully written":
+        # An OSD takes overwrites in a full pool, although they need space after a snapshot.
+        content = some_bytes(SIZE)
+        ceph.load(image, content, "--object-size", f"{OBJECT}B")
     else:
         make_disk(t, None, ceph, pool, (*DEFAULT, "journaling") if kind == "journaled" else DEFAULT)
     with librbd(t, ceph, pool) as other:
@@ -266,7 +270,6 @@ def vm_pauses_at_a_quota(t, kind, cache):
         options = node(t, ceph=ceph, pool=pool, **cache, **({"encrypt": WITH_KEY["encrypt"]} if key else {}))
         with Vm(t, options, *(WITH_KEY["daemon_args"] if key else ()), content=content) as vm, ThreadPoolExecutor(1) as operator:
             vm.attach().works()
-            # Overwrites need space, too.
             ceph.rbd("snap", "create", "--no-progress", f"{image}@s")
             filling = operator.submit(make_full, ceph, pool)
             try:
@@ -292,7 +295,7 @@ def vm_pauses_at_a_quota(t, kind, cache):
 
 
 cases("rbd_accidents", [(f"vm pauses at a quota and continues, {kind}, cache={name}", vm_pauses_at_a_quota, kind, cache)
-                        for kind in ("plain", "cloned", "encrypted", "journaled") for name, cache in CACHES.items()], alone=True)
+                        for kind in ("plain", "fully written", "cloned", "encrypted", "journaled") for name, cache in CACHES.items()], alone=True)
 
 
 # --- a blocklisting ---

@@ -103,6 +103,7 @@ pub struct ReadOp {
     #[expect(clippy::vec_box, reason = "the library keeps their addresses")]
     outputs: Vec<Box<Output>>,
     in_order: bool,
+    waits_for_space: bool,
     replica: Replica,
 }
 
@@ -115,7 +116,13 @@ impl ReadOp {
         // SAFETY: no precondition.
         let raw = unsafe { rados_create_read_op() };
         NonNull::new(raw)
-            .map(|raw| Self { raw, outputs: Vec::new(), in_order: false, replica: Replica::Primary })
+            .map(|raw| Self {
+                raw,
+                outputs: Vec::new(),
+                in_order: false,
+                waits_for_space: false,
+                replica: Replica::Primary,
+            })
             .ok_or(Errno::ENOMEM)
     }
 
@@ -153,13 +160,21 @@ impl ReadOp {
         self
     }
 
+    /// As [`ReadOp::in_order`], but the library holds the operation back while the pool is full, as it does a write.
+    #[must_use]
+    pub fn waiting_for_space(mut self) -> Self {
+        self.waits_for_space = true;
+        self.in_order()
+    }
+
     /// The flags of the operation.
     fn flags(&self) -> c_int {
         if !self.in_order {
             return self.replica.flags();
         }
         // In a full pool the library holds back reads that are ordered with writes, unless they have FULL_TRY.
-        c_int::try_from(LIBRADOS_OPERATION_ORDER_READS_WRITES | LIBRADOS_OPERATION_FULL_TRY).unwrap_or(0)
+        let when_full = if self.waits_for_space { 0 } else { LIBRADOS_OPERATION_FULL_TRY };
+        c_int::try_from(LIBRADOS_OPERATION_ORDER_READS_WRITES | when_full).unwrap_or(0)
     }
 
     /// The call that submits the operation. The caller keeps the outputs until the operation has completed.

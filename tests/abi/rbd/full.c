@@ -54,6 +54,22 @@ TEST(rbd_write_at_a_quota_fails_with_enospc_and_says_so_once)
     rbd_close(&bs);
 }
 
+TEST(rbd_overwrites_stop_in_a_full_pool_although_the_osd_takes_them)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
+    open_aborting(&bs, QBR_O_NOCACHE);
+    ceph_full(EDQUOT);
+    WAIT_UNTIL(write_at(&bs, 0, BLOCK, 1) == -ENOSPC);
+    ceph_full(0);
+    WAIT_UNTIL(write_at(&bs, 0, BLOCK, 1) == 0);
+    ceph_full(EDQUOT);
+    WAIT_UNTIL(write_at(&bs, 0, BLOCK, 1) == -ENOSPC);
+    /* The probe waits for space, and the close does not. */
+    rbd_close(&bs);
+}
+
 TEST(rbd_cached_writes_outlast_a_full_pool)
 {
     BlockDriverState bs = { 0 };

@@ -32,6 +32,7 @@ mod request;
 mod rmw;
 mod scheduler;
 mod sender;
+mod space;
 mod sparsify;
 mod write;
 

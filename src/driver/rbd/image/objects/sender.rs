@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use super::change::{Change, Condition, Mutation, WHOLE_OBJECT};
 use super::hints::Hints;
+use super::space::Space;
 use crate::backend::rados::{AllocHint, Operation, Payload, PoolHandle};
 use crate::driver::rbd::cluster::window::for_each;
 use crate::driver::rbd::error::Error;
@@ -28,6 +29,7 @@ use crate::host::Request;
 pub(crate) struct Sender {
     state: Arc<ImageState>,
     hints: Hints,
+    space: Space,
     listeners: Arc<Listeners>,
 }
 
@@ -56,7 +58,26 @@ impl Listeners {
 impl Sender {
     pub(super) fn new(state: Arc<ImageState>, read_ahead: Arc<ReadAhead>) -> Self {
         let listeners = Arc::new(Listeners { timed_out: Arc::clone(state.timed_out()), read_ahead });
-        Self { hints: Hints::new(state.object_count()), state, listeners }
+        Self { hints: Hints::new(state.object_count()), space: Space::default(), state, listeners }
+    }
+
+    pub(crate) fn space(&self) -> &Space {
+        &self.space
+    }
+
+    /// With `abort_on_full`: refuses an operation that brings data to a full pool.
+    fn check_space(&self, mutation: &Mutation<'_>) -> Result<(), Errno> {
+        let has_data = || {
+            matches!(mutation.condition, Condition::Create(_))
+                || matches!(
+                    mutation.change,
+                    Some(Change::Write(_) | Change::Extents(_) | Change::Stored(_) | Change::Version { .. })
+                )
+        };
+        if self.state.data().pool.never_waits() && has_data() {
+            return self.space.check();
+        }
+        Ok(())
     }
 
     fn hint(&self, mutation: &Mutation<'_>) -> Option<AllocHint> {
@@ -96,6 +117,7 @@ impl Sender {
         pool: &PoolHandle,
         mutation: Mutation<'_>,
     ) -> Result<Operation, Error> {
+        self.check_space(&mutation)?;
         let (range, allowed) = (mutation.range, mutation.allowed_states());
         let is_whole = range.length == self.state.layout().object_size();
         let hint = self.hint(&mutation);
@@ -159,6 +181,7 @@ impl Sender {
         payload: Option<Arc<Payload>>,
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Result<bool, Errno> {
+        self.check_space(&mutation)?;
         let (object, footprint, listeners) =
             (mutation.range.object, mutation.footprint(), Arc::clone(&self.listeners));
         let (allowed, hint) = (mutation.allowed_states(), self.hint(&mutation));

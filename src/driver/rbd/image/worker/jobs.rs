@@ -51,6 +51,7 @@ impl Worker {
                 self.background.wait();
                 drop(gate);
                 drop(unwind::catch(|| self.image.remove_queued_orphans()));
+                self.image.objects.sender().space().cancel(&self.image.state.data().pool);
                 self.image.chain.read_ahead().cancel(&self.image.state.header().pool);
                 drop(self);
                 drop(closing);

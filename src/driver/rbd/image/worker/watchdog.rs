@@ -83,6 +83,8 @@ impl Watchdog {
     /// One check. Returns the pause until the next one.
     pub(super) fn tick(&mut self, now: Instant) -> Duration {
         self.image.cache.tick(now);
+        let probed = self.image.objects.sender().space().tick(now, self.image.state.data());
+        self.image.state.header().ignore("the probe for space", probed);
         let threshold = self.image.state.config().stall_threshold;
         let part = |divisor| threshold.checked_div(divisor).unwrap_or_default();
         self.image.state.stats().set(Gauge::DirtyBytes, as_u64(self.image.cache.bytes()));
