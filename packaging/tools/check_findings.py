@@ -50,6 +50,10 @@ DIFFERENCES = (
                and "parent_cache" not in value(image, "rbd_plugins"),
                "rbd_parent_cache_enabled alone turns the parent cache on; librbd also needs rbd_plugins",
                "Run ceph-immutable-object-cache on each host, or remove the setting.", "warning"),
+    difference("map-options", lambda image, disk, node: disk.is_writable
+               and {"exclusive", "abort_on_full"} & {word.strip() for word in value(image, "rbd_default_map_options").split(",")},
+               "'exclusive' and 'abort_on_full' in rbd_default_map_options count for VMs, too; librbd ignores them",
+               "Nothing if you want one writer, or a pause in a full pool. Otherwise remove these words.", "warning"),
     difference("format-1", lambda image, disk, node: value(image, "rbd_default_format") == "1",
                "with rbd_default_format=1 qemu-img creates images of format 1; with QEMU's driver it fails", "Remove the setting.", "warning"),
     difference("pool-defaults", lambda image, disk, node: any(name.startswith("rbd_default_") and level == "pool"

@@ -132,6 +132,8 @@ def images_that_open(pool):
     pool.make("uncached", rbd_cache="false")
     pool.make("cached", rbd_cache="true")
     pool.make("tuned", rbd_readahead_disable_after_bytes="0")
+    pool.make("one writer")
+    pool.rbd("config", "image", "set", "@/one writer", "rbd_default_map_options", "exclusive")
     pool.make("user lock")
     pool.rbd("lock", "add", "@/user lock", "mine")
     with open(pool.t.path("passphrase"), "w", encoding="utf-8") as file:
@@ -148,7 +150,7 @@ def images_that_open(pool):
     more = {"parent": (), "clone": (), "clone with snapshots": ["copyup"], "copy on read": ["copy-on-read"], "parent cache": ["parent-cache"],
             "journal": ["journal"], "limited": ["qos"], "unlimited": (), "cached": ["setting"], "tuned": ["setting"], "user lock": ["user-lock"],
             "luks1": ["encryption"], "luks2": ["encryption"], "target": ["migration"], "mirrored": ["mirror-snapshots"],
-            "mirrored by journal": ["journal"], "name\n\x1b[2J, with: all=kinds\\": ()}
+            "mirrored by journal": ["journal"], "one writer": ["map-options"], "name\n\x1b[2J, with: all=kinds\\": ()}
     return wanted | {name: USUAL.union(kinds) for name, kinds in more.items()} | {"lock alone": {"read-ahead", "block-status"}, "uncached": {"disk-usage"}}
 
 
