@@ -13,7 +13,7 @@ use super::error::Error;
 use super::format::encryption::Probe;
 use super::format::names;
 use super::format::operation::{Operation, Quiesce, SnapshotName};
-use super::image::{BlockStatus, Claim, Image};
+use super::image::{BlockStatus, Image};
 use super::options::Options;
 use super::refusal::Access;
 use super::restart::Restart;
@@ -314,17 +314,17 @@ impl Rbd {
     /// # Errors
     /// Only for the node's first writer: `EROFS` if another client keeps the lock; why the lock can't be acquired.
     pub fn check_perm(&self, has_writer: bool) -> Result<(), Error> {
-        Claim(&self.image).prepare(has_writer)
+        self.image.check_perm(has_writer)
     }
 
     /// Commits a change of QEMU's permissions. Main loop; does not block.
     pub fn set_perm(&self, has_writer: bool) {
-        Claim(&self.image).commit(has_writer);
+        self.image.set_perm(has_writer);
     }
 
     /// Takes back what [`Rbd::check_perm`] has prepared. Main loop; does not block.
     pub fn abort_perm_update(&self) {
-        Claim(&self.image).abort();
+        self.image.abort_perm_update();
     }
 
     /// Records that the node was opened inactive, as on the target of a migration. Its reads leave the exclusive lock to the source.

@@ -32,7 +32,6 @@ mod worker;
 pub use chain::BlockStatus;
 pub(crate) use chain::{parent_error, read_raw, read_start, Ancestry, ParentLink, Parents, Walk};
 pub(crate) use state::{ImageState, WriteContext};
-pub(crate) use worker::Claim;
 
 use std::mem;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -51,7 +50,6 @@ use exclusive_lock::ExclusiveLock;
 use objects::{Objects, Writer};
 use operations::{DiskUsage, Operations, Replay};
 use refresh::Refresh;
-use worker::ClaimState;
 
 /// An open image, or a snapshot of one.
 #[derive(Debug)]
@@ -84,6 +82,20 @@ struct NodeState {
     remove_orphan: OnceLock<RemoveOrphan>,
     /// The orphans that [`Job::RemoveOrphans`] has to remove.
     orphans: Mutex<Vec<ParentSpec>>,
+}
+
+/// What the image knows of its writer, beside [`ManagedLock::has_writer`](crate::driver::rbd::owner::lock::ManagedLock::has_writer).
+#[derive(Debug, Default)]
+struct ClaimState {
+    /// Whether the node has a writer by the permissions that QEMU has last committed.
+    is_committed: AtomicBool,
+    /// The lock has been claimed since that became due.
+    is_claimed: AtomicBool,
+    /// The node has had a writer. QEMU takes the permission from such a node and gives it back where a failure aborts the process: at the end
+    /// of a block job, and after a failed migration.
+    has_had_writer: AtomicBool,
+    /// The node has been inactive, so a VM is stopped while the node gets a writer.
+    has_migrated: AtomicBool,
 }
 
 impl Image {
@@ -185,7 +197,8 @@ impl Image {
     /// See [`Rbd::begin_inactive`](crate::driver::rbd::Rbd::begin_inactive).
     pub(crate) fn begin_inactive(&self) {
         self.operations.replay().set_inactive(true);
-        Claim(self).set_inactive();
+        self.node.claim.has_migrated.store(true, Ordering::Release);
+        self.node.claim.is_claimed.store(false, Ordering::Release);
     }
 
     /// Takes over what QEMU knows of the image `old`, which this one replaces.
@@ -193,7 +206,6 @@ impl Image {
         self.node.reported_size.fetch_max(old.node.reported_size.load(Ordering::Acquire), Ordering::AcqRel);
         self.node.was_active.fetch_or(old.node.was_active.load(Ordering::Acquire), Ordering::AcqRel);
         self.operations.replay().set_inactive(old.operations.replay().is_inactive());
-        Claim(self).commit(old.state.owner().lock.has_writer());
     }
 
     /// Whether the connection can serve further nodes: this client is not blocklisted, and the next owner of the lock need not blocklist it.

@@ -6,34 +6,20 @@
 //! The node's access does not tell that it has a writer: libvirt opens backing images and read-only disks for writing, too. QEMU's permission
 //! to write does, and QEMU locks files by it. The target of a migration gets that permission only when it becomes active.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{channel, RecvTimeoutError};
 use std::time::Instant;
 
-use super::{ACTIVATIONS, TIMEOUT};
+use super::wait::{ACTIVATIONS, TIMEOUT};
 use crate::driver::rbd::error::Error;
-use crate::driver::rbd::image::Image;
+use crate::driver::rbd::image::{ClaimState, Image};
 use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::refusal::Access;
 
-/// What the image knows of its writer, beside [`ManagedLock::has_writer`](crate::driver::rbd::owner::lock::ManagedLock::has_writer).
-#[derive(Debug, Default)]
-pub(crate) struct ClaimState {
-    /// Whether the node has a writer by the permissions that QEMU has last committed.
-    is_committed: AtomicBool,
-    /// The lock has been claimed since that became due.
-    is_claimed: AtomicBool,
-    /// The node has had a writer. QEMU takes the permission from such a node and gives it back where a failure aborts the process: at the end
-    /// of a block job, and after a failed migration.
-    has_had_writer: AtomicBool,
-    /// The node has been inactive, so a VM is stopped while the node gets a writer.
-    has_migrated: AtomicBool,
-}
-
 /// The claim of an image on its lock.
 #[derive(Clone, Copy)]
-pub(crate) struct Claim<'a>(pub(crate) &'a Image);
+pub(super) struct Claim<'a>(pub(super) &'a Image);
 
 impl<'a> Claim<'a> {
     fn state(self) -> &'a ClaimState {
@@ -44,7 +30,7 @@ impl<'a> Claim<'a> {
     ///
     /// # Errors
     /// As [`Claim::wait`]; then nothing is changed.
-    pub(crate) fn prepare(self, has_writer: bool) -> Result<(), Error> {
+    pub(super) fn prepare(self, has_writer: bool) -> Result<(), Error> {
         if !has_writer || self.state().is_committed.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -64,14 +50,14 @@ impl<'a> Claim<'a> {
     }
 
     /// Commits a change of QEMU's permissions. Does not block.
-    pub(crate) fn commit(self, has_writer: bool) {
+    pub(super) fn commit(self, has_writer: bool) {
         self.state().is_committed.store(has_writer, Ordering::Release);
         self.state().has_had_writer.fetch_or(has_writer, Ordering::AcqRel);
         self.0.state.owner().lock.set_has_writer(has_writer);
     }
 
     /// Takes a prepared change back. Does not block.
-    pub(crate) fn abort(self) {
+    pub(super) fn abort(self) {
         let has_writer = self.state().is_committed.load(Ordering::Acquire);
         let lock = &self.0.state.owner().lock;
         if lock.has_writer() && !has_writer {
@@ -82,12 +68,6 @@ impl<'a> Claim<'a> {
             }
         }
         self.commit(has_writer);
-    }
-
-    /// Records that the node is inactive.
-    pub(crate) fn set_inactive(self) {
-        self.state().has_migrated.store(true, Ordering::Release);
-        self.forget();
     }
 
     /// Has the lock claimed again when that is due, as this client is giving it up.

@@ -33,21 +33,11 @@ use crate::driver::rbd::refusal::Access;
 use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::Bs;
 use crate::host::{spawn_thread, Ticker};
-pub(crate) use claim::{Claim, ClaimState};
+use claim::Claim;
 use jobs::Worker;
-use wait::SharedTimeout;
+use wait::{ACTIVATIONS, INACTIVATIONS, TIMEOUT};
 use watchdog::Watchdog;
 use watcher::Notifications;
-
-/// How long the main loop waits for the worker. After that the worker goes on in the background.
-const TIMEOUT: Duration = Duration::from_secs(3);
-/// How long an activation waits for a header that has not changed as far as this client knows.
-const ACTIVATION_WAIT: Duration = Duration::from_secs(1);
-
-/// The wait for the release of the lock at an inactivation.
-static INACTIVATIONS: SharedTimeout = SharedTimeout::new(TIMEOUT);
-/// The wait for the header at an activation.
-static ACTIVATIONS: SharedTimeout = SharedTimeout::new(ACTIVATION_WAIT);
 
 impl Image {
     /// Starts the threads of an image. From here on it has to be closed with [`Image::close`].
@@ -130,6 +120,21 @@ impl Image {
         self.refresh().map_err(failed("reading its header")).inspect_err(|_| self.state.set_access(before))
     }
 
+    /// See [`Rbd::check_perm`](crate::driver::rbd::Rbd::check_perm).
+    pub(crate) fn check_perm(&self, has_writer: bool) -> Result<(), Error> {
+        Claim(self).prepare(has_writer)
+    }
+
+    /// See [`Rbd::set_perm`](crate::driver::rbd::Rbd::set_perm).
+    pub(crate) fn set_perm(&self, has_writer: bool) {
+        Claim(self).commit(has_writer);
+    }
+
+    /// See [`Rbd::abort_perm_update`](crate::driver::rbd::Rbd::abort_perm_update).
+    pub(crate) fn abort_perm_update(&self) {
+        Claim(self).abort();
+    }
+
     /// Releases the lock before a migration ends: the next process must find it free, even if this one is killed the moment after. Once all
     /// acknowledged writes are durable this blocks for [`TIMEOUT`] at most. Exports of inactive nodes may have requests in flight,
     /// which QEMU drains only afterwards; then the worker releases the lock when they have completed.
@@ -182,7 +187,7 @@ impl Image {
     ///
     /// QEMU asks for the length right afterwards, and takes everything behind it for zeroes. So this waits for the header as long as the length
     /// is in doubt: a change was announced, or there is no watch. Otherwise the refresh only guards against a lost notification, and the node
-    /// becomes active after [`ACTIVATION_WAIT`] without it. Writes then wait for the header, as in any other outage,
+    /// becomes active after a second without it. Writes then wait for the header, as in any other outage,
     /// unless [`Image::can_resume`].
     ///
     /// A node that was active before always becomes active again, unless another client has changed the image since. After a failed
