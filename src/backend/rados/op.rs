@@ -103,7 +103,6 @@ pub struct ReadOp {
     #[expect(clippy::vec_box, reason = "the library keeps their addresses")]
     outputs: Vec<Box<Output>>,
     in_order: bool,
-    waits_for_space: bool,
     replica: Replica,
 }
 
@@ -116,13 +115,7 @@ impl ReadOp {
         // SAFETY: no precondition.
         let raw = unsafe { rados_create_read_op() };
         NonNull::new(raw)
-            .map(|raw| Self {
-                raw,
-                outputs: Vec::new(),
-                in_order: false,
-                waits_for_space: false,
-                replica: Replica::Primary,
-            })
+            .map(|raw| Self { raw, outputs: Vec::new(), in_order: false, replica: Replica::Primary })
             .ok_or(Errno::ENOMEM)
     }
 
@@ -160,21 +153,13 @@ impl ReadOp {
         self
     }
 
-    /// As [`ReadOp::in_order`], but the library holds the operation back while the pool is full, as it does a write.
-    #[must_use]
-    pub fn waiting_for_space(mut self) -> Self {
-        self.waits_for_space = true;
-        self.in_order()
-    }
-
     /// The flags of the operation.
     fn flags(&self) -> c_int {
         if !self.in_order {
             return self.replica.flags();
         }
         // In a full pool the library holds back reads that are ordered with writes, unless they have FULL_TRY.
-        let when_full = if self.waits_for_space { 0 } else { LIBRADOS_OPERATION_FULL_TRY };
-        c_int::try_from(LIBRADOS_OPERATION_ORDER_READS_WRITES | when_full).unwrap_or(0)
+        c_int::try_from(LIBRADOS_OPERATION_ORDER_READS_WRITES | LIBRADOS_OPERATION_FULL_TRY).unwrap_or(0)
     }
 
     /// The call that submits the operation. The caller keeps the outputs until the operation has completed.
@@ -598,6 +583,26 @@ impl PoolHandle {
             None,
             ended,
             ReadOp::new()?.in_order().assert_exists().into_call(),
+        )
+    }
+
+    /// Asks whether an object exists, by a write that changes nothing. So the library holds the question back while the pool is full. `ended`
+    /// is as for [`PoolHandle::change_detached`].
+    ///
+    /// # Errors
+    /// The library's.
+    pub fn exists_when_writable(
+        &self,
+        object: &CStr,
+        canceller: &Canceller,
+        ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
+    ) -> Result<(), Errno> {
+        self.submit_detached(
+            object,
+            Effect::Read,
+            Some(canceller),
+            ended,
+            WriteOp::new()?.assert_exists().into_call(),
         )
     }
 

@@ -311,7 +311,8 @@ int rados_aio_cancel(rados_ioctx_t io, rados_completion_t completion)
     for (work = queue; work && work->op->completion != completion; work = work->next) {
     }
     if (work) {
-        if (operation_changes(work->op)) {
+        /* The probe for space is a write that changes nothing. */
+        if (operation_changes(work->op) && !strstr(work->op->name, "_space")) {
             ceph_violate("a change was cancelled");
         }
         work->performed = true;
@@ -380,7 +381,7 @@ static int submit(enum ceph_call call, rados_ioctx_t io, rados_completion_t c, s
     op->pool = handle->pool;
     op->context = handle->context;
     op->snap = handle->snap;
-    op->full_try |= handle->full_try;
+    op->full_try = handle->full_try;
     snprintf(op->namespace, sizeof(op->namespace), "%s", handle->namespace);
     if (op->completion->submitted) {
         ceph_violate("a completion was used for two operations");
@@ -542,8 +543,7 @@ int rados_aio_read_op_operate(rados_read_op_t read_op, rados_ioctx_t io, rados_c
     if (op.replica && strncmp(oid, "rbd_data.", 9) && strncmp(oid, "rb.", 3)) {
         ceph_violate("a replica was asked for metadata");
     }
-    op.full_try = flags & LIBRADOS_OPERATION_FULL_TRY;
-    if (op.in_order && !op.full_try && !strstr(oid, "_space")) {
+    if (op.in_order && !(flags & LIBRADOS_OPERATION_FULL_TRY)) {
         ceph_violate("a read would wait for space in a full pool");
     }
     if (op.in_order && handle->snap != NO_SNAP) {

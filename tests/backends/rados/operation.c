@@ -308,7 +308,7 @@ bool operation_changes(const struct op *op)
 
 bool operation_waits(const struct op *op)
 {
-    bool waits = lacks_space(op) && (operation_changes(op) || op->in_order) && !op->full_try;
+    bool waits = lacks_space(op) && operation_changes(op) && !op->full_try;
 
     if (waits && space_comes_when_awaited) {
         full = 0;

@@ -5,7 +5,7 @@
 //!
 //! An OSD refuses a write with `FULL_TRY` only if the object gets longer. An overwrite after a snapshot, or a write into a hole, takes space
 //! all the same, and could fill an OSD completely. librados knows that the pool is full, and tells it only by holding operations back. So two
-//! reads of one object are sent: one that waits for space, and behind it one that doesn't. If the second one overtakes the first one, the pool
+//! questions about one object are sent: one that waits for space, and behind it one that doesn't. If the second one overtakes the first one, the pool
 //! is full until the first one is answered.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +18,7 @@ use crate::driver::rbd::data::DataObjects;
 use crate::errno::Errno;
 use crate::host::Mutex;
 
-/// By how much the second read has to be ahead. The callbacks of two replies may run in any order.
+/// By how much the second question has to be ahead. The callbacks of two replies may run in any order.
 const LEAD: Duration = Duration::from_millis(100);
 
 /// What is known of the space in an image's data pool.
@@ -26,20 +26,20 @@ const LEAD: Duration = Duration::from_millis(100);
 pub(crate) struct Space {
     /// A write was tried since the last probe.
     is_used: AtomicBool,
-    /// The first read of the last probe, if the second one has overtaken it.
-    held_back: Mutex<Option<Arc<Read>>>,
-    probe: Mutex<Vec<Arc<Read>>>,
+    /// The first question of the last probe, if the second one has overtaken it.
+    held_back: Mutex<Option<Arc<Question>>>,
+    probe: Mutex<Vec<Arc<Question>>>,
     pool: OnceLock<PoolHandle>,
 }
 
 #[derive(Debug, Default)]
-struct Read {
+struct Question {
     canceller: Canceller,
-    /// When the read has ended, and whether an OSD has answered it.
+    /// When the question has ended, and whether an OSD has answered it.
     ended: OnceLock<(Instant, bool)>,
 }
 
-impl Read {
+impl Question {
     fn is_answered(&self) -> bool {
         self.ended.get().is_some_and(|(_, is_answered)| *is_answered)
     }
@@ -53,7 +53,7 @@ impl Space {
     pub(super) fn check(&self) -> Result<(), Errno> {
         self.is_used.store(true, Ordering::Relaxed);
         match &*self.held_back.lock() {
-            Some(read) if !read.is_answered() => Err(Errno::ENOSPC),
+            Some(question) if !question.is_answered() => Err(Errno::ENOSPC),
             _ => Ok(()),
         }
     }
@@ -77,26 +77,31 @@ impl Space {
         // After `rados_osd_op_timeout` the pool counts as full until another probe is answered.
         let was_full = held_back.is_some();
         drop(held_back);
-        if probe.iter().any(|read| read.ended.get().is_none())
+        if probe.iter().any(|question| question.ended.get().is_none())
             || !(self.is_used.swap(false, Ordering::Relaxed) || was_full)
         {
             return Ok(());
         }
         probe.clear();
         let pool = self.pool(data)?;
-        for op in [ReadOp::new()?.waiting_for_space(), ReadOp::new()?.in_order()] {
-            let read = Arc::new(Read::default());
-            let shared = Arc::clone(&read);
+        let object = data.identity.names.space_probe();
+        for waits in [true, false] {
+            let question = Arc::new(Question::default());
+            let shared = Arc::clone(&question);
             let ended = move |result: Result<(), Errno>| {
                 shared.ended.get_or_init(|| (Instant::now(), result.is_ok() || result == Err(Errno::ENOENT)));
             };
-            pool.ask_detached(
-                &data.identity.names.space_probe(),
-                op.assert_exists(),
-                &read.canceller,
-                ended,
-            )?;
-            probe.push(read);
+            if waits {
+                pool.exists_when_writable(&object, &question.canceller, ended)?;
+            } else {
+                pool.ask_detached(
+                    &object,
+                    ReadOp::new()?.in_order().assert_exists(),
+                    &question.canceller,
+                    ended,
+                )?;
+            }
+            probe.push(question);
         }
         drop(probe);
         Ok(())
@@ -114,9 +119,9 @@ impl Space {
 
     /// Ends the probe before the image is closed. The watchdog has ended. Blocks for a moment.
     pub(crate) fn cancel(&self, pool: &PoolHandle) {
-        for read in self.probe.lock().iter() {
-            while read.ended.get().is_none() {
-                read.canceller.cancel(pool);
+        for question in self.probe.lock().iter() {
+            while question.ended.get().is_none() {
+                question.canceller.cancel(pool);
                 thread::yield_now();
             }
         }
