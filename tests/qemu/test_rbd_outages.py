@@ -19,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from types import SimpleNamespace
 
 from lib.guest import SLOT
-from lib.harness import cases, check, check_latency
+from lib.harness import cases, check, check_latency, wait_for
 from lib.limits import leave_descriptors, leave_threads, limited_cell, set_limit
 from lib.model import compare
 from lib.qmp import Machine, QmpError
@@ -461,6 +461,8 @@ def migrate_and_continue(qemu):
     qemu.command("migrate", uri="exec:cat >/dev/null")
     while (status := qemu.wait_event("MIGRATION")["status"]) != "completed":
         check(status != "failed", qemu.output())
+    # QEMU sends the event before it accepts `cont`.
+    wait_for(lambda: qemu.command("query-status")["status"] == "postmigrate", 60, "the end of the migration")
     qemu.command("cont")
     check(qemu.command("query-status")["running"], "the VM does not run")
 
