@@ -67,6 +67,8 @@ static void stays_down(BlockDriverState *bs, uint64_t client, const char *reason
     ceph_log_clear();
     CHECK_INT(rbd_read(bs, 3 * OBJECT, qiov), -ESHUTDOWN);
     CHECK_CONTAINS(last_error_reported(), reason);
+    /* The cache has these bytes. */
+    CHECK_INT(rbd_read(bs, 0, qiov), -ESHUTDOWN);
     CHECK_INT(flush(bs), -ESHUTDOWN);
     CHECK_INT(write_at(bs, 0, BLOCK, 4), -ESHUTDOWN);
     CHECK(rbd.inactivate(bs) < 0);

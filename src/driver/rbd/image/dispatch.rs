@@ -136,7 +136,8 @@ impl Image {
             self.throttle(rq, node, io, &tracked).await?;
         }
         let dirty = self.cache.read(rq, range).await?;
-        if dirty.covers(range.len()) {
+        // Another client may have overwritten the dirty bytes of a blocklisted one.
+        if dirty.covers(range.len()) && !self.state.header().readiness.has(Reason::Blocklisted) {
             self.state.stats().add(Count::CacheHitBytes, range.bytes().unsigned_abs());
         } else {
             let (replay, chain) = (self.operations.replay(), &self.chain);
