@@ -9,33 +9,19 @@
 
 #define BLOCK 4096
 
-static int64_t flush(BlockDriverState *bs)
-{
-    return rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = bs });
-}
-
-static int64_t write_at(BlockDriverState *bs, int64_t offset, size_t bytes, uint64_t position)
-{
-    QEMUIOVector *qiov = qiov_bytes(bytes, position);
-    int64_t ret = rbd_write(bs, offset, qiov);
-
-    qiov_free(qiov);
-    return ret;
-}
-
 /* Acknowledges a small write and one of a whole object, which the cluster refuses. Returns the number of the client. */
 static uint64_t blocklist_with_cached_writes(BlockDriverState *bs)
 {
     ceph_configure("rbd_cache_max_dirty_age", "1000");
     rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR);
-    CHECK_INT(write_at(bs, 0, 2 * OBJECT, 0), 0);
-    CHECK_INT(flush(bs), 0);
+    CHECK_INT(rbd_write_at(bs, 0, 2 * OBJECT, 0), 0);
+    CHECK_INT(rbd_flush(bs), 0);
     ceph_block(ceph_last_client());
-    CHECK_INT(write_at(bs, 0, BLOCK, 1), 0);
-    CHECK_INT(write_at(bs, OBJECT, OBJECT, 2), 0);
+    CHECK_INT(rbd_write_at(bs, 0, BLOCK, 1), 0);
+    CHECK_INT(rbd_write_at(bs, OBJECT, OBJECT, 2), 0);
     ceph_break_watches(ceph_header(IMAGE), ENOTCONN);
-    CHECK_INT(flush(bs), -ESHUTDOWN);
-    CHECK_INT(flush(bs), -ESHUTDOWN);
+    CHECK_INT(rbd_flush(bs), -ESHUTDOWN);
+    CHECK_INT(rbd_flush(bs), -ESHUTDOWN);
     return ceph_last_client();
 }
 
@@ -44,12 +30,12 @@ static void continues(BlockDriverState *bs)
     uint64_t client = blocklist_with_cached_writes(bs);
 
     ceph_unblock(client);
-    CHECK_INT(flush(bs), 0);
+    CHECK_INT(rbd_flush(bs), 0);
     CHECK_CONTAINS(warning_take(), "no longer blocklisted, and continues");
     CHECK_INT(ceph_lock_holder(IMAGE), client);
     CHECK_INT(ceph_watches(ceph_header(IMAGE)), 1);
     CHECK_INT(ceph_log_count(" unlock ["), 0);
-    CHECK_INT(write_at(bs, 2 * OBJECT, BLOCK, 3), 0);
+    CHECK_INT(rbd_write_at(bs, 2 * OBJECT, BLOCK, 3), 0);
     rbd_close(bs);
     rbd_open_ok(bs, IMAGE_OPTIONS, 0);
     check_image(bs, 0, BLOCK, 1);
@@ -69,8 +55,8 @@ static void stays_down(BlockDriverState *bs, uint64_t client, const char *reason
     CHECK_CONTAINS(last_error_reported(), reason);
     /* The cache has these bytes. */
     CHECK_INT(rbd_read(bs, 0, qiov), -ESHUTDOWN);
-    CHECK_INT(flush(bs), -ESHUTDOWN);
-    CHECK_INT(write_at(bs, 0, BLOCK, 4), -ESHUTDOWN);
+    CHECK_INT(rbd_flush(bs), -ESHUTDOWN);
+    CHECK_INT(rbd_write_at(bs, 0, BLOCK, 4), -ESHUTDOWN);
     CHECK(rbd.inactivate(bs) < 0);
     rbd_close(bs);
     CHECK_INT(ceph_log_count("rbd_data."), 0);
@@ -104,7 +90,7 @@ TEST(rbd_blocklisted_client_stays_down_after_another_one_has_had_the_lock)
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
     client = blocklist_with_cached_writes(&bs);
     rbd_open_ok(&other, IMAGE_OPTIONS, QBR_O_RDWR);
-    CHECK_INT(write_at(&other, 0, BLOCK, 9), 0);
+    CHECK_INT(rbd_write_at(&other, 0, BLOCK, 9), 0);
     rbd.close(&other);
     stays_down(&bs, client, "it does not own the exclusive lock");
 }
@@ -115,10 +101,10 @@ TEST(rbd_blocklisted_writer_of_an_image_without_a_lock_stays_down)
 
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_LAYERING);
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
-    CHECK_INT(flush(&bs), 0);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 1), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 1), 0);
     ceph_block(ceph_last_client());
-    CHECK_INT(flush(&bs), -ESHUTDOWN);
+    CHECK_INT(rbd_flush(&bs), -ESHUTDOWN);
     stays_down(&bs, ceph_last_client(), "the image has no exclusive lock");
 }
 
@@ -151,15 +137,15 @@ TEST(rbd_client_that_stays_down_does_not_take_a_lock_that_becomes_free)
 
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 1), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 1), 0);
     /* The entry goes before the watch is lost. */
     ceph_fail_object("rbd_data.", CEPH_ANY, 0, 1, ESHUTDOWN);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 2), -ESHUTDOWN);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 2), -ESHUTDOWN);
     rbd_open_ok(&other, IMAGE_OPTIONS, QBR_O_RDWR);
-    CHECK_INT(write_at(&other, 0, BLOCK, 9), 0);
+    CHECK_INT(rbd_write_at(&other, 0, BLOCK, 9), 0);
     rbd.close(&other);
     WAIT_UNTIL(stats_has_event("Reacquire has failed") || ceph_lock_holder(IMAGE));
-    CHECK_INT(write_at(&bs, 0, BLOCK, 2), -ESHUTDOWN);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 2), -ESHUTDOWN);
     rbd_close(&bs);
 }
 

@@ -25,15 +25,6 @@ static void open_clone(BlockDriverState *bs, uint64_t features)
     rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR);
 }
 
-static int64_t write_at(BlockDriverState *bs, int64_t offset, size_t bytes, uint64_t position)
-{
-    QEMUIOVector *qiov = qiov_bytes(bytes, position);
-    int64_t ret = rbd_write(bs, offset, qiov);
-
-    qiov_free(qiov);
-    return ret;
-}
-
 TEST(rbd_clone_reads_its_parents_data)
 {
     BlockDriverState bs = { 0 };
@@ -144,12 +135,12 @@ static void check_copy_up(uint64_t features)
     BlockDriverState bs = { 0 };
 
     open_clone(&bs, features);
-    CHECK_INT(write_at(&bs, OBJECT + 512, 512, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, OBJECT + 512, 512, 7), 0);
     check_image(&bs, 0, OBJECT + 512, 0);
     check_image(&bs, OBJECT + 512, 512, 7);
     check_image(&bs, OBJECT + 1024, OBJECT, OBJECT + 1024);
     CHECK_INT(ceph_log_count("create rbd_data."), 1);
-    CHECK_INT(write_at(&bs, OBJECT, 512, 9), 0);
+    CHECK_INT(rbd_write_at(&bs, OBJECT, 512, 9), 0);
     CHECK_INT(ceph_log_count("create rbd_data."), 1);
     rbd_close(&bs);
 }
@@ -169,7 +160,7 @@ TEST(rbd_write_of_a_whole_object_copies_nothing_up)
     BlockDriverState bs = { 0 };
 
     open_clone(&bs, FEATURES);
-    CHECK_INT(write_at(&bs, OBJECT, OBJECT, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, OBJECT, OBJECT, 7), 0);
     CHECK_INT(ceph_log_count("create rbd_data."), 0);
     check_image(&bs, OBJECT, OBJECT, 7);
     rbd_close(&bs);
@@ -184,7 +175,7 @@ TEST(rbd_first_writes_of_an_object_at_once_copy_up_once)
     unsigned i;
 
     open_clone(&bs, FEATURES | CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP);
-    CHECK_INT(write_at(&bs, 0, 512, 0), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, 512, 0), 0);
     ceph_log_clear();
     for (i = 0; i < 12; i++) {
         qiov[i] = qiov_bytes(512, 1000 * i);
@@ -242,7 +233,7 @@ TEST(rbd_snapshots_of_a_clone_get_the_data_that_is_copied_up)
 
     open_clone(&bs, FEATURES | CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP | CEPH_FAST_DIFF);
     CHECK_INT(rbd_snapshot(&bs, "old"), 0);
-    CHECK_INT(write_at(&bs, 512, 512, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 512, 512, 7), 0);
     check_image(&bs, 512, 512, 7);
     rbd_close(&bs);
     ceph_set_parent(IMAGE, "", 0, 0);
@@ -256,7 +247,7 @@ TEST(rbd_discard_never_brings_the_parents_bytes_back)
     BlockDriverState bs = { 0 };
 
     open_clone(&bs, FEATURES);
-    CHECK_INT(write_at(&bs, 0, 2 * OBJECT, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, 2 * OBJECT, 7), 0);
     CHECK_INT(rbd_discard(&bs, 0, 2 * OBJECT), 0);
     check_hole(&bs, 0, 2 * OBJECT);
     CHECK_INT(rbd_zero(&bs, 2 * OBJECT + 512, OBJECT, 0), 0);
@@ -273,7 +264,7 @@ TEST(rbd_discard_in_a_full_pool_makes_no_object)
     size_t length;
 
     open_clone(&bs, FEATURES);
-    CHECK_INT(write_at(&bs, 2 * OBJECT, OBJECT, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 2 * OBJECT, OBJECT, 7), 0);
     ceph_fail_object(ceph_data(IMAGE, 1), CEPH_WRITE_OP, 0, 1, EDQUOT);
     CHECK_INT(rbd_discard(&bs, OBJECT, 2 * OBJECT), 0);
     CHECK(!ceph_bytes(ceph_data(IMAGE, 1), &length));
@@ -293,7 +284,7 @@ TEST(rbd_map_calls_no_object_existing_that_a_full_pool_has_refused)
     CHECK_INT(rbd_discard(&bs, OBJECT, OBJECT), 0);
     CHECK(!ceph_bytes(ceph_data(IMAGE, 1), &length));
     check_map_state(1, CEPH_ABSENT);
-    CHECK_INT(write_at(&bs, OBJECT, 512, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, OBJECT, 512, 7), 0);
     check_map_state(1, CEPH_EXISTS);
     rbd_close(&bs);
 }
@@ -310,7 +301,7 @@ static struct rbd_request *start_correcting(BlockDriverState *bs)
     unsigned i;
 
     open_clone(bs, MAPPED);
-    CHECK_INT(write_at(bs, 0, 512, 7), 0);
+    CHECK_INT(rbd_write_at(bs, 0, 512, 7), 0);
     ceph_fail_object(ceph_data(IMAGE, 2), CEPH_WRITE_OP, 0, 1, EDQUOT);
     ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
     discard = start_discard(bs, 2 * OBJECT + 4096, OBJECT - 4096);
@@ -360,7 +351,7 @@ TEST(rbd_discard_leaves_an_object_in_the_map_whose_copy_has_timed_out)
     ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
     ceph_pass_objects();
     ceph_delay_object(ceph_data(IMAGE, 2), CEPH_WRITE_OP, 1, 1, ETIMEDOUT);
-    CHECK_INT(write_at(&bs, 2 * OBJECT, 512, 7), -ETIMEDOUT);
+    CHECK_INT(rbd_write_at(&bs, 2 * OBJECT, 512, 7), -ETIMEDOUT);
     ceph_release_all();
     CHECK_INT(rbd_finish(discard), 0);
     ceph_do_delayed();
@@ -427,7 +418,7 @@ TEST(rbd_shrink_of_a_clone_only_asks_for_an_object_that_it_has)
     BlockDriverState bs = { 0 };
 
     open_clone(&bs, MAPPED | CEPH_FAST_DIFF);
-    CHECK_INT(write_at(&bs, 3 * OBJECT, 512, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 3 * OBJECT, 512, 7), 0);
     CHECK_INT(rbd_snapshot(&bs, "s"), 0);
     check_map_state(3, CEPH_CLEAN);
     CHECK_INT(rbd_truncate(&bs, OBJECT), 0);
@@ -443,11 +434,11 @@ TEST(rbd_first_write_goes_on_when_a_snapshot_was_removed_just_now)
     make_clone(MAPPED, OBJECTS * OBJECT);
     id = ceph_snapshot(IMAGE, "s");
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
-    CHECK_INT(write_at(&bs, 0, 512, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, 512, 7), 0);
     /* Its map is gone, and the header doesn't know it. */
     ceph_fail_object(ceph_map_at(IMAGE, id), CEPH_WRITE_OP, 0, 1, ENOENT);
     ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 1, ENOENT);
-    CHECK_INT(write_at(&bs, OBJECT, 512, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, OBJECT, 512, 7), 0);
     check_image(&bs, OBJECT, 512, 7);
     check_image(&bs, OBJECT + 512, 512, OBJECT + 512);
     rbd_close(&bs);
@@ -460,7 +451,7 @@ TEST(rbd_map_calls_an_object_existing_once_its_parent_was_read)
     struct rbd_request *write;
 
     open_clone(&bs, FEATURES | CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP);
-    CHECK_INT(write_at(&bs, 0, 512, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, 512, 7), 0);
     ceph_mode(CEPH_READ, CEPH_WHEN_RELEASED);
     write = rbd_start_write(&bs, OBJECT, qiov);
     ceph_wait_for_held(1);
@@ -497,7 +488,7 @@ TEST(rbd_clone_that_was_cut_and_grows_again_has_zeroes_there)
     CHECK_INT(rbd_truncate(&bs, OBJECTS * OBJECT), 0);
     check_image(&bs, 0, OBJECT + 1024, 0);
     check_hole(&bs, OBJECT + 1024, 3 * OBJECT);
-    CHECK_INT(write_at(&bs, OBJECT + 2048, 512, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, OBJECT + 2048, 512, 7), 0);
     check_image(&bs, OBJECT, 1024, OBJECT);
     check_hole(&bs, OBJECT + 1024, 1024);
     rbd_close(&bs);
@@ -510,7 +501,7 @@ TEST(rbd_snapshot_of_a_clone_that_was_cut_keeps_the_parents_data)
     open_clone(&bs, FEATURES);
     CHECK_INT(rbd_snapshot(&bs, "old"), 0);
     CHECK_INT(rbd_truncate(&bs, OBJECT + 1024), 0);
-    CHECK_INT(write_at(&bs, OBJECT, 512, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, OBJECT, 512, 7), 0);
     rbd_open_ok(&old, IMAGE_OPTIONS ",snapshot=old", 0);
     check_image(&old, 0, 8 * OBJECT, 0);
     rbd.close(&old);
@@ -603,7 +594,7 @@ TEST(rbd_clone_with_maps_asks_for_no_missing_object)
     uint64_t mapped = FEATURES | CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP | CEPH_FAST_DIFF;
 
     open_clone(&bs, mapped);
-    CHECK_INT(write_at(&bs, 0, 512, 0), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, 512, 0), 0);
     ceph_log_clear();
     check_image(&bs, 4 * OBJECT, 512, 4 * OBJECT);
     CHECK_INT(ceph_log_count("rbd_data."), 1);
@@ -659,7 +650,7 @@ TEST(rbd_clone_sees_what_another_client_writes_to_an_object_that_was_missing)
     fill_objects(IMAGE, 0, 8, 7);
     for (i = 0; i < 8; i++) {
         check_image(&bs, i * OBJECT, 512, i * OBJECT + 7);
-        CHECK_INT(write_at(&bs, i * OBJECT + 512, 512, 9), 0);
+        CHECK_INT(rbd_write_at(&bs, i * OBJECT + 512, 512, 9), 0);
         check_image(&bs, i * OBJECT + 512, 512, 9);
         check_image(&bs, i * OBJECT + 1024, 512, i * OBJECT + 1024 + 7);
     }
@@ -674,7 +665,7 @@ TEST(rbd_first_write_of_an_object_that_was_read_begins_with_the_parent)
     open_clone(&bs, FEATURES);
     check_image(&bs, OBJECT, 512, OBJECT);
     ceph_log_clear();
-    CHECK_INT(write_at(&bs, OBJECT, 512, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, OBJECT, 512, 7), 0);
     CHECK_INT(ceph_log_count("assert "), 0);
     CHECK_INT(ceph_log_count("stat "), 1);
     CHECK_INT(ceph_log_count("read "), 1);
@@ -695,7 +686,7 @@ TEST(rbd_write_keeps_a_wrongly_guessed_objects_data)
     open_clone(&bs, FEATURES);
     check_image(&bs, 0, 512, 0);
     fill_objects(IMAGE, 0, 1, 7);
-    CHECK_INT(write_at(&bs, 512, 512, 9), 0);
+    CHECK_INT(rbd_write_at(&bs, 512, 512, 9), 0);
     check_image(&bs, 0, 512, 7);
     check_image(&bs, 512, 512, 9);
     check_image(&bs, 1024, OBJECT - 1024, 1024 + 7);
@@ -755,7 +746,7 @@ TEST(rbd_large_object_is_copied_up_without_its_holes)
     ceph_set_parent(IMAGE, PARENT, ceph_snapshot(PARENT, "one"), 8 * MIB);
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     ceph_log_clear();
-    CHECK_INT(write_at(&bs, MIB - 1000, 3000, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, MIB - 1000, 3000, 7), 0);
     CHECK_INT(ceph_log_count("read "), 4);
     /* The new bytes, which were tried before, those in front of them, two around the end of the second MiB, and the last byte. */
     CHECK_INT(ceph_log_count("write "), 6);
@@ -789,7 +780,7 @@ TEST(rbd_first_write_without_memory_fails_and_works_later)
     ceph_mode(CEPH_STAT, CEPH_ON_THREAD);
     ceph_release_all();
     CHECK_INT(rbd_finish(write), -ENOMEM);
-    CHECK_INT(write_at(&bs, OBJECT, 512, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, OBJECT, 512, 7), 0);
     check_image(&bs, OBJECT, 512, 7);
     check_image(&bs, OBJECT + 512, 512, OBJECT + 512);
     rbd_close(&bs);
@@ -813,7 +804,7 @@ TEST(rbd_status_of_a_snapshot_knows_what_a_flatten_gave_it)
 
         CHECK_INT(status & (QBR_BLOCK_DATA | QBR_BLOCK_ZERO), QBR_BLOCK_DATA);
         for (i = 0; i < 8; i++) {
-            CHECK_INT(write_at(&bs, i * OBJECT, 512, i * OBJECT), 0);
+            CHECK_INT(rbd_write_at(&bs, i * OBJECT, 512, i * OBJECT), 0);
         }
         ceph_set_parent(IMAGE, "", 0, 0);
         rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &old });
@@ -839,7 +830,7 @@ TEST(rbd_goto_of_a_clone_knows_the_object_in_which_it_was_cut)
     CHECK_INT(rbd.snapshot_delete(&bs, NULL, "one", NULL), 0);
     CHECK_INT(rbd_truncate(&bs, 3 * OBJECT), 0);
     CHECK_INT(rbd_truncate(&bs, 4 * OBJECT), 0);
-    CHECK_INT(write_at(&bs, 3 * OBJECT + 2048, 512, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 3 * OBJECT + 2048, 512, 7), 0);
     check_hole(&bs, 3 * OBJECT, 1024);
     rbd_close(&bs);
 }
@@ -851,7 +842,7 @@ static void open_emptied_clone(BlockDriverState *bs)
     CHECK_INT(rbd_snapshot(bs, "before"), 0);
     CHECK_INT(rbd_truncate(bs, 0), 0);
     CHECK_INT(rbd_truncate(bs, OBJECT), 0);
-    CHECK_INT(write_at(bs, 0, OBJECT, 7), 0);
+    CHECK_INT(rbd_write_at(bs, 0, OBJECT, 7), 0);
 }
 
 /* rbd flatten of such a clone lets the parent's snapshot go, and leaves its name in the clone's header. */
@@ -915,7 +906,7 @@ TEST(rbd_object_is_copied_up_as_long_as_it_is_in_the_parent)
     ceph_image(IMAGE, 8 * MIB, 22, FEATURES);
     ceph_set_parent(IMAGE, PARENT, ceph_snapshot(PARENT, "one"), 8 * MIB);
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
-    CHECK_INT(write_at(&bs, 100, 512, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 100, 512, 7), 0);
     CHECK(ceph_bytes(ceph_data(IMAGE, 0), &length));
     CHECK_INT(length, END);
     rbd_close(&bs);
@@ -946,7 +937,7 @@ TEST(rbd_zeroes_are_copied_up_only_beside_data_that_stays)
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, FEATURES);
     ceph_set_parent(IMAGE, PARENT, ceph_snapshot(PARENT, "one"), OBJECTS * OBJECT);
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 7), 0);
     check_length(0, BLOCK);
     CHECK_INT(rbd_zero(&bs, OBJECT, BLOCK, 0), 0);
     check_length(1, 0);
@@ -954,7 +945,7 @@ TEST(rbd_zeroes_are_copied_up_only_beside_data_that_stays)
     check_length(2, 2 * BLOCK);
     /* From the first flush on writes are cached. */
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = &bs }), 0);
-    CHECK_INT(write_at(&bs, 3 * OBJECT, BLOCK, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 3 * OBJECT, BLOCK, 7), 0);
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = &bs }), 0);
     check_length(3, BLOCK);
     rbd_close(&bs);
@@ -1010,7 +1001,7 @@ static void check_reads_of_parent(struct stripes clone, struct stripes parent, u
     check_image(&bs, 100, OBJECT - 200, 100);
     CHECK_INT(ceph_log_count("read rbd_data." PARENT), reads);
     ceph_log_clear();
-    CHECK_INT(write_at(&bs, 0, 1, 0), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, 1, 0), 0);
     CHECK_INT(ceph_log_count("read rbd_data." PARENT), copy_up);
     check_image(&bs, 0, parent.count * OBJECT, 0);
     rbd_close(&bs);
@@ -1050,9 +1041,9 @@ TEST(rbd_copy_up_writes_small_holes_of_a_striped_parent_as_zeroes)
     ceph_set_parent(IMAGE, PARENT, ceph_snapshot(PARENT, "one"), OBJECTS * OBJECT);
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
     /* Leaves data in the buffer of the next copy-up. */
-    CHECK_INT(write_at(&bs, 2 * OBJECT, 1, 0), 0);
+    CHECK_INT(rbd_write_at(&bs, 2 * OBJECT, 1, 0), 0);
     ceph_log_clear();
-    CHECK_INT(write_at(&bs, 0, 1, 0), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, 1, 0), 0);
     /* The guest's write, which finds no object; then the parent's data and that write again. */
     CHECK(ceph_log_count("write rbd_data.") <= 3);
     check_length(0, OBJECT - UNIT);
@@ -1072,7 +1063,7 @@ TEST(rbd_striped_target_of_a_migration_reads_each_object_once)
     ceph_prepare_migration(IMAGE, "source", (struct ceph_target) { .flatten = false });
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
     ceph_log_clear();
-    CHECK_INT(write_at(&bs, 0, 1, 0), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, 1, 0), 0);
     CHECK_INT(ceph_log_count("read rbd_data."), 1);
     rbd_close(&bs);
     /* This node has to find out which deep copy is complete. */
@@ -1089,7 +1080,7 @@ TEST(rbd_client_that_is_blocklisted_in_a_copy_up_says_so)
 
     open_clone(&bs, FEATURES);
     ceph_fail_object(ceph_data(IMAGE, 1), CEPH_WRITE_OP, 1, 1, ESHUTDOWN);
-    CHECK_INT(write_at(&bs, OBJECT, 512, 7), -ESHUTDOWN);
+    CHECK_INT(rbd_write_at(&bs, OBJECT, 512, 7), -ESHUTDOWN);
     CHECK_INT(errors_reported(), 1);
     rbd_close(&bs);
 }
@@ -1100,9 +1091,9 @@ TEST(rbd_object_that_was_written_as_a_whole_needs_no_parent)
 
     open_clone(&bs, FEATURES);
     check_image(&bs, OBJECT, 512, OBJECT);
-    CHECK_INT(write_at(&bs, OBJECT, OBJECT, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, OBJECT, OBJECT, 7), 0);
     ceph_log_clear();
-    CHECK_INT(write_at(&bs, OBJECT, 512, 8), 0);
+    CHECK_INT(rbd_write_at(&bs, OBJECT, 512, 8), 0);
     CHECK_INT(ceph_log_count("read rbd_data.parent"), 0);
     rbd_close(&bs);
 }

@@ -81,11 +81,6 @@ static void close_encrypted(BlockDriverState *bs)
     secrets_forget();
 }
 
-static int64_t flush(BlockDriverState *bs)
-{
-    return rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = bs });
-}
-
 static void write_at(BlockDriverState *bs, int64_t offset, size_t bytes, uint64_t position)
 {
     QEMUIOVector *qiov = qiov_bytes(bytes, position);
@@ -171,7 +166,7 @@ TEST(rbd_encrypted_cached_writes_are_encrypted_when_they_are_written)
     BlockDriverState bs = { 0 };
 
     encrypted_node(&bs, 2, CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     write_at(&bs, 0, 4 * BLOCK, 7);
     write_at(&bs, OBJECT - BLOCK, 2 * BLOCK, 8);
     CHECK_INT(ceph_log_count("write "), 0);
@@ -182,7 +177,7 @@ TEST(rbd_encrypted_cached_writes_are_encrypted_when_they_are_written)
     check_image(&bs, 0, BLOCK + 100, 7);
     check_image(&bs, BLOCK + 100, 200, 9);
     check_image(&bs, 2 * BLOCK, BLOCK, 10);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     open_again(&bs);
     check_image(&bs, 0, BLOCK + 100, 7);
     check_image(&bs, BLOCK + 100, 200, 9);
@@ -206,10 +201,10 @@ static void check_copy_up(unsigned version)
     CHECK_INT(rbd_snapshot(&bs, "kept"), 0);
     write_at(&bs, 2 * OBJECT, BLOCK, 3);
     CHECK_INT(ceph_log_count("create rbd_data."), 3);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     write_at(&bs, 3 * OBJECT, BLOCK, 4);
     CHECK_INT(ceph_log_count("create rbd_data."), 3);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK_INT(ceph_log_count("create rbd_data."), 4);
     open_again(&bs);
     check_image(&bs, 0, BLOCK, 0);
@@ -436,7 +431,7 @@ TEST(rbd_encrypted_node_that_was_shut_out_is_not_reopened_with_the_key_of_before
     luks_format("b", 2, OBJECT, false, OBJECTS * OBJECT);
     encrypted_node(&bs, 2, 0);
     write_at(&bs, 0, BLOCK, 1);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     bytes = ceph_bytes(ceph_data(IMAGE, 0), &length);
     CHECK_INT(length, OBJECT);
     memcpy(before, bytes, OBJECT);
@@ -465,7 +460,7 @@ TEST(rbd_encrypted_clone_that_was_flattened_and_shut_out_is_reopened)
 
     encrypted_clone(&bs, 1, 0);
     write_at(&bs, 0, OBJECT, 1);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     bytes = ceph_bytes(ceph_data(IMAGE, 0), &length);
     CHECK_INT(length, OBJECT);
     memcpy(start, bytes, OBJECT);

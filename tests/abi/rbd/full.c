@@ -8,33 +8,19 @@
 
 #define BLOCK 4096
 
-static int64_t flush(BlockDriverState *bs)
-{
-    return rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = bs });
-}
-
-static int64_t write_at(BlockDriverState *bs, int64_t offset, size_t bytes, uint64_t position)
-{
-    QEMUIOVector *qiov = qiov_bytes(bytes, position);
-    int64_t ret = rbd_write(bs, offset, qiov);
-
-    qiov_free(qiov);
-    return ret;
-}
-
 /* Opens the image, and writes its first block. */
 static void open_aborting(BlockDriverState *bs, int flags)
 {
     ceph_pool_setting("rbd_default_map_options", "abort_on_full");
     rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR | flags);
-    CHECK_INT(write_at(bs, 0, BLOCK, 1), 0);
-    CHECK_INT(flush(bs), 0);
+    CHECK_INT(rbd_write_at(bs, 0, BLOCK, 1), 0);
+    CHECK_INT(rbd_flush(bs), 0);
 }
 
 static void write_when_there_is_space(BlockDriverState *bs, int64_t offset, uint64_t position)
 {
     ceph_full(0);
-    CHECK_INT(write_at(bs, offset, BLOCK, position), 0);
+    CHECK_INT(rbd_write_at(bs, offset, BLOCK, position), 0);
 }
 
 TEST(rbd_write_at_a_quota_fails_with_enospc_and_says_so_once)
@@ -44,8 +30,8 @@ TEST(rbd_write_at_a_quota_fails_with_enospc_and_says_so_once)
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
     open_aborting(&bs, QBR_O_NOCACHE);
     ceph_full(EDQUOT);
-    CHECK_INT(write_at(&bs, OBJECT, BLOCK, 2), -ENOSPC);
-    CHECK_INT(write_at(&bs, 2 * OBJECT, BLOCK, 2), -ENOSPC);
+    CHECK_INT(rbd_write_at(&bs, OBJECT, BLOCK, 2), -ENOSPC);
+    CHECK_INT(rbd_write_at(&bs, 2 * OBJECT, BLOCK, 2), -ENOSPC);
     CHECK_INT(errors_reported(), 1);
     CHECK_CONTAINS(last_error_reported(), "its pool is full");
     check_image(&bs, 0, BLOCK, 1);
@@ -61,11 +47,11 @@ TEST(rbd_overwrites_stop_in_a_full_pool_although_the_osd_takes_them)
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
     open_aborting(&bs, QBR_O_NOCACHE);
     ceph_full(EDQUOT);
-    WAIT_UNTIL(write_at(&bs, 0, BLOCK, 1) == -ENOSPC);
+    WAIT_UNTIL(rbd_write_at(&bs, 0, BLOCK, 1) == -ENOSPC);
     ceph_full(0);
-    WAIT_UNTIL(write_at(&bs, 0, BLOCK, 1) == 0);
+    WAIT_UNTIL(rbd_write_at(&bs, 0, BLOCK, 1) == 0);
     ceph_full(EDQUOT);
-    WAIT_UNTIL(write_at(&bs, 0, BLOCK, 1) == -ENOSPC);
+    WAIT_UNTIL(rbd_write_at(&bs, 0, BLOCK, 1) == -ENOSPC);
     /* The probe waits for space, and the close does not. */
     rbd_close(&bs);
 }
@@ -77,12 +63,12 @@ TEST(rbd_cached_writes_outlast_a_full_pool)
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
     open_aborting(&bs, 0);
     ceph_full(ENOSPC);
-    CHECK_INT(write_at(&bs, OBJECT, BLOCK, 2), 0);
-    CHECK_INT(write_at(&bs, 2 * OBJECT, OBJECT, 3), 0);
-    CHECK_INT(flush(&bs), -ENOSPC);
+    CHECK_INT(rbd_write_at(&bs, OBJECT, BLOCK, 2), 0);
+    CHECK_INT(rbd_write_at(&bs, 2 * OBJECT, OBJECT, 3), 0);
+    CHECK_INT(rbd_flush(&bs), -ENOSPC);
     check_image(&bs, 2 * OBJECT, OBJECT, 3);
     ceph_full(0);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     rbd_close(&bs);
     rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
     check_image(&bs, OBJECT, BLOCK, 2);
@@ -101,7 +87,7 @@ TEST(rbd_refused_copyup_leaves_the_data_of_the_parent)
     open_aborting(&bs, QBR_O_NOCACHE);
     CHECK_INT(rbd_snapshot(&bs, "one"), 0);
     ceph_full(EDQUOT);
-    CHECK_INT(write_at(&bs, OBJECT, BLOCK, 2), -ENOSPC);
+    CHECK_INT(rbd_write_at(&bs, OBJECT, BLOCK, 2), -ENOSPC);
     check_image(&bs, OBJECT, OBJECT, OBJECT);
     write_when_there_is_space(&bs, OBJECT, 2);
     check_image(&bs, OBJECT + BLOCK, OBJECT - BLOCK, OBJECT + BLOCK);
@@ -116,7 +102,7 @@ TEST(rbd_growth_that_a_full_pool_refuses_leaves_the_map_valid)
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
     open_aborting(&bs, QBR_O_NOCACHE);
     ceph_full(EDQUOT);
-    CHECK_INT(write_at(&bs, 4 * OBJECTS * OBJECT, BLOCK, 2), -ENOSPC);
+    CHECK_INT(rbd_write_at(&bs, 4 * OBJECTS * OBJECT, BLOCK, 2), -ENOSPC);
     write_when_there_is_space(&bs, 4 * OBJECTS * OBJECT, 2);
     CHECK_INT(ceph_flags(IMAGE), 0);
     rbd_close(&bs);
@@ -131,9 +117,9 @@ static void journaled_image_is_read_while_the_pool_is_full(void)
     open_aborting(&bs, QBR_O_NOCACHE);
     ceph_full(EDQUOT);
     ceph_log_clear();
-    CHECK_INT(write_at(&bs, OBJECT, BLOCK, 2), -ENOSPC);
+    CHECK_INT(rbd_write_at(&bs, OBJECT, BLOCK, 2), -ENOSPC);
     check_image(&bs, 0, BLOCK, 1);
-    CHECK_INT(write_at(&bs, OBJECT, BLOCK, 2), -ENOSPC);
+    CHECK_INT(rbd_write_at(&bs, OBJECT, BLOCK, 2), -ENOSPC);
     check_image(&bs, 0, BLOCK, 1);
     write_when_there_is_space(&bs, OBJECT, 3);
     check_image(&bs, OBJECT, BLOCK, 3);

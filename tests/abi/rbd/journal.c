@@ -118,15 +118,6 @@ static void journaled_clone(void)
     ceph_journal(IMAGE, 16, 2);
 }
 
-static int64_t write_at(BlockDriverState *bs, int64_t offset, size_t bytes, uint64_t position)
-{
-    QEMUIOVector *qiov = qiov_bytes(bytes, position);
-    int64_t ret = rbd_write(bs, offset, qiov);
-
-    qiov_free(qiov);
-    return ret;
-}
-
 /* Opens the image; the first read replays its journal. */
 static void open_and_replay(BlockDriverState *bs)
 {
@@ -158,7 +149,7 @@ TEST(rbd_journal_has_every_change_of_the_data)
     BlockDriverState bs = { 0 };
 
     journaled_node(&bs);
-    CHECK_INT(write_at(&bs, OBJECT - BLOCK, 2 * OBJECT, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, OBJECT - BLOCK, 2 * OBJECT, 7), 0);
     check_order("append " ENTRIES, "write rbd_data.");
     CHECK_INT(rbd_snapshot(&bs, "one"), 0);
     CHECK_INT(rbd_zero(&bs, 512, BLOCK, 0), 0);
@@ -193,7 +184,7 @@ TEST(rbd_journal_takes_a_write_that_begins_in_the_middle_of_a_stripe)
     ceph_striped_image_with(IMAGE, 3 * OBJECT, ORDER, BLOCK, 3, MAPPED);
     ceph_journal(IMAGE, 16, 2);
     rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
-    CHECK_INT(write_at(&bs, 2 * BLOCK, 3 * BLOCK, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 2 * BLOCK, 3 * BLOCK, 7), 0);
     check_image(&bs, 2 * BLOCK, 3 * BLOCK, 7);
     close_and_compare(&bs);
 }
@@ -204,7 +195,7 @@ TEST(rbd_journal_that_has_a_part_of_a_write_tears_no_sector)
 
     journaled_node(&bs);
     ceph_fail_object(ENTRIES "2.a.1", CEPH_WRITE_OP, 0, 1, EIO);
-    CHECK_INT(write_at(&bs, 0, 4 * BLOCK, 7), -EIO);
+    CHECK_INT(rbd_write_at(&bs, 0, 4 * BLOCK, 7), -EIO);
     check_image(&bs, 0, 3 * BLOCK, 7);
     check_image(&bs, 3 * BLOCK, BLOCK, 3 * BLOCK);
     close_and_compare(&bs);
@@ -255,7 +246,7 @@ TEST(rbd_journal_lets_a_flush_write_many_objects_together)
     ceph_wait_for_log("notify " HEADER, 1);
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = &bs }), 0);
     for (i = 0; i < COUNT; i++) {
-        CHECK_INT(write_at(&bs, i * OBJECT, 512, 7), 0);
+        CHECK_INT(rbd_write_at(&bs, i * OBJECT, 512, 7), 0);
     }
     ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
     flush = rbd_start(loop_default(), (struct rbd_request) { .op = R_FLUSH, .bs = &bs });
@@ -292,7 +283,7 @@ TEST(rbd_journal_gets_no_append_behind_one_that_has_failed)
     for (i = 0; i < COUNT; i++) {
         CHECK_INT(rbd_finish(writes[i]), -EIO);
     }
-    CHECK_INT(write_at(&bs, 0, BLOCK, 8), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 8), 0);
     close_and_compare(&bs);
     qiov_free(qiov);
 }
@@ -326,7 +317,7 @@ TEST(rbd_journal_that_another_client_switches_on_gets_the_next_write)
     filled_image();
     rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
     ceph_journal(IMAGE, 16, 2);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 7), 0);
     CHECK_INT(ceph_log_count("append " ENTRIES), 1);
     close_and_compare(&bs);
 }
@@ -339,8 +330,8 @@ TEST(rbd_journal_append_that_lands_late_is_replayed_before_the_next_write)
 
     journaled_node(&bs);
     ceph_delay_object(ENTRIES, CEPH_WRITE_OP, 0, 1, ETIMEDOUT);
-    CHECK_INT(write_at(&bs, 0, 2 * BLOCK, 7), -ETIMEDOUT);
-    CHECK_INT(write_at(&bs, BLOCK, BLOCK, 8), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, 2 * BLOCK, 7), -ETIMEDOUT);
+    CHECK_INT(rbd_write_at(&bs, BLOCK, BLOCK, 8), 0);
     ceph_do_delayed();
     check_image(&bs, 0, BLOCK, 7);
     check_image(&bs, BLOCK, BLOCK, 8);
@@ -350,7 +341,7 @@ TEST(rbd_journal_append_that_lands_late_is_replayed_before_the_next_write)
 static void fail_after_the_append(BlockDriverState *bs)
 {
     ceph_fail_object("rbd_data.", CEPH_WRITE_OP, 0, 1, EIO);
-    CHECK_INT(write_at(bs, 0, BLOCK, 7), -EIO);
+    CHECK_INT(rbd_write_at(bs, 0, BLOCK, 7), -EIO);
     CHECK_INT(ceph_journal_uncommitted(), 1);
 }
 
@@ -361,7 +352,7 @@ TEST(rbd_journal_entry_whose_write_has_failed_is_replayed_before_the_next_write)
 
     journaled_node(&bs);
     fail_after_the_append(&bs);
-    CHECK_INT(write_at(&bs, OBJECT, BLOCK, 8), 0);
+    CHECK_INT(rbd_write_at(&bs, OBJECT, BLOCK, 8), 0);
     CHECK_INT(ceph_bytes(ceph_data(IMAGE, 0), &length)[0], ceph_byte(7));
     close_and_compare(&bs);
 }
@@ -397,14 +388,14 @@ TEST(rbd_journal_read_in_flight_during_a_replay_starts_again)
     size_t length;
 
     journaled_node(&bs);
-    CHECK_INT(write_at(&bs, BLOCK, BLOCK, 9), 0);
+    CHECK_INT(rbd_write_at(&bs, BLOCK, BLOCK, 9), 0);
     CHECK_INT(rbd_zero(&bs, BLOCK, BLOCK, 0), 0);
     ceph_mode(CEPH_READ, CEPH_WHEN_RELEASED);
     read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .offset = BLOCK, .bytes = BLOCK, .qiov = qiov });
     ceph_wait_for_held(1);
     ceph_mode(CEPH_READ, CEPH_ON_THREAD);
     ceph_fail_object("rbd_data.", CEPH_WRITE_OP, 0, 1, EIO);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 7), -EIO);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 7), -EIO);
     ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
     write = rbd_start_write(&bs, OBJECT, other);
     while (ceph_wait_for_held(2) && !ceph_bytes(ceph_data(IMAGE, 0), &length)[BLOCK]) {
@@ -532,7 +523,7 @@ TEST(rbd_journal_lock_stays_until_an_append_that_has_timed_out_has_settled)
 
     journaled_node(&bs);
     ceph_delay_object(ENTRIES, CEPH_WRITE_OP, 0, 1, ETIMEDOUT);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 7), -ETIMEDOUT);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 7), -ETIMEDOUT);
     check_lock_stays_until_settled(&bs, ENTRIES, "append " ENTRIES);
 }
 
@@ -541,7 +532,7 @@ TEST(rbd_journal_lock_stays_until_a_commit_that_has_timed_out_has_settled)
     BlockDriverState bs = { 0 };
 
     journaled_node(&bs);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 7), 0);
     ceph_delay_object(HEADER, CEPH_WRITE_OP, 0, 1, ETIMEDOUT);
     check_lock_stays_until_settled(&bs, HEADER, "client_commit");
 }
@@ -553,7 +544,7 @@ TEST(rbd_journal_operation_whose_result_is_unknown_is_completed)
     journaled_node(&bs);
     ceph_fail_object("rbd_header.", CEPH_WRITE_OP, 0, 1, ETIMEDOUT);
     CHECK_INT(rbd_snapshot(&bs, "one"), -ETIMEDOUT);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 7), 0);
     CHECK_INT(ceph_image_snapshots(IMAGE), 1);
     messages_forget();
     close_and_compare(&bs);
@@ -580,8 +571,8 @@ TEST(rbd_journal_with_space_lets_a_discard_pass_between_writes_that_wait_for_spa
     journaled_image();
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     CHECK_INT(rbd_run(flush), 0);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 7), 0);
-    CHECK_INT(write_at(&bs, 2 * OBJECT, BLOCK, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 2 * OBJECT, BLOCK, 7), 0);
     ceph_journals_have_space();
     ceph_full(EDQUOT);
     ceph_log_clear();
@@ -602,7 +593,7 @@ TEST(rbd_journal_has_a_snapshot_that_exists_although_a_later_step_has_failed)
     journaled_node(&bs);
     ceph_fail_object("rbd_header.", CEPH_READ_OP, 1, 1, EPERM);
     CHECK_INT(rbd_snapshot(&bs, "one"), -EPERM);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 7), 0);
     CHECK_INT(ceph_image_snapshots(IMAGE), 1);
     messages_forget();
     close_and_compare(&bs);
@@ -615,7 +606,7 @@ TEST(rbd_journal_has_a_shrink_that_has_cut_data_before_it_was_refused)
     journaled_node(&bs);
     ceph_fail_object("rbd_header.", CEPH_WRITE_OP, 0, 1, EPERM);
     CHECK_INT(rbd_truncate(&bs, OBJECT), -EPERM);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 7), 0);
     close_and_compare(&bs);
 }
 
@@ -632,7 +623,7 @@ TEST(rbd_journal_with_space_has_a_growth_and_a_snapshot_wait_for_space_in_the_po
     ceph_full_until_awaited(EDQUOT);
     CHECK_INT(rbd_snapshot(&bs, "one"), 0);
     CHECK(!ceph_is_full());
-    CHECK_INT(write_at(&bs, SIZE, BLOCK, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, SIZE, BLOCK, 7), 0);
     close_and_compare(&bs);
 }
 
@@ -657,10 +648,10 @@ TEST(rbd_journal_has_a_rollback_that_has_changed_data_before_it_was_refused)
 
     journaled_node(&bs);
     CHECK_INT(rbd_snapshot(&bs, "one"), 0);
-    CHECK_INT(write_at(&bs, 0, 2 * OBJECT, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, 2 * OBJECT, 7), 0);
     ceph_fail_some(CEPH_ROLLBACK, 1, 1, EDQUOT);
     CHECK_INT(rbd.snapshot_goto(&bs, "one"), -EDQUOT);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 8), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 8), 0);
     messages_forget();
     close_and_compare(&bs);
 }
@@ -952,7 +943,7 @@ TEST(rbd_journal_with_a_damaged_entry_is_not_applied_and_stops_only_writes)
     ceph_fill(object, 100, 4, 0);
     rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
     check_image(&bs, 0, 2 * BLOCK, 0);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 9), -EBADMSG);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 9), -EBADMSG);
     CHECK_INT(rbd_discard(&bs, 0, OBJECT), -EBADMSG);
     check_image(&bs, 0, 2 * BLOCK, 0);
     CHECK_INT(errors_reported(), 1);
@@ -972,12 +963,12 @@ TEST(rbd_journal_that_is_damaged_and_switched_off_lets_writes_go_on)
     journaled_image();
     ceph_fill(append_write(0, 7), 100, 4, 0);
     rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 9), -EBADMSG);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 9), -EBADMSG);
     ceph_wait_for_log("rbd_header.a unlock", 1);
     ceph_set_features(IMAGE, MAPPED | CEPH_FAST_DIFF);
     ceph_remove(HEADER);
     ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 9), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 9), 0);
     rbd_close(&bs);
 }
 
@@ -988,7 +979,7 @@ TEST(rbd_journal_without_its_header_stops_only_writes)
     filled_image();
     ceph_set_features(IMAGE, MAPPED | CEPH_JOURNALING);
     rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 9), -EBADMSG);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 9), -EBADMSG);
     CHECK_CONTAINS(last_error_reported(), "its header is missing");
     check_image(&bs, 0, BLOCK, 0);
     rbd_close(&bs);
@@ -1014,7 +1005,7 @@ TEST(rbd_journal_of_an_image_that_is_demoted_while_it_is_open_stops_only_writes)
     journaled_image();
     rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
     ceph_journal_tag(false);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 9), -EROFS);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 9), -EROFS);
     CHECK_CONTAINS(last_error_reported(), "not primary");
     check_image(&bs, 0, BLOCK, 0);
     rbd_close(&bs);
@@ -1029,7 +1020,7 @@ static void fill_sets_and_trim(BlockDriverState *bs, bool mirror_follows)
     unsigned i;
 
     for (i = 0; i < 8; i++) {
-        CHECK_INT(write_at(bs, 0, OBJECT, i), 0);
+        CHECK_INT(rbd_write_at(bs, 0, OBJECT, i), 0);
     }
     ceph_mirror_play(mirror_follows ? ~0u : 0);
     rbd_close(bs);
@@ -1080,7 +1071,7 @@ TEST(rbd_journal_position_is_committed_while_the_node_is_idle)
 
     ceph_configure("rbd_journal_commit_age", "0.001");
     journaled_node(&bs);
-    CHECK_INT(write_at(&bs, 0, BLOCK, 7), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 7), 0);
     ceph_wait_for_log("client_commit", 1);
     CHECK_INT(ceph_journal_uncommitted(), 0);
     close_and_compare(&bs);

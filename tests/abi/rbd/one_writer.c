@@ -43,15 +43,6 @@ static uint64_t start_vm(BlockDriverState *bs)
     return ceph_last_client();
 }
 
-static int64_t write_one(BlockDriverState *bs)
-{
-    QEMUIOVector *qiov = qiov_bytes(512, 0);
-    int64_t ret = rbd_write(bs, 0, qiov);
-
-    qiov_free(qiov);
-    return ret;
-}
-
 static int answer_to_a_request(void)
 {
     int result = 0;
@@ -93,7 +84,7 @@ TEST(rbd_second_writer_is_refused_with_the_name_of_the_first)
     rbd.close(&first);
     CHECK_INT(ceph_lock_holder(IMAGE), 0);
     CHECK_INT(attach(&second, NULL), 0);
-    CHECK_INT(write_one(&second), 0);
+    CHECK_INT(rbd_write_at(&second, 0, 512, 0), 0);
     rbd_close(&second);
 }
 
@@ -105,7 +96,7 @@ TEST(rbd_one_writer_with_a_journal_replays_it_at_its_first_request)
     ceph_journal(IMAGE, 12, 2);
     start_vm(&bs);
     CHECK_INT(answer_to_a_request(), -EROFS);
-    CHECK_INT(write_one(&bs), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, 512, 0), 0);
     rbd_close(&bs);
     CHECK_TEXT(ceph_mirror_difference(), "");
 }
@@ -146,13 +137,13 @@ TEST(rbd_one_writer_migrates_and_the_source_never_writes_once_it_was_refused)
     CHECK_INT(rbd.inactivate(&source), 0);
     rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &target });
     CHECK_INT(attach(&target, NULL), 0);
-    CHECK_INT(write_one(&target), 0);
+    CHECK_INT(rbd_write_at(&target, 0, 512, 0), 0);
     rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &source });
     /* QEMU would abort after a failure. */
     CHECK_INT(attach(&source, NULL), 0);
-    CHECK_INT(write_one(&source), -EROFS);
+    CHECK_INT(rbd_write_at(&source, 0, 512, 0), -EROFS);
     rbd.close(&target);
-    CHECK_INT(write_one(&source), -EROFS);
+    CHECK_INT(rbd_write_at(&source, 0, 512, 0), -EROFS);
     CHECK_INT(ceph_lock_holder(IMAGE), 0);
     rbd_close(&source);
 }
@@ -238,7 +229,7 @@ TEST(rbd_writer_of_an_image_without_a_lock_is_warned_that_it_is_not_protected)
     CHECK_INT(warnings_reported(), 0);
     CHECK_INT(attach(&bs, NULL), 0);
     CHECK_CONTAINS(warning_take(), "not protected from a second writer");
-    CHECK_INT(write_one(&bs), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, 512, 0), 0);
     rbd_close(&bs);
 }
 
@@ -251,8 +242,8 @@ TEST(rbd_lock_that_goes_back_and_forth_gives_each_writer_one_warning)
     start_vm(&first);
     start_vm(&second);
     for (i = 0; i < 8; i++) {
-        CHECK_INT(write_one(&first), 0);
-        CHECK_INT(write_one(&second), 0);
+        CHECK_INT(rbd_write_at(&first, 0, 512, 0), 0);
+        CHECK_INT(rbd_write_at(&second, 0, 512, 0), 0);
     }
     CHECK_CONTAINS(warnings_take(2), "back and forth with client.");
     rbd.close(&first);

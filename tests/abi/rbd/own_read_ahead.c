@@ -23,11 +23,6 @@ static void make_image(void)
     fill_image();
 }
 
-static int64_t flush(BlockDriverState *bs)
-{
-    return rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = bs });
-}
-
 /* Opens a node, and has it acquire the lock with a write that changes no byte. */
 static void open_owner(BlockDriverState *bs, int flags)
 {
@@ -35,7 +30,7 @@ static void open_owner(BlockDriverState *bs, int flags)
 
     rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR | flags);
     CHECK_INT(write_object(bs, LAST), 0);
-    CHECK_INT(flush(bs), 0);
+    CHECK_INT(rbd_flush(bs), 0);
     ceph_wait_for(CEPH_NOTIFY, notifications + 1);
     ceph_log_clear();
 }
@@ -219,7 +214,7 @@ TEST(rbd_write_back_replaces_what_was_read_ahead)
     CHECK_INT(write_new(&bs, OBJECT + BLOCK, 512), 0);
     CHECK_INT(write_new(&bs, OBJECT + BLOCK + 3 * PAGE, 512), 0);
     check_image(&bs, OBJECT + BLOCK, 512, NEW);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     check_image(&bs, OBJECT + BLOCK, 512, NEW);
     check_image(&bs, OBJECT + BLOCK + 3 * PAGE, 512, NEW);
     rbd_close(&bs);

@@ -10,11 +10,6 @@ enum { BLOCK = 4096, MESSAGE_SIZE = 34 };
 static const unsigned char quiesce[MESSAGE_SIZE] = { 7, 1, 28, 0, 0, 0, 18 };
 static const unsigned char unquiesce[MESSAGE_SIZE] = { 7, 1, 28, 0, 0, 0, 19 };
 
-static int64_t flush(BlockDriverState *bs)
-{
-    return rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = bs });
-}
-
 static void write_block(BlockDriverState *bs, uint64_t position)
 {
     QEMUIOVector *block = qiov_bytes(BLOCK, position);
@@ -30,7 +25,7 @@ static void dirty_node(BlockDriverState *bs, uint64_t features)
     ceph_configure("rbd_cache_max_dirty_age", "1000");
     rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR);
     write_block(bs, 1);
-    CHECK_INT(flush(bs), 0);
+    CHECK_INT(rbd_flush(bs), 0);
     write_block(bs, 2);
 }
 
@@ -95,7 +90,7 @@ TEST(rbd_write_after_quiesce_waits_for_unquiesce_and_keeps_the_snapshot)
     snapshot = ceph_snapshot(IMAGE, "one");
     tell(unquiesce);
     CHECK_INT(rbd_finish(write), 0);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK(snapshot_has(snapshot, 2));
     check_image(&bs, 0, BLOCK, 3);
     rbd_close(&bs);
@@ -141,7 +136,7 @@ TEST(rbd_snapshot_without_quiesce_is_not_changed_by_cached_writes)
     dirty_node(&bs, 0);
     snapshot = ceph_snapshot(IMAGE, "one");
     CHECK_INT(ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE), 1);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK(snapshot_has(snapshot, 1));
     check_image(&bs, 0, BLOCK, 2);
     rbd_close(&bs);
@@ -155,7 +150,7 @@ TEST(rbd_snapshot_has_the_cached_writes_of_another_node)
     rbd_open_ok(&other, IMAGE_OPTIONS, QBR_O_RDWR);
     CHECK_INT(rbd_snapshot(&other, "one"), 0);
     write_block(&writer, 3);
-    CHECK_INT(flush(&writer), 0);
+    CHECK_INT(rbd_flush(&writer), 0);
     CHECK(snapshot_has(1, 2));
     rbd.close(&other);
     rbd_close(&writer);

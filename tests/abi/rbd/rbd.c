@@ -87,6 +87,20 @@ int64_t rbd_write(BlockDriverState *bs, int64_t offset, QEMUIOVector *qiov)
     return rbd_finish(rbd_start_write(bs, offset, qiov));
 }
 
+int64_t rbd_write_at(BlockDriverState *bs, int64_t offset, size_t bytes, uint64_t position)
+{
+    QEMUIOVector *qiov = qiov_bytes(bytes, position);
+    int64_t ret = rbd_write(bs, offset, qiov);
+
+    qiov_free(qiov);
+    return ret;
+}
+
+int64_t rbd_flush(BlockDriverState *bs)
+{
+    return rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = bs });
+}
+
 int64_t rbd_zero(BlockDriverState *bs, int64_t offset, int64_t bytes, unsigned flags)
 {
     return rbd_run((struct rbd_request) { .op = R_ZERO, .bs = bs, .offset = offset, .bytes = bytes, .flags = flags });

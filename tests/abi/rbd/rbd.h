@@ -56,6 +56,9 @@ int64_t rbd_finish(struct rbd_request *request);
 int64_t rbd_run(struct rbd_request request);
 int64_t rbd_read(BlockDriverState *bs, int64_t offset, QEMUIOVector *qiov);
 int64_t rbd_write(BlockDriverState *bs, int64_t offset, QEMUIOVector *qiov);
+/* Writes the bytes of a position (ceph_byte). */
+int64_t rbd_write_at(BlockDriverState *bs, int64_t offset, size_t bytes, uint64_t position);
+int64_t rbd_flush(BlockDriverState *bs);
 int64_t rbd_zero(BlockDriverState *bs, int64_t offset, int64_t bytes, unsigned flags);
 int64_t rbd_discard(BlockDriverState *bs, int64_t offset, int64_t bytes);
 int64_t rbd_truncate(BlockDriverState *bs, int64_t length);

@@ -9,11 +9,6 @@ static struct rbd_request *start(BlockDriverState *bs, enum rbd_op op, int64_t o
     return rbd_start(loop_default(), (struct rbd_request) { .op = op, .bs = bs, .offset = offset, .bytes = bytes });
 }
 
-static int64_t flush(BlockDriverState *bs)
-{
-    return rbd_finish(start(bs, R_FLUSH, 0, 0));
-}
-
 static int64_t write_object(BlockDriverState *bs, unsigned number, uint64_t position)
 {
     QEMUIOVector *qiov = qiov_bytes(OBJECT, position);
@@ -30,10 +25,10 @@ static void cached_node(BlockDriverState *bs, uint64_t features)
     fill_image();
     ceph_configure("rbd_cache_max_dirty_age", "1000");
     rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR);
-    CHECK_INT(flush(bs), 0);
+    CHECK_INT(rbd_flush(bs), 0);
     /* Takes the lock, so that the next write can be early. */
     CHECK_INT(write_object(bs, OBJECTS - 1, 0), 0);
-    CHECK_INT(flush(bs), 0);
+    CHECK_INT(rbd_flush(bs), 0);
     /* The image's thread reads the header, and announces the lock before that. */
     rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = bs });
     ceph_log_clear();
@@ -97,7 +92,7 @@ TEST(rbd_what_could_overtake_an_early_write_waits_for_it)
         if (ops[i] == R_READ) {
             check_bytes(qiov, 0, OBJECT, 7);
         }
-        CHECK_INT(flush(&bs), 0);
+        CHECK_INT(rbd_flush(&bs), 0);
         if (ops[i] == R_ZERO || ops[i] == R_DISCARD) {
             check_hole(&bs, 0, OBJECT);
         } else {
@@ -127,11 +122,11 @@ TEST(rbd_early_write_that_is_refused_stays_in_the_cache)
     cached_node(&bs, CEPH_EXCLUSIVE_LOCK);
     ceph_fail_object(ceph_data(IMAGE, 0), CEPH_WRITE_OP, 0, CEPH_FOR_EVER, EPERM);
     CHECK_INT(write_object(&bs, 0, 7), 0);
-    CHECK_INT(flush(&bs), -EPERM);
+    CHECK_INT(rbd_flush(&bs), -EPERM);
     check_image(&bs, 0, OBJECT, 7);
     CHECK(rbd.inactivate(&bs) < 0);
     ceph_pass_objects();
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK(object_has(0, 7));
     rbd_close(&bs);
 }
@@ -160,7 +155,7 @@ TEST(rbd_write_is_not_early_without_the_cxx_api)
     cached_node(&bs, 0);
     CHECK_INT(write_object(&bs, 0, 7), 0);
     CHECK_INT(ceph_log_count("write"), 0);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK(object_has(0, 7));
     rbd_close(&bs);
 }
@@ -173,7 +168,7 @@ TEST(rbd_write_is_not_early_if_librados_may_give_it_up)
     cached_node(&bs, 0);
     CHECK_INT(write_object(&bs, 0, 7), 0);
     CHECK_INT(ceph_log_count("write"), 0);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK(object_has(0, 7));
     rbd_close(&bs);
 }
@@ -186,7 +181,7 @@ TEST(rbd_write_is_not_early_from_when_on_librados_may_give_it_up)
     ceph_configure("rados_osd_op_timeout", "30");
     CHECK_INT(write_object(&bs, 0, 7), 0);
     CHECK_INT(ceph_log_count("write"), 0);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK(object_has(0, 7));
     rbd_close(&bs);
 }
@@ -199,7 +194,7 @@ TEST(rbd_early_write_that_was_given_up_is_not_done_without_the_lock)
     cached_node(&bs, CEPH_EXCLUSIVE_LOCK);
     ceph_delay_object(ceph_data(IMAGE, 0), CEPH_WRITE_OP, 0, 1, ETIMEDOUT);
     CHECK_INT(write_object(&bs, 0, 7), 0);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     rbd_close(&bs);
     CHECK_INT(ceph_lock_holder(IMAGE), 0);
     ceph_do_delayed();
@@ -225,7 +220,7 @@ TEST(rbd_write_of_the_same_bytes_waits_for_an_early_one)
         co_wait_parked(waiting->co, 1);
         ceph_release_all();
         CHECK_INT(rbd_finish(waiting), 0);
-        CHECK_INT(flush(&bs), 0);
+        CHECK_INT(rbd_flush(&bs), 0);
         bytes = ceph_bytes(ceph_data(IMAGE, 0), &length);
         CHECK(bytes[4095] == ceph_byte(7 + 4095) && bytes[4096] == ceph_byte(99) && bytes[8192] == ceph_byte(7 + 8192));
         qiov_free(qiov);
@@ -269,7 +264,7 @@ static void write_to_full_cache(const size_t *pieces)
     CHECK(object_has(ROOM, ROOM));
     ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
     ceph_release_all();
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     for (i = 0; i <= ROOM; i++) {
         CHECK(object_has(i, i));
     }
@@ -294,7 +289,7 @@ TEST(rbd_early_write_that_cannot_be_submitted_is_cached)
     cached_node(&bs, 0);
     ceph_fail_some(CEPH_WRITE_OP, 0, 1, ENOMEM);
     CHECK_INT(write_object(&bs, 0, 7), 0);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK(object_has(0, 7));
     rbd_close(&bs);
 }
@@ -321,10 +316,10 @@ TEST(rbd_lost_bytes_are_reported_also_after_a_node_had_to_stay_active)
     CHECK_INT(rbd_write(&bs, 0, qiov), 0);
     CHECK_INT(rbd.inactivate(&bs), -EIO);
     ceph_pass_objects();
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK_INT(rbd_write(&bs, OBJECT, qiov), 0);
     ceph_block(ceph_last_client());
-    CHECK(flush(&bs) < 0);
+    CHECK(rbd_flush(&bs) < 0);
     CHECK_CONTAINS(last_error_reported(), "4096 bytes of acknowledged writes");
     qiov_free(qiov);
     rbd_close(&bs);

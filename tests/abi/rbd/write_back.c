@@ -8,11 +8,6 @@
 
 enum { BLOCK = 4096 };
 
-static int64_t flush(BlockDriverState *bs)
-{
-    return rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = bs });
-}
-
 static int64_t write_at(BlockDriverState *bs, int64_t offset, uint64_t position, unsigned flags)
 {
     QEMUIOVector *block = qiov_bytes(BLOCK, position);
@@ -28,7 +23,7 @@ static void open_cached(BlockDriverState *bs)
 {
     ceph_configure("rbd_cache_max_dirty_age", "1000");
     rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR);
-    CHECK_INT(flush(bs), 0);
+    CHECK_INT(rbd_flush(bs), 0);
 }
 
 /* A node with cached writes, of an image with these features. */
@@ -61,7 +56,7 @@ TEST(rbd_cached_write_is_durable_after_the_next_flush)
     CHECK_INT(write_at(&bs, 0, 7, 0), 0);
     CHECK_INT(ceph_log_count("write "), 0);
     check_image(&bs, 0, BLOCK, 7);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK(object_has(0, 7));
     rbd_close(&bs);
 }
@@ -90,7 +85,7 @@ TEST(rbd_write_is_durable_at_once_without_a_cache)
             ceph_configure(settings[i][0], settings[i][1]);
         }
         rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR | (settings[i][0] ? 0 : QBR_O_NOCACHE));
-        CHECK_INT(flush(&bs), 0);
+        CHECK_INT(rbd_flush(&bs), 0);
         CHECK_INT(write_at(&bs, 0, i, 0), 0);
         CHECK(object_has(0, i));
         rbd_close(&bs);
@@ -108,7 +103,7 @@ TEST(rbd_cached_write_with_fua_is_durable_at_once)
     CHECK_INT(write_at(&bs, 0, 1, 0), 0);
     CHECK_INT(write_at(&bs, 0, 2, QBR_REQ_FUA), 0);
     CHECK(object_has(0, 2));
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK(object_has(0, 2));
     rbd_close(&bs);
 }
@@ -126,7 +121,7 @@ TEST(rbd_large_write_without_room_is_durable_at_once_and_comes_after_cached_ones
     CHECK_INT(write_at(&bs, 0, 1, 0), 0);
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_WRITE, .bs = &bs, .bytes = LARGE, .qiov = qiov }), 0);
     CHECK(object_has(0, 2));
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK(object_has(0, 2));
     rbd_close(&bs);
     qiov_free(qiov);
@@ -141,7 +136,7 @@ TEST(rbd_cached_writes_of_the_same_bytes_are_one)
     for (i = 0; i < 100; i++) {
         CHECK_INT(write_at(&bs, 0, i, 0), 0);
     }
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK_INT(ceph_log_count("write "), 1);
     CHECK(object_has(0, 99));
     rbd_close(&bs);
@@ -167,7 +162,7 @@ TEST(rbd_read_sees_cached_writes_while_others_are_in_flight)
     ceph_release_all();
     CHECK_INT(rbd_finish(first), 0);
     check_image(&bs, BLOCK, BLOCK, 3);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     check_image(&bs, BLOCK, BLOCK, 3);
     rbd_close(&bs);
 }
@@ -180,15 +175,15 @@ TEST(rbd_flush_fails_until_what_was_acknowledged_is_durable)
     CHECK_INT(write_at(&bs, 0, 1, 0), 0);
     CHECK_INT(write_at(&bs, OBJECT, 2, 0), 0);
     ceph_fail_object(ceph_data(IMAGE, 0), CEPH_WRITE_OP, 0, CEPH_FOR_EVER, EDQUOT);
-    CHECK_INT(flush(&bs), -EDQUOT);
-    CHECK_INT(flush(&bs), -EDQUOT);
+    CHECK_INT(rbd_flush(&bs), -EDQUOT);
+    CHECK_INT(rbd_flush(&bs), -EDQUOT);
     CHECK(object_has(1, 2));
     check_image(&bs, 0, BLOCK, 1);
     /* Newer bytes win, also over those that have failed. */
     CHECK_INT(write_at(&bs, 0, 3, 0), 0);
-    CHECK_INT(flush(&bs), -EDQUOT);
+    CHECK_INT(rbd_flush(&bs), -EDQUOT);
     ceph_pass_objects();
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK(object_has(0, 3));
     rbd_close(&bs);
 }
@@ -202,16 +197,16 @@ TEST(rbd_cached_writes_become_durable_beside_an_object_that_fails)
     CHECK_INT(write_at(&bs, OBJECT, 2, 0), 0);
     CHECK_INT(write_at(&bs, 2 * OBJECT, 3, 0), 0);
     ceph_fail_object(ceph_data(IMAGE, 1), CEPH_WRITE_OP, 0, CEPH_FOR_EVER, ETIMEDOUT);
-    CHECK_INT(flush(&bs), -ETIMEDOUT);
+    CHECK_INT(rbd_flush(&bs), -ETIMEDOUT);
     CHECK(object_has(0, 1));
     CHECK(object_has(2, 3));
     /* They are not written again. */
     ceph_log_clear();
-    CHECK_INT(flush(&bs), -ETIMEDOUT);
+    CHECK_INT(rbd_flush(&bs), -ETIMEDOUT);
     CHECK_INT(ceph_log_count(ceph_data(IMAGE, 0)), 0);
     CHECK_INT(ceph_log_count(ceph_data(IMAGE, 2)), 0);
     ceph_pass_objects();
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK(object_has(1, 2));
     rbd_close(&bs);
 }
@@ -239,12 +234,12 @@ TEST(rbd_cached_writes_to_a_clone_become_durable_beside_an_object_that_fails)
 
     cached_clone(&bs);
     ceph_fail_object(ceph_data(IMAGE, 1), CEPH_WRITE_OP, 0, CEPH_FOR_EVER, ETIMEDOUT);
-    CHECK_INT(flush(&bs), -ETIMEDOUT);
+    CHECK_INT(rbd_flush(&bs), -ETIMEDOUT);
     for (i = 0; i < 4; i++) {
         CHECK(object_has(i, i + 1) == (i != 1));
     }
     ceph_pass_objects();
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     for (i = 0; i < 4; i++) {
         check_image(&bs, i * OBJECT, BLOCK, i + 1);
         check_image(&bs, i * OBJECT + BLOCK, BLOCK, i * OBJECT + BLOCK);
@@ -274,12 +269,12 @@ TEST(rbd_cached_writes_to_a_clone_become_durable_beside_one_whose_parent_times_o
 
     cached_clone(&bs);
     ceph_fail_object(ceph_data("parent", 0), CEPH_READ, 0, CEPH_FOR_EVER, ETIMEDOUT);
-    CHECK_INT(flush(&bs), -ETIMEDOUT);
+    CHECK_INT(rbd_flush(&bs), -ETIMEDOUT);
     for (i = 0; i < 4; i++) {
         CHECK(object_has(i, i + 1) == (i != 0));
     }
     ceph_pass_objects();
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK(object_has(0, 1));
     rbd_close(&bs);
 }
@@ -297,7 +292,7 @@ TEST(rbd_full_cache_takes_writes_to_other_objects_than_one_that_fails)
         CHECK_INT(write_at(&bs, OBJECT + i * BLOCK, i, 0), 0);
     }
     ceph_pass_objects();
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK(object_has(0, 100));
     for (i = 0; i < 10; i++) {
         check_image(&bs, OBJECT + i * BLOCK, BLOCK, i);
@@ -333,7 +328,7 @@ TEST(rbd_writes_to_other_objects_are_written_through_if_failing_bytes_fill_the_c
     CHECK_INT(write_at(&bs, 0, 5, 0), -ETIMEDOUT);
     ceph_pass_objects();
     CHECK_INT(write_at(&bs, 0, 6, 0), 0);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK(object_has(0, 6));
     check_image(&bs, BLOCK, BLOCK, 2);
     rbd_close(&bs);
@@ -350,7 +345,7 @@ TEST(rbd_write_with_fua_does_not_wait_for_another_object_that_has_failed)
     cached_node(&bs, 0);
     CHECK_INT(write_at(&bs, 0, 1, 0), 0);
     ceph_fail_object(ceph_data(IMAGE, 0), CEPH_WRITE_OP, 0, 1, ETIMEDOUT);
-    CHECK_INT(flush(&bs), -ETIMEDOUT);
+    CHECK_INT(rbd_flush(&bs), -ETIMEDOUT);
     CHECK_INT(write_at(&bs, OBJECT, 2, 0), 0);
     ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
     waiting = rbd_start(loop_default(), (struct rbd_request) { .op = R_FLUSH, .bs = &bs });
@@ -390,7 +385,7 @@ TEST(rbd_cached_bytes_that_replace_failed_ones_are_written_once)
     }
     ceph_pass_objects();
     ceph_log_clear();
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK_INT(ceph_log_count("write "), 2);
     check_image(&bs, 0, BLOCK, 10);
     check_hole(&bs, BLOCK, BLOCK);
@@ -408,14 +403,14 @@ TEST(rbd_cached_write_waits_for_room_and_fails_if_there_is_none)
     for (i = 0; i < 40; i++) {
         CHECK_INT(write_at(&bs, i * BLOCK, i, 0), 0);
     }
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     ceph_fail_object("rbd_data", CEPH_WRITE_OP, 0, CEPH_FOR_EVER, EDQUOT);
     CHECK_INT(write_at(&bs, 0, 1, 0), 0);
     CHECK_INT(write_at(&bs, BLOCK, 2, 0), 0);
     CHECK_INT(write_at(&bs, 2 * BLOCK, 3, 0), -EDQUOT);
-    CHECK_INT(flush(&bs), -EDQUOT);
+    CHECK_INT(rbd_flush(&bs), -EDQUOT);
     ceph_pass_objects();
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     for (i = 3; i < 40; i++) {
         check_image(&bs, i * BLOCK, BLOCK, i);
     }
@@ -431,7 +426,7 @@ TEST(rbd_discard_and_zeroes_come_after_cached_writes)
     CHECK_INT(write_at(&bs, OBJECT, 2, 0), 0);
     CHECK_INT(rbd_discard(&bs, 0, OBJECT), 0);
     CHECK_INT(rbd_zero(&bs, OBJECT, BLOCK, 0), 0);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     check_hole(&bs, 0, BLOCK);
     check_hole(&bs, OBJECT, BLOCK);
     rbd_close(&bs);
@@ -447,7 +442,7 @@ TEST(rbd_cached_writes_belong_to_the_next_snapshot_and_not_to_the_last_one)
     CHECK_INT(write_at(&bs, 0, 1, 0), 0);
     CHECK_INT(rbd_snapshot(&bs, "one"), 0);
     CHECK_INT(write_at(&bs, 0, 2, 0), 0);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     bytes = ceph_bytes_at(ceph_data(IMAGE, 0), 1, &length);
     CHECK(has_bytes(bytes, length, 1));
     CHECK(object_has(0, 2));
@@ -511,7 +506,7 @@ TEST(rbd_cached_writes_behind_an_end_that_another_client_has_moved_are_dropped)
 
         cached_node(&bs, 0);
         cut_by_another_client(&bs, ends[i]);
-        CHECK_INT(flush(&bs), 0);
+        CHECK_INT(rbd_flush(&bs), 0);
         if (i) {
             check_image(&bs, 5 * OBJECT, BLOCK, 2);
         }
@@ -539,7 +534,7 @@ TEST(rbd_lock_goes_back_after_cached_writes)
 
     cached_node(&one, CEPH_EXCLUSIVE_LOCK);
     rbd_open_ok(&two, IMAGE_OPTIONS, QBR_O_RDWR);
-    CHECK_INT(flush(&two), 0);
+    CHECK_INT(rbd_flush(&two), 0);
     for (i = 0; i < test_rounds(30); i++) {
         CHECK_INT(write_at(&one, 0, 2 * i, 0), 0);
         CHECK_INT(write_at(&two, BLOCK, 2 * i + 1, 0), 0);
@@ -572,9 +567,9 @@ TEST(rbd_blocklisted_client_says_how_much_is_lost_and_never_flushes)
     cached_node(&bs, CEPH_EXCLUSIVE_LOCK);
     CHECK_INT(write_at(&bs, 0, 1, 0), 0);
     ceph_block(ceph_last_client());
-    CHECK(flush(&bs) < 0);
+    CHECK(rbd_flush(&bs) < 0);
     CHECK_CONTAINS(last_error_reported(), "4096 bytes of acknowledged writes");
-    CHECK(flush(&bs) < 0);
+    CHECK(rbd_flush(&bs) < 0);
     rbd_close(&bs);
 }
 
@@ -585,7 +580,7 @@ TEST(rbd_cached_writes_are_written_when_they_are_old_enough)
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, 0);
     ceph_configure("rbd_cache_max_dirty_age", "0.01");
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK_INT(write_at(&bs, 0, 1, 0), 0);
     /* A thread writes it; a test that waits for ever fails. */
     WAIT_UNTIL(ceph_log_count("write "));
@@ -649,7 +644,7 @@ TEST(rbd_cached_writes_wait_for_a_lock_that_the_image_has_got_meanwhile)
     CHECK_INT(write_at(&bs, 0, 7, 0), 0);
     ceph_set_features(IMAGE, CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK);
     CHECK_INT(ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE), 1);
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     lock = strstr(ceph_log(), " lock [");
     write = strstr(ceph_log(), "write rbd_data");
     CHECK(lock && write && lock < write);
@@ -693,7 +688,7 @@ TEST(rbd_objects_with_many_cached_bytes_are_written_beside_one_that_is_in_flight
         /* Both exist, so that the object map need not be changed. */
         CHECK_INT(write_at(&bs, 0, 9, 0), 0);
         CHECK_INT(write_at(&bs, LARGE_OBJECT, 9, 0), 0);
-        CHECK_INT(flush(&bs), 0);
+        CHECK_INT(rbd_flush(&bs), 0);
         ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
         for (object = 0; object < 2; object++) {
             write_many(&bs, object, object);
@@ -749,9 +744,9 @@ TEST(rbd_large_write_of_scattered_memory_is_cached)
     node_with_large_objects(&bs, 0);
     ceph_fail_object(ceph_data(IMAGE, 0), CEPH_ANY, 0, CEPH_FOR_EVER, EPERM);
     CHECK_INT(rbd_write(&bs, 0, qiov), 0);
-    CHECK_INT(flush(&bs), -EPERM);
+    CHECK_INT(rbd_flush(&bs), -EPERM);
     ceph_pass_objects();
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK(object_has(0, 7));
     check_image(&bs, 0, MANY, 7);
     rbd_close(&bs);
@@ -766,8 +761,8 @@ TEST(rbd_many_cached_bytes_that_fail_are_written_by_the_next_flush)
     ceph_fail_object(ceph_data(IMAGE, 0), CEPH_WRITE_OP, 0, 1, EPERM);
     write_many(&bs, 0, 7);
     /* Whichever of the two writes it first. */
-    if (flush(&bs) != 0) {
-        CHECK_INT(flush(&bs), 0);
+    if (rbd_flush(&bs) != 0) {
+        CHECK_INT(rbd_flush(&bs), 0);
     }
     CHECK(object_has(0, 7));
     check_image(&bs, MANY - BLOCK, BLOCK, 7 + MANY - BLOCK);
@@ -856,10 +851,10 @@ TEST(rbd_flush_of_many_objects_fails_while_the_last_one_does)
 
     wide_node(&bs, 0);
     ceph_fail_object(ceph_data(IMAGE, WIDE - 1), CEPH_WRITE_OP, 0, CEPH_FOR_EVER, EPERM);
-    CHECK_INT(flush(&bs), -EPERM);
-    CHECK_INT(flush(&bs), -EPERM);
+    CHECK_INT(rbd_flush(&bs), -EPERM);
+    CHECK_INT(rbd_flush(&bs), -EPERM);
     ceph_pass_objects();
-    CHECK_INT(flush(&bs), 0);
+    CHECK_INT(rbd_flush(&bs), 0);
     CHECK(object_has(WIDE - 1, WIDE - 1));
     rbd_close(&bs);
 }
