@@ -158,8 +158,7 @@ TEST(rbd_two_nodes_take_turns_with_the_lock)
     CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
     qiov_free(a);
     qiov_free(b);
-    /* Enough turns give a warning. */
-    warnings_keep(0);
+    take_warnings_of_turns();
 }
 
 TEST(rbd_goto_asks_another_client_for_the_lock)
@@ -203,8 +202,7 @@ TEST(rbd_two_nodes_with_many_writes_at_once_take_turns_with_the_lock)
     rbd.close(&bs[0]);
     rbd_close(&bs[1]);
     qiov_free(qiov);
-    /* Enough turns give a warning. */
-    warnings_keep(0);
+    take_warnings_of_turns();
 }
 
 TEST(rbd_lock_is_not_given_away_with_writes_in_flight)

@@ -270,8 +270,7 @@ TEST(rbd_two_nodes_that_take_turns_know_what_the_other_has_written)
     rbd.close(&one);
     rbd_close(&two);
     CHECK_INT(ceph_map_holder(IMAGE), 0);
-    /* Enough turns give a warning. */
-    warnings_keep(0);
+    take_warnings_of_turns();
 }
 
 /* --- A new image ----------------------------------------------------------------------------------------------------------- */

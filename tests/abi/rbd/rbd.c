@@ -101,6 +101,16 @@ int64_t rbd_flush(BlockDriverState *bs)
     return rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = bs });
 }
 
+void take_warnings_of_turns(void)
+{
+    unsigned count = warnings_reported();
+
+    CHECK(count <= 2);
+    if (count) {
+        CHECK_CONTAINS(warnings_take(count), "back and forth");
+    }
+}
+
 int64_t rbd_zero(BlockDriverState *bs, int64_t offset, int64_t bytes, unsigned flags)
 {
     return rbd_run((struct rbd_request) { .op = R_ZERO, .bs = bs, .offset = offset, .bytes = bytes, .flags = flags });

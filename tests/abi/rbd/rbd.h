@@ -102,6 +102,9 @@ void fill_image(void);
 /* Fills the objects @first to @last - 1 of any image with the bytes of their positions, @shift further. */
 void fill_objects(const char *image, unsigned first, unsigned last, uint64_t shift);
 
+/* Two nodes have taken turns with the lock: each may have warned of that once. */
+void take_warnings_of_turns(void);
+
 /* The length of an outage: after @seconds all gates are open, and all operations that were held are released. Returns at once. */
 void outage_ends_after(unsigned seconds);
 

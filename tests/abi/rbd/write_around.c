@@ -341,6 +341,5 @@ TEST(rbd_lock_goes_back_after_early_writes)
     }
     rbd.close(&one);
     rbd_close(&two);
-    /* Enough turns give a warning. */
-    warnings_keep(0);
+    take_warnings_of_turns();
 }

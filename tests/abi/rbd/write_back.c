@@ -543,8 +543,7 @@ TEST(rbd_lock_goes_back_after_cached_writes)
     rbd.close(&one);
     check_image(&two, 0, BLOCK, 2 * i - 2);
     rbd_close(&two);
-    /* Enough turns give a warning. */
-    warnings_keep(0);
+    take_warnings_of_turns();
 }
 
 TEST(rbd_close_and_inactivate_write_what_was_cached)
@@ -800,8 +799,7 @@ TEST(rbd_lock_goes_back_after_many_cached_bytes)
     }
     rbd.close(&one);
     rbd_close(&two);
-    /* Enough turns give a warning. */
-    warnings_keep(0);
+    take_warnings_of_turns();
 }
 
 /* More objects than one request has in flight. */
