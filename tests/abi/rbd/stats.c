@@ -223,6 +223,23 @@ TEST(rbd_slow_write_is_followed_by_reads_that_blame_one_osd)
     finish_and_close(&bs, write, qiov);
 }
 
+TEST(rbd_close_does_not_wait_for_a_sample)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(BLOCK);
+    struct rbd_request *write;
+
+    open_with(&bs, CEPH_LAYERING);
+    ceph_hold_object(ceph_data(IMAGE, 1ULL << 47));
+    ceph_mode(CEPH_WRITE, CEPH_WHEN_RELEASED);
+    write = rbd_start(loop_default(), (struct rbd_request) { .op = R_WRITE, .bs = &bs, .bytes = BLOCK, .qiov = qiov, .flags = QBR_REQ_FUA });
+    ceph_wait_for_held(2);
+    CHECK(ceph_release(0));
+    CHECK_INT(rbd_finish(write), 0);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
 TEST(rbd_line_about_a_stall_names_the_osd)
 {
     BlockDriverState bs = { 0 };

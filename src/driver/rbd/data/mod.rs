@@ -178,9 +178,15 @@ impl DataObjects {
     pub(crate) fn exists_detached(
         &self,
         object: u64,
+        canceller: &Canceller,
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Result<(), Errno> {
-        self.pool.exists_in_order_detached(self.identity.names.name(object).as_c_str(), ended)
+        self.pool.ask_detached(
+            self.identity.names.name(object).as_c_str(),
+            ReadOp::new()?.assert_exists(),
+            canceller,
+            ended,
+        )
     }
 
     /// Encrypts bytes in place that begin at `offset` in an object. Does nothing without encryption.

@@ -18,7 +18,7 @@ use std::sync::mpsc::{Sender, TryRecvError};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use crate::backend::rados::{Effect, PoolHandle, Replica, Unanswered};
+use crate::backend::rados::{Canceller, Effect, PoolHandle, Replica, Unanswered};
 use crate::driver::rbd::cluster::connect::text;
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
@@ -45,8 +45,8 @@ pub(super) struct Watchdog {
     image: Arc<Image>,
     log: StallLog,
     probe: Option<Probe>,
-    /// Each sample in flight has a clone.
-    samples: Arc<()>,
+    /// The last samples. The callback of each one has a clone until it has ended.
+    samples: Vec<Arc<Canceller>>,
     slow: SlowObjects,
     look_up: LookUp,
     /// The connection stays until all clones of this are dropped.
@@ -73,7 +73,7 @@ impl Watchdog {
             image,
             log: StallLog::default(),
             probe: None,
-            samples: Arc::default(),
+            samples: Vec::new(),
             slow: SlowObjects::default(),
             look_up: LookUp::Idle,
             in_use,
@@ -173,16 +173,19 @@ impl Watchdog {
     }
 
     /// Sends the samples if they can name an OSD, unless earlier ones are in flight.
-    fn sample(&self) {
+    fn sample(&mut self) {
         let is_useful = !matches!(self.look_up, LookUp::Denied) && self.slow.lacks_reads(clock::coarse());
-        if !is_useful || Arc::strong_count(&self.samples) > 1 {
+        if !is_useful || self.samples.iter().any(|sample| Arc::strong_count(sample) > 1) {
             return;
         }
         let (header, data) = (self.image.state.header(), self.image.state.data());
-        for object in SAMPLED {
-            let held = (Arc::clone(&self.samples), self.in_use.clone());
-            header.ignore("a sample", data.exists_detached(object, |_| drop(held)));
-        }
+        let start = |object| {
+            let sample = Arc::new(Canceller::default());
+            let held = (Arc::clone(&sample), self.in_use.clone());
+            header.ignore("a sample", data.exists_detached(object, &sample, |_| drop(held)));
+            sample
+        };
+        self.samples = SAMPLED.map(start).collect();
     }
 
     /// The cause that the oldest operation is, and its age, if it has been unanswered for `patience`. Other images may share the connection.
@@ -246,6 +249,8 @@ impl Drop for Watchdog {
     fn drop(&mut self) {
         let line = self.log.going_on(Instant::now(), Duration::ZERO);
         self.report(line);
+        // A sample may wait for an OSD that has no object of the image.
+        self.samples.iter().for_each(|sample| sample.cancel(&self.image.state.data().pool));
     }
 }
 
