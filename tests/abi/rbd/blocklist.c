@@ -149,6 +149,25 @@ TEST(rbd_client_that_stays_down_does_not_take_a_lock_that_becomes_free)
     rbd_close(&bs);
 }
 
+TEST(rbd_paused_owner_whose_watch_has_outlasted_the_blocklisting_hands_the_lock_over)
+{
+    BlockDriverState bs = { 0 }, other = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
+    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(rbd_flush(&bs), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 1), 0);
+    ceph_fail_object("rbd_data.", CEPH_ANY, 0, 1, ESHUTDOWN);
+    CHECK_INT(rbd_flush(&bs), -ESHUTDOWN);
+    rbd_open_ok(&other, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(rbd_write_at(&other, BLOCK, BLOCK, 9), 0);
+    check_image(&other, 0, BLOCK, 1);
+    CHECK_CONTAINS(warning_take(), "no longer blocklisted, and continues");
+    rbd.close(&other);
+    rbd_close(&bs);
+}
+
 TEST(rbd_reader_continues_when_its_blocklisting_ends)
 {
     BlockDriverState bs = { 0 };

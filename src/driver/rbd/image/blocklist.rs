@@ -7,7 +7,7 @@
 //! still names this client, no other client has had it, and what this client has cached is the newest data. Without that proof the node stays
 //! down: the blocklisting may have fenced this host for a VM that runs elsewhere.
 //!
-//! Only a request begins the recovery, which for a paused VM is the operator's `cont`.
+//! Only a request begins the recovery, which for a paused VM is the operator's `cont`; or a write-back for a client that asks for the lock.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -119,6 +119,10 @@ impl Worker {
                     continue;
                 }
             };
+            if job == Job::Release && matches!(result, Err(Error::Blocklisted(_))) {
+                // The request has arrived, so the entry is gone. Another client must not wait for `cont`, and a write-back recovers.
+                queue.add(Job::WriteBack);
+            }
             if result.is_err() && matches!(job, Job::Release | Job::ReleaseStale) {
                 queue.add_after(job, RETRY);
             }
