@@ -298,6 +298,23 @@ cases("rbd_accidents", [(f"vm pauses at a quota and continues, {kind}, cache={na
                         for kind in ("plain", "fully written", "cloned", "encrypted", "journaled") for name, cache in CACHES.items()], alone=True)
 
 
+@test(alone=True)
+def vm_that_is_paused_at_a_quota_quits_at_once(t):
+    """librados holds the probe for space back until it is cancelled."""
+    ceph, pool, content = t.clusters.sturdy(), "quota-quits", some_bytes(SIZE)
+    ceph.pool(pool)
+    ceph.load(spec(t, pool=pool), content, "--object-size", f"{OBJECT}B")
+    ceph.rbd("config", "image", "set", spec(t, pool=pool), SETTING, "abort_on_full")
+    with Vm(t, node(t, ceph=ceph, pool=pool, **CACHES["none"]), content=content) as vm:
+        vm.attach().works()
+        make_full(ceph, pool)
+        try:
+            check_equal(vm.pauses()["nospace"], True)
+            check(vm.quit() == 0 and "in the background" not in vm.output(), vm.output())
+        finally:
+            more_space(ceph, pool)
+
+
 # --- a blocklisting ---
 
 @contextlib.contextmanager

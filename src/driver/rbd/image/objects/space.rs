@@ -10,7 +10,6 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::backend::rados::{Canceller, PoolHandle, ReadOp};
@@ -119,11 +118,9 @@ impl Space {
 
     /// Ends the probe before the image is closed. The watchdog has ended. Blocks for a moment.
     pub(crate) fn cancel(&self, pool: &PoolHandle) {
-        for question in self.probe.lock().iter() {
-            while question.ended.get().is_none() {
-                question.canceller.cancel(pool);
-                thread::yield_now();
-            }
-        }
+        Canceller::cancel_all(pool, || {
+            let is_in_flight = |question: &&Arc<Question>| question.ended.get().is_none();
+            self.probe.lock().iter().filter(is_in_flight).map(|question| question.canceller.clone()).collect()
+        });
     }
 }

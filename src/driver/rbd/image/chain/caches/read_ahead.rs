@@ -13,17 +13,16 @@
 //!   that are being fetched. A block is in the table before its fetch is sent. So a fetch that is not marked has begun after the change.
 //! - An object is not fetched while an OSD may still execute a change of it that has timed out.
 
+use std::iter;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, MutexGuard};
-use std::time::Duration;
-use std::{iter, thread};
 
 use super::block::Block;
 use super::lease::Lease;
 use super::source::{Object, Source};
 use super::table::{Found, Grid, Key, Table};
-use crate::backend::rados::PoolHandle;
+use crate::backend::rados::{Canceller, PoolHandle};
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::errno::Errno;
 use crate::host::stats::Count;
@@ -37,8 +36,6 @@ const PAGE: u64 = 4 << 10;
 const MAX_BLOCK: u64 = 4 << 20;
 /// After so many calls of [`ReadAhead::free_if_idle`] without a read the blocks are freed.
 const IDLE_CALLS: u32 = 5;
-/// The pause before operations are cancelled again, as some may have been waiting for their submission.
-const CANCEL_PAUSE: Duration = Duration::from_millis(1);
 
 /// The read-ahead of a node.
 #[derive(Debug, Default)]
@@ -192,17 +189,12 @@ impl ReadAhead {
 
     /// Cancels all operations, and blocks until they have ended: the connection of `pool` must outlive its operations. No read may be in flight.
     pub(crate) fn cancel(&self, pool: &PoolHandle) {
-        loop {
+        Canceller::cancel_all(pool, || {
             let mut in_flight: Vec<_> =
                 self.table.lock().in_flight().map(|block| block.canceller.clone()).collect();
             in_flight.extend(self.lease.in_flight());
-            if in_flight.is_empty() {
-                return;
-            }
-            in_flight.iter().for_each(|canceller| canceller.cancel(pool));
-            #[expect(clippy::disallowed_methods, reason = "the submit queue tells nobody of a submission")]
-            thread::sleep(CANCEL_PAUSE);
-        }
+            in_flight
+        });
     }
 }
 
