@@ -159,12 +159,12 @@ impl Owner {
         }
         if self.header.is_own(owner_id.instance) {
             // The lock of an earlier watch must never be free in between: an OSD may still execute a write of this client that has timed out.
-            let renew = lock::set_cookie(&owner.cookie, lock::AUTO_TAG, &lock::auto_cookie(watch));
             *cookie = Some(watch);
-            return match self.header.call(rq, &renew).await {
-                Err(errno) if errno == Errno::EBUSY || errno == Errno::ENOENT => Ok(Next::Again),
-                renewed => Ok(renewed.map(|()| Next::Acquired)?),
-            };
+            return Ok(if self.set_cookie(rq, &owner.cookie, watch).await? {
+                Next::Acquired
+            } else {
+                Next::Again
+            });
         }
         self.break_lock(rq, owner, &info).await
     }
@@ -287,6 +287,14 @@ impl Owner {
         Ok(info.auto_owner().filter(|(owner, _)| is_own(owner)).map(|(_, watch)| watch))
     }
 
+    /// Replaces the cookie `old` by that of `watch`. False if this client has no lock with that cookie.
+    async fn set_cookie(&self, rq: &Request, old: &[u8], watch: u64) -> Result<bool, Errno> {
+        match self.header.call(rq, &lock::set_cookie(old, lock::AUTO_TAG, &lock::auto_cookie(watch))).await {
+            Err(errno) if errno == Errno::EBUSY || errno == Errno::ENOENT => Ok(false),
+            result => result.map(|()| true),
+        }
+    }
+
     /// Names `watch` in a lock that this client has owned all along, in one step with the check of that. False if the lock is not its own.
     ///
     /// # Errors
@@ -299,11 +307,7 @@ impl Owner {
     ) -> Result<bool, Errno> {
         *cookie = self.find_own_cookie(rq).await?;
         let Some(old) = cookie.filter(|old| *old != watch) else { return Ok(cookie.is_some()) };
-        let renew = lock::set_cookie(&lock::auto_cookie(old), lock::AUTO_TAG, &lock::auto_cookie(watch));
-        *cookie = match self.header.call(rq, &renew).await {
-            Err(errno) if errno == Errno::EBUSY || errno == Errno::ENOENT => None,
-            renewed => renewed.map(|()| Some(watch))?,
-        };
+        *cookie = self.set_cookie(rq, &lock::auto_cookie(old), watch).await?.then_some(watch);
         Ok(cookie.is_some())
     }
 
@@ -330,11 +334,10 @@ impl Owner {
             return;
         };
         let Some(old) = cookie.filter(|old| *old != watch) else { return };
-        let (old, new) = (lock::auto_cookie(old), lock::auto_cookie(watch));
-        match self.header.call(rq, &lock::set_cookie(&old, lock::AUTO_TAG, &new)).await {
-            Ok(()) => *cookie = Some(watch),
+        match self.set_cookie(rq, &lock::auto_cookie(old), watch).await {
+            Ok(true) => *cookie = Some(watch),
             // The cookie differs: another client owns the lock, or this client still does and the reply to an earlier update was lost.
-            Err(errno) if errno == Errno::EBUSY || errno == Errno::ENOENT => self.lose_lock(),
+            Ok(false) => self.lose_lock(),
             Err(_) => {
                 self.transition(Event::Doubt);
             }

@@ -196,6 +196,15 @@ impl Mutation<'_> {
         self.change.map_or(0..0, |change| change.footprint(&self.range))
     }
 
+    /// Whether the operation writes bytes, and so creates a missing object.
+    pub(super) fn has_data(&self) -> bool {
+        matches!(self.condition, Condition::Create(_))
+            || matches!(
+                self.change,
+                Some(Change::Write(_) | Change::Extents(_) | Change::Stored(_) | Change::Version { .. })
+            )
+    }
+
     /// Which states in the object map allow the operation.
     pub(super) fn allowed_states(&self) -> &'static [State] {
         match self.change {

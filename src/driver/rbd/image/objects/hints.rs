@@ -41,8 +41,7 @@ impl Hints {
                 self.forget(object);
                 return None;
             }
-            Some(Change::Write(_) | Change::Extents(_) | Change::Stored(_) | Change::Version { .. }) => {}
-            _ if creates => {}
+            _ if mutation.has_data() => {}
             _ => return None,
         }
         let hint = AllocHint {

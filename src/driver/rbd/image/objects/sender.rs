@@ -67,14 +67,7 @@ impl Sender {
 
     /// With `abort_on_full`: refuses an operation that brings data to a full pool.
     fn check_space(&self, mutation: &Mutation<'_>) -> Result<(), Errno> {
-        let has_data = || {
-            matches!(mutation.condition, Condition::Create(_))
-                || matches!(
-                    mutation.change,
-                    Some(Change::Write(_) | Change::Extents(_) | Change::Stored(_) | Change::Version { .. })
-                )
-        };
-        if self.state.data().pool.never_waits() && has_data() {
+        if self.state.data().pool.never_waits() && mutation.has_data() {
             return self.space.check();
         }
         Ok(())
