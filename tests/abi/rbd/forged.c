@@ -70,6 +70,25 @@ static void clone_with_overlap_beyond_its_end(void)
     forger_start(16, 500);
 }
 
+/* The request waits for half a minute, as a flatten leaves a similar state for a moment. */
+TEST(rbd_parent_that_lists_a_snapshot_that_it_lacks_fails_a_read_in_few_steps)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(512, 0);
+
+    ceph_image("parent", SIZE, ORDER, CEPH_LAYERING);
+    ceph_image(IMAGE, SIZE, ORDER, CEPH_LAYERING);
+    ceph_set_parent(IMAGE, "parent", ceph_snapshot("parent", "one"), SIZE);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, WRITE_THROUGH);
+    forger_start(16, 4000);
+    forge((struct forgery) { .method = "snapshot_get", .object = ".parent", .kind = FORGE_ERROR, .value = ENOENT });
+    CHECK_INT(rbd_read(&bs, 0, qiov), -ENOENT);
+    forger_forget();
+    CHECK_INT(rbd_read(&bs, 0, qiov), 0);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
 TEST(rbd_flatten_ends_at_the_size_of_an_image_with_a_larger_overlap)
 {
     BlockDriverState bs = { 0 };

@@ -32,8 +32,9 @@ use crate::host::{RangeLock, Request};
 const NOTIFY_TIMEOUT: u64 = 5000;
 /// How often the parents are opened while one names a removed image, as it does for a moment during its flatten. This is no deadline, as an
 /// outage delays the flatten as well as the attempts.
-const REOPEN_ATTEMPTS: u32 = 300;
-/// The pause between two attempts to reopen the parents.
+const REOPEN_ATTEMPTS: u32 = 24;
+/// The first pause between two attempts to reopen the parents. Each further pause is longer by as much, as an attempt reads all headers of
+/// the chain. Together the pauses take 30 s.
 const REOPEN_PAUSE: Duration = Duration::from_millis(100);
 /// The reasons to read the header before a write. The watch is restored only after a refresh is required, so the order matters to a reader
 /// who looks at one after the other.
@@ -333,11 +334,12 @@ impl Refresh {
                 return Ok(());
             }
             drop(guard);
-            if self.failed_reopens.fetch_add(1, Ordering::Relaxed) >= REOPEN_ATTEMPTS {
+            let failed = self.failed_reopens.fetch_add(1, Ordering::Relaxed);
+            if failed >= REOPEN_ATTEMPTS {
                 return Err(Errno::ENOENT.into());
             }
             // Nobody notifies changes of a parent's header.
-            rq.sleep(REOPEN_PAUSE).await?;
+            rq.sleep(REOPEN_PAUSE.saturating_mul(failed.saturating_add(1))).await?;
         }
     }
 
