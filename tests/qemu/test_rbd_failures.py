@@ -425,7 +425,7 @@ def user_who_loses_his_right_to_write_gets_errors_and_no_hang(t):
 
 
 @test(alone=True)
-def blocklisted_client_gets_errors_and_another_one_goes_on(t):
+def blocklisted_client_gets_errors_until_the_entry_is_removed(t):
     ceph = sturdy(t)
     make(t, "a", SIZE, ceph=ceph)
     data = some_bytes(MIB)
@@ -449,7 +449,7 @@ def blocklisted_client_gets_errors_and_another_one_goes_on(t):
             (found,) = daemon.command("query-named-block-nodes")
             check(found["node-name"] == "r", found)
             ceph.blocklist("rm", watcher["address"])
-            check(fails(), "a client that was shut out writes again by itself")
+            wait_for(lambda: not fails(), 30, "writes succeeding again")
         check(daemon.quit() == 0, daemon.output())
     compare(data, exported(t, ceph=ceph)[:MIB], "the image")
     io(t, url(t, ceph=ceph), "write -P 1 0 4k", "read -P 1 0 4k")

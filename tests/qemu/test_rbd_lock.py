@@ -176,7 +176,7 @@ def ours_that_hangs_is_shut_out_and_says_so(t):
         code = ours.wait_failure()
         librbd.wait_writes()
         check(code == ESHUTDOWN, f"NBD error {code}, not {ESHUTDOWN}: {ours.daemon.output()}")
-        for word in ("blocklisted", "reopen"):
+        for word in ("blocklisted", "rbd lock ls"):
             check(word in ours.daemon.output().lower(), f"{word!r} is not in the message: {ours.daemon.output()}")
         t.note(ours.daemon.output().strip())
         check(ours.own(exported(t, ceph=scene.ceph)) == before, "writes of the one that hung have arrived after all")
