@@ -151,7 +151,8 @@ def nodes_of_the_same_volume_share_one_connection(t):
         for number in range(5):
             daemon.add(t.node(node=f"more{number}", **{"read-only": True}))
         after = daemon.descriptors(), len(daemon.threads())
-        check(after[0] <= before[0] + 2 and after[1] <= before[1] + 3, f"descriptors and threads: {before}, then {after}")
+        # Each node has a memfd for its statistics.
+        check(after[0] <= before[0] + 5 + 2 and after[1] <= before[1] + 3, f"descriptors and threads: {before}, then {after}")
 
 
 @test(alone=True)
