@@ -48,8 +48,12 @@ def stopping(pid):
 def stopping_osd_is_named(t, cache):
     ceph = t.clusters.sturdy()
     filled(t, ceph)
-    with Served(t, ceph=ceph, **cache) as client, Load(client, SIZE), stopping(ceph.osd_pid(1)):
-        top.check_cause(t, client.daemon.pid, "r", "osd.1")
+    with Served(t, ceph=ceph, **cache) as client:
+        # Else the first write waits for the lock, and `top` names the lock for a second or two.
+        client.write(0, some_bytes(512))
+        client.flush()
+        with Load(client, SIZE), stopping(ceph.osd_pid(1)):
+            top.check_cause(t, client.daemon.pid, "r", "osd.1")
 
 
 def qos_limit_is_named(t, cache):
