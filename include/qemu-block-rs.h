@@ -33,7 +33,7 @@ typedef struct QemuOpts QemuOpts;
 /*
  Version of the exported functions; raised when a signature or a meaning changes.
  */
-#define QBR_ABI_VERSION 2
+#define QBR_ABI_VERSION 3
 
 /*
  `BDRV_O_RDWR`: the node is opened for writing.
