@@ -365,7 +365,7 @@ def execute_leaves_no_object_behind_the_end(t):
         check_equal(other("exists", name()), False)
 
 
-def maintenance_of_a_target(t, commands, is_clone=False):
+def maintenance_of_a_target(t, commands, is_clone=False, rebuilt_snapshots=()):
     with librbd(t) as other:
         disk = Disk.new(t, other, "first").change([*HISTORY, ("write", 20 * OBJECT, OBJECT, 11)])
         if is_clone:
@@ -376,16 +376,20 @@ def maintenance_of_a_target(t, commands, is_clone=False):
             with disk.busy(client, MIB // 2):
                 for command in commands:
                     disk.rbd(*command.format(disk.spec).split())
+            # The guest is idle: the tool writes a snapshot's map itself, over the updates of a deep copy (docs/rbd.md).
+            for name in rebuilt_snapshots:
+                disk.rbd("object-map", "rebuild", f"{disk.spec}@{name}")
             disk.check_through(client)
         disk.check_ours()
         disk.finish()
 
 
-REBUILD = [f"object-map rebuild {{}}{name}" for name in ("", "@s1", "@s2", "@same", "@s3")]
+REBUILD, SNAPSHOTS = "object-map rebuild {}", ("s1", "s2", "same", "s3")
 cases("rbd_live_migration", [
     ("sparsify of a target does not bring the source back", maintenance_of_a_target, ["sparsify {}"]),
-    ("object maps of a target are rebuilt", maintenance_of_a_target, REBUILD),
-    ("target gets object maps", maintenance_of_a_target, ["feature disable {} object-map", "feature enable {} object-map fast-diff", *REBUILD]),
+    ("object maps of a target are rebuilt", maintenance_of_a_target, [REBUILD], False, SNAPSHOTS),
+    ("target gets object maps", maintenance_of_a_target,
+     ["feature disable {} object-map", "feature enable {} object-map fast-diff", REBUILD], False, SNAPSHOTS),
     ("target gets a journal and loses it", maintenance_of_a_target, ["feature enable {} journaling", "feature disable {} journaling"]),
     ("target that is a clone is flattened before execute", maintenance_of_a_target, ["flatten {}"], True)])
 
