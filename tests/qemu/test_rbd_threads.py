@@ -15,7 +15,7 @@ from lib.virtio import UNIT, Mix, QueueGuest, storm
 
 
 @contextlib.contextmanager
-def guest(t, iothreads, **variables):
+def guest(t, iothreads, shares_lock=False, **variables):
     if t.cell.version < (9, 0):
         raise Skip("queues of this QEMU have one thread in common")
     if not has_machine(t.cell):
@@ -25,7 +25,10 @@ def guest(t, iothreads, **variables):
         machine.unmap()
         check(machine.quit() == 0, machine.output())
         # The owner of the lock reports the snapshots that it makes for the rbd tool.
-        check("rbd" not in re.sub(r"info: rbd image .*: snap .* (begins|is done after .*)", "", machine.output()), machine.output())
+        said = re.sub(r"info: rbd image .*: snap .* (begins|is done after .*)", "", machine.output())
+        if shares_lock:
+            said = re.sub(r"warning: rbd image .* passes its exclusive lock back and forth .*", "", said)
+        check("rbd" not in said, machine.output())
 
 
 def attach(t, machine, name="a", queues=4, node_name=None, **options):
@@ -97,7 +100,7 @@ def four_threads_and_librbd_pass_the_lock_on(t):
     with Scene(t) as scene:
         librbd, mix = scene.librbd(), Mix(3, 128, place=free_place)
         librbd.write().wait_writes()
-        with guest(t, 4) as machine:
+        with guest(t, 4, shares_lock=True) as machine:
             disk = attach(t, machine, ceph=scene.ceph)
             for _ in range(5):
                 storm({disk: mix}, 100)
@@ -112,7 +115,7 @@ def two_nodes_of_one_image_in_four_threads_pass_the_lock_on(t):
     size = 8 * MIB
     make(t, "a", size, "--object-size", "65536B", wanted=DEFAULT)
     half = size // UNIT // 2
-    with guest(t, 4) as machine:
+    with guest(t, 4, shares_lock=True) as machine:
         # Either has every other unit.
         mixes = {attach(t, machine, queues=2, node_name=f"n{number}"): Mix(number, half, place=lambda unit, number=number: (2 * unit + number) * UNIT)
                  for number in range(2)}
