@@ -12,7 +12,7 @@ from lib import top
 from lib.harness import cases, check, check_equal, check_latency, test, wait_for
 from lib.load import Load
 from lib.nbd import READ, Client
-from lib.qmp import Daemon, Machine
+from lib.qmp import Daemon, Machine, has_machine
 from lib.rbd import MIB, Served, make, node, plain, some_bytes, spec
 
 SIZE = 64 * MIB
@@ -112,6 +112,9 @@ def figures_agree_with_query_blockstats_in_a_vm_with_seccomp(t):
         theirs, ours = vm.command("query-blockstats")[0]["stats"], json.loads(top.command("disk", "--json", f"{t.id}/r"))["total"]["requests"]
     for operation, short in (("read", "rd"), ("write", "wr")):
         check_equal((ours[operation]["count"], ours[operation]["bytes"]), (theirs[f"{short}_operations"], theirs[f"{short}_bytes"]))
+        # With the accelerator qtest, QEMU counts 1 ms for every request.
+        if has_machine(t.cell):
+            continue
         ratio = ours[operation]["seconds"] * 1e9 / theirs[f"{short}_total_time_ns"]
         t.note(f"{operation}: {ratio:.3f} times QEMU's latency")
         check_latency(0.9 <= ratio <= 1, f"{operation}: {ratio} times QEMU's latency")
