@@ -124,7 +124,7 @@ TEST(rbd_reader_of_a_snapshot_that_may_not_watch_gets_no_newer_data_once_it_was_
     check_reader_gets_no_newer_data(false);
 }
 
-/* The map of a snapshot never changes: the open reads it, and its holes need no header. */
+/* The open reads the map of a snapshot. Until another client notifies a change, its holes need no header. */
 TEST(rbd_reads_of_holes_of_a_snapshot_do_not_ask_the_header_if_there_is_a_map)
 {
     BlockDriverState bs = { 0 }, old = { 0 };
@@ -133,15 +133,15 @@ TEST(rbd_reads_of_holes_of_a_snapshot_do_not_ask_the_header_if_there_is_a_map)
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP);
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     CHECK_INT(rbd_snapshot(&bs, "one"), 0);
+    /* A late notification about the writer's lock would make the reader load the map again. */
+    rbd.close(&bs);
     rbd_open_ok(&old, IMAGE_OPTIONS ",snapshot=one", 0);
     ceph_log_clear();
     for (i = 0; i < OBJECTS; i++) {
         check_hole(&old, i * OBJECT, 512);
     }
-    /* The other node may still be telling that it has the lock. */
     CHECK(!strstr(ceph_log(), "exec rbd_header"));
-    rbd.close(&old);
-    rbd_close(&bs);
+    rbd_close(&old);
 }
 
 TEST(rbd_goto_brings_back_content_and_size)
