@@ -16,6 +16,8 @@
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
+# shellcheck source=scripts/build/qemu-common.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../build/qemu-common.sh"
 
 KEYRING=/usr/share/keyrings/debian-archive-keyring.gpg
 
@@ -44,6 +46,8 @@ packages() {
     echo ceph-mon ceph-osd ceph-mgr ceph-common ceph-immutable-object-cache librados-dev libradospp-dev python3-rados python3-rbd rbd-mirror rbd-nbd
     echo libcryptsetup-dev libssl-dev
     echo gcc g++ make pkg-config meson ninja-build libclang-dev libglib2.0-dev zlib1g-dev dpkg-dev patch flex bison
+    # Ceph of testing may upgrade Python or a library. After that upgrade, Debian 13's packages for a build can't be added.
+    [[ $1 != trixie-forky ]] || qemu_packages 10.0
     case $1 in
     # Debian 12 has qemu-storage-daemon in another package, and a new enough Rust under another name.
     bookworm) echo qemu-system-common rustc-web cargo-web ;;
