@@ -147,7 +147,8 @@ class Maintained:
         for options in ((), ("--whole-object",)):
             restored, older = Disk(0), ()
             for name, model in [*self.snapshots.items(), (None, self.model)]:
-                words = ("export-diff", *options, *older, self._spec() + (f"@{name}" if name else ""), "-", "--no-progress")
+                # librbd 16 aborts in a fast diff of an image of size 0 (Ceph's bug 66418).
+                words = ("export-diff", *(options if model.size else ()), *older, self._spec() + (f"@{name}" if name else ""), "-", "--no-progress")
                 apply_diff(restored, b"".join(self.setup.tool_output(*words)))
                 wrong = restored.size != model.size or next(
                     (f"at {at}+{ROOM}" for at in range(0, model.size, ROOM) if restored.read(at, ROOM) != model.read(at, ROOM)), None)
