@@ -42,6 +42,7 @@ class Pool:
     def __init__(self, t, name, ceph=None):
         if t.cell.suite is None:
             raise Skip("check is for the modules of Debian's QEMU")
+        t.needs_native_qemu("the tool can't start QEMU's binaries")
         self.t, self.ceph, self.name = t, ceph or plain(t), f"check-{name}"
         self.ceph.pool(self.name)
 
