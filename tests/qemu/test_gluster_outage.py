@@ -9,7 +9,7 @@ from lib.harness import cases, check, check_equal, test, wait_for
 from lib.model import compare
 from lib.nbd import Client, NbdError
 from lib.qmp import Daemon, QmpError
-from lib.virtio import FLUSH, READ, WRITE, Disk, Mix, QueueGuest, Request, run
+from lib.virtio import FLUSH, READ, WRITE, Disk, Mix, QueueGuest, Request, pausing_options, run
 
 SHARD, UNIT, UNITS = 64 << 20, 16384, 24
 
@@ -32,9 +32,7 @@ def plug(t, guest, number, name, write_cache, on_error="stop"):
     common = {"cache": {"direct": True}, "discard": "unmap"}
     file = t.node(name, "virt", f"{name}-file", debug=7, logfile=t.path("client.log"), **common)
     guest.add({"driver": "raw", "node-name": name, "file": file, **common})
-    # Unlike a real guest this one notifies its disk while the VM is paused. In QEMU 7.2 that starts the ioeventfd handler early, and `cont`
-    # restarts the failed requests only when it starts that handler itself.
-    device = {"write-cache": write_cache, "werror": on_error, "rerror": on_error, "ioeventfd": t.cell.version >= (8, 0)}
+    device = {"write-cache": write_cache, "werror": on_error, "rerror": on_error, **pausing_options(t.cell)}
     return Disk(guest, number, name, 1, 8, (), device)
 
 

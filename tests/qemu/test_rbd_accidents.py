@@ -16,7 +16,7 @@ from lib.qmp import QmpError, has_machine
 from lib.rbd import BITS, MIB, POOL, Served, c_cell, exported, info, make, node, plain, some_bytes, spec, url
 from lib.rbd_lock import DEFAULT, check_map
 from lib.rbd_operator import BLOCK, PASSPHRASE, WITH_KEY, librbd
-from lib.virtio import BUFFER, FLUSH, READ, WRITE, Disk, QueueGuest, Request
+from lib.virtio import BUFFER, FLUSH, READ, WRITE, Disk, QueueGuest, Request, pausing_options
 from test_rbd_migration import Move
 from test_rbd_quota import make_full, more_space, wait_for_osds
 
@@ -45,7 +45,7 @@ class Vm(QueueGuest):
         super().__exit__(*exception)
 
     def attach(self, **policies):
-        self.drive = Disk(self, 0, "r", 1, 8, None, {"write-cache": "on", **policies})
+        self.drive = Disk(self, 0, "r", 1, 8, None, {"write-cache": "on", **pausing_options(self.cell), **policies})
         return self
 
     def take_over(self, source):

@@ -28,6 +28,15 @@ class Request:
         self.kind, self.offset, self.length, self.data, self.unmap = kind, offset, length or len(data), data, unmap
 
 
+def pausing_options(cell):
+    """The options of a Disk at whose errors QEMU pauses the VM.
+
+    Unlike a real guest, a test can notify its disk while the VM is paused. In QEMU 7.2 that starts the ioeventfd handler early, and `cont`
+    restarts the failed requests only when it starts that handler itself.
+    """
+    return {"ioeventfd": cell.version >= (8, 0)}
+
+
 class Disk:
     """A disk of a guest. `options` are the device's; it has no write cache unless they have `write-cache`."""
 
