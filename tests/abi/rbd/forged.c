@@ -76,6 +76,8 @@ TEST(rbd_parent_that_lists_a_snapshot_that_it_lacks_fails_a_read_in_few_steps)
     BlockDriverState bs = { 0 };
     QEMUIOVector *qiov = qiov_bytes(512, 0);
 
+    /* The default is half a minute too, so the warning about a stall would come in some runs. */
+    ceph_setting("osd_op_complaint_time", "1000");
     ceph_image("parent", SIZE, ORDER, CEPH_LAYERING);
     ceph_image(IMAGE, SIZE, ORDER, CEPH_LAYERING);
     ceph_set_parent(IMAGE, "parent", ceph_snapshot("parent", "one"), SIZE);
