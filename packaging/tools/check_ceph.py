@@ -143,7 +143,7 @@ class Ceph:
 
     def __init__(self, timeout):
         if rbd is None:
-            raise Failure("check needs the package python3-rbd")
+            raise Failure("check needs the packages python3-rados and python3-rbd")
         self._timeout, self._child = timeout, None
 
     def ask(self, client, method, *arguments):

@@ -190,6 +190,15 @@ class RollOut:
         self.first.start_domain("plain")
         self.first.expect(0, web=STOCK, plain=STOCK)
 
+    def check_passes_on_a_bare_host(self):
+        with open(self.ceph.conf, encoding="utf-8") as file:
+            monitors = re.search(r"mon.host *=.*", file.read())[0]
+        self.first.libvirt.write("/etc/ceph/ceph.conf", f"[global]\n{monitors}\n")
+        self.first.libvirt.write("/etc/ceph/ceph.client.vm.keyring", f"[client.vm]\nkey = {self.ceph.key('vm')}\n")
+        done = self.repository.run_in(self.first, manual("1. Check").replace("USER POOL", "vm rbd"))
+        shutil.rmtree(self.first.path("/etc/ceph"))
+        check(done.status == 0 and "OK: 2 images checked" in done.out and "OK: 4 images checked" in done.out, done)
+
     def canary_gets_our_driver_on_a_host_with_that_of_qemu(self):
         self.first.start_domain("canary", manual("2. Start a canary", r"(<qemu:env .*?>)"))
         self.first.write_disk("canary", 1)
@@ -277,6 +286,7 @@ class RollOut:
 
     STEPS = (unknown_key_is_refused, repository_gets_what_there_is_if_a_build_fails, container_image_gets_our_driver_without_systemd,
              build_of_a_container_image_fails_without_modules_for_its_qemu, installation_changes_no_vm,
+             check_passes_on_a_bare_host,
              canary_gets_our_driver_on_a_host_with_that_of_qemu, canary_keeps_our_driver_in_a_live_migration,
              vm_gets_our_driver_by_a_live_migration_to_a_switched_host, vm_goes_back_by_a_live_migration_to_a_host_that_is_not_switched,
              switched_host_warns_until_its_vms_are_restarted,
