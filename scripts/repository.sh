@@ -24,6 +24,15 @@ repository() { reprepro --basedir "$REPOSITORY" --silent --waitforlock 60 "$@"; 
 # published RELEASE ARCHITECTURE PATTERN FORMAT
 published() { repository --architecture "$2" --list-format "$4\n" listmatched "$1" "$3"; }
 
+# Hosts trust only the published key. A key that can't sign must fail before the build, which takes minutes.
+check_key() {
+    local public=$REPOSITORY/qemu-block-rs.asc
+    [[ ! -s $public || $(gpg --batch --with-colons --show-keys "$public") == *":$FINGERPRINT:"* ]] ||
+        die "$REPOSITORY is signed with another key than '$KEY'; to change the key, delete $public, and give each host the new file"
+    gpg --local-user "$FINGERPRINT" --output "$WORK/signature" --detach-sign /dev/null ||
+        die "GnuPG can't sign with '$KEY'; for unattended runs, use a key without a passphrase"
+}
+
 configure() {
     local release file=$REPOSITORY/conf/distributions
     [[ ! -e $file ]] || grep -qx 'Origin: qemu-block-rs' "$file" || die "$REPOSITORY is another repository; name a directory of its own"
@@ -70,6 +79,7 @@ need_packages reprepro gnupg
 FINGERPRINT=$(gpg --batch --with-colons --list-secret-keys -- "$KEY" 2> /dev/null | awk -F : 'last == "sec" { print $10 } { last = $1 }') ||
     die "GnuPG has no secret key '$KEY'; 'gpg --list-secret-keys' shows those of $(id -un)"
 [[ $FINGERPRINT != *$'\n'* ]] || die "GnuPG has several secret keys for '$KEY'; name one by its fingerprint"
+check_key
 configure
 
 status=0

@@ -55,6 +55,9 @@ class Repository:
     def __init__(self, folder):
         self.folder = os.path.join(folder, "www")
         self.environment = {**os.environ, "GNUPGHOME": folder}
+        # As in a cron job, nobody can enter a passphrase.
+        with open(os.path.join(folder, "gpg.conf"), "w", encoding="utf-8") as file:
+            file.write("pinentry-mode error\n")
         self.server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(self.Handler, directory=self.folder))
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
 
@@ -62,9 +65,10 @@ class Repository:
         self.server.shutdown()
         subprocess.run(["gpgconf", "--kill", "all"], env=self.environment, check=False)
 
-    def create_key(self):
-        command = manual("Build a repository", r"\ngpg ([^#]*)").split()
-        subprocess.run(["gpg", "--batch", "--passphrase", "", *command], env=self.environment, capture_output=True, check=True)
+    def create_key(self, key=KEY, passphrase=""):
+        command = manual("Build a repository", r"\ngpg ([^#]*)").replace(KEY, key).split()
+        subprocess.run(["gpg", "--batch", "--pinentry-mode", "loopback", "--passphrase", passphrase, *command], env=self.environment,
+                       capture_output=True, check=True)
 
     def publish(self, *prefix, key=KEY):
         return subprocess.run([*prefix, os.path.join(TOP, "scripts", "repository.sh"), key, self.folder, "trixie"], env=self.environment,
@@ -155,6 +159,11 @@ class RollOut:
         done = self.repository.publish(key="nobody@example.org")
         check(done.returncode == 1 and "no secret key 'nobody@example.org'" in done.stderr and not os.path.exists(self.repository.folder), done)
 
+    def key_that_cannot_sign_is_refused_before_the_build(self):
+        self.repository.create_key("locked@example.org", "secret")
+        done = self.repository.publish(key="locked@example.org")
+        check(done.returncode == 1 and "can't sign with 'locked@example.org'" in done.stderr and not os.path.exists(self.repository.folder), done)
+
     def repository_gets_what_there_is_if_a_build_fails(self):
         """So far the repository has no modules for the backports, as if that QEMU were yet to come."""
         for path in glob.glob(os.path.join(BUILD, "deb", "trixie", "*bpo*.deb")):
@@ -163,6 +172,11 @@ class RollOut:
         done = self.repository.publish("unshare", "--net")
         check(done.returncode == 1 and "not all packages could be built" in done.stderr, done)
         check("Package: qemu-block-rs-modules-10.0." in self.repository.index(), done)
+
+    def other_key_than_the_published_one_is_refused(self):
+        self.repository.create_key("other@example.org")
+        done = self.repository.publish(key="other@example.org")
+        check(done.returncode == 1 and "is signed with another key" in done.stderr, done)
 
     def container_image_gets_our_driver_without_systemd(self):
         self.image.mount()
@@ -284,7 +298,9 @@ class RollOut:
         for name in ("canary", "exempt"):
             self.first.restart_domain(name)
 
-    STEPS = (unknown_key_is_refused, repository_gets_what_there_is_if_a_build_fails, container_image_gets_our_driver_without_systemd,
+    STEPS = (unknown_key_is_refused, key_that_cannot_sign_is_refused_before_the_build,
+             repository_gets_what_there_is_if_a_build_fails, other_key_than_the_published_one_is_refused,
+             container_image_gets_our_driver_without_systemd,
              build_of_a_container_image_fails_without_modules_for_its_qemu, installation_changes_no_vm,
              check_passes_on_a_bare_host,
              canary_gets_our_driver_on_a_host_with_that_of_qemu, canary_keeps_our_driver_in_a_live_migration,
