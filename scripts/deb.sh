@@ -21,6 +21,7 @@ if [[ ${1:-} == --current ]]; then
     shift
 fi
 (($#)) || set -- bookworm trixie
+need_package_suites "$@"
 OUT=$QBR_BUILD/deb
 need_packages xz-utils git python3
 need_rust

@@ -119,6 +119,16 @@ need_tree_name() {
     esac
 }
 
+need_package_suites() {
+    local suite
+    for suite; do
+        case $suite in
+        bookworm | trixie | trixie-arm64) ;;
+        *) die "packages are built for bookworm, trixie (which includes its backports) and trixie-arm64, not for '$suite'" ;;
+        esac
+    done
+}
+
 tree_architecture() {
     if [[ $1 == *-arm64 ]]; then echo arm64; else dpkg --print-architecture; fi
 }

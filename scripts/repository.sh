@@ -13,6 +13,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 (($# >= 3)) || die "usage: repository.sh KEY DIRECTORY SUITE..."
 KEY=$1 REPOSITORY=$(realpath -m "$2")
 shift 2
+need_package_suites "$@"
 ALL=qemu-block-rs-modules
 # Only deb.sh runs as root, so that the key stays with the caller. The build directory is root's afterwards.
 WORK=$(mktemp -d)

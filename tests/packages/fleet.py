@@ -70,8 +70,8 @@ class Repository:
         subprocess.run(["gpg", "--batch", "--pinentry-mode", "loopback", "--passphrase", passphrase, *command], env=self.environment,
                        capture_output=True, check=True)
 
-    def publish(self, *prefix, key=KEY):
-        return subprocess.run([*prefix, os.path.join(TOP, "scripts", "repository.sh"), key, self.folder, "trixie"], env=self.environment,
+    def publish(self, *prefix, key=KEY, suite="trixie"):
+        return subprocess.run([*prefix, os.path.join(TOP, "scripts", "repository.sh"), key, self.folder, suite], env=self.environment,
                               capture_output=True, text=True, check=False)
 
     def index(self):
@@ -154,6 +154,10 @@ class RollOut:
     def build_image(self):
         """As in a container, the commands see no other process."""
         return self.repository.run_in(self.image, manual("Containers", r"\nRUN (.*?)```"), "unshare", "--pid", "--fork", "--mount-proc")
+
+    def suite_without_packages_is_refused(self):
+        done = self.repository.publish(suite="trixie-backports")
+        check(done.returncode == 1 and "not for 'trixie-backports'" in done.stderr and not os.path.exists(self.repository.folder), done)
 
     def unknown_key_is_refused(self):
         done = self.repository.publish(key="nobody@example.org")
@@ -298,7 +302,7 @@ class RollOut:
         for name in ("canary", "exempt"):
             self.first.restart_domain(name)
 
-    STEPS = (unknown_key_is_refused, key_that_cannot_sign_is_refused_before_the_build,
+    STEPS = (suite_without_packages_is_refused, unknown_key_is_refused, key_that_cannot_sign_is_refused_before_the_build,
              repository_gets_what_there_is_if_a_build_fails, other_key_than_the_published_one_is_refused,
              container_image_gets_our_driver_without_systemd,
              build_of_a_container_image_fails_without_modules_for_its_qemu, installation_changes_no_vm,
