@@ -217,6 +217,10 @@ class RollOut:
         shutil.rmtree(self.first.path("/etc/ceph"))
         check(done.status == 0 and "OK: 2 images checked" in done.out and "OK: 4 images checked" in done.out, done)
 
+    def check_of_a_pool_asks_for_a_missing_ceph_conf(self):
+        done = self.first.run("qemu-block-rs", "check", "--json", "--id", "vm", "rbd")
+        check(done.status == 3 and "give --conf" in done.out, done)
+
     def canary_gets_our_driver_on_a_host_with_that_of_qemu(self):
         self.first.start_domain("canary", manual("2. Start a canary", r"(<qemu:env .*?>)"))
         self.first.write_disk("canary", 1)
@@ -306,7 +310,7 @@ class RollOut:
              repository_gets_what_there_is_if_a_build_fails, other_key_than_the_published_one_is_refused,
              container_image_gets_our_driver_without_systemd,
              build_of_a_container_image_fails_without_modules_for_its_qemu, installation_changes_no_vm,
-             check_passes_on_a_bare_host,
+             check_passes_on_a_bare_host, check_of_a_pool_asks_for_a_missing_ceph_conf,
              canary_gets_our_driver_on_a_host_with_that_of_qemu, canary_keeps_our_driver_in_a_live_migration,
              vm_gets_our_driver_by_a_live_migration_to_a_switched_host, vm_goes_back_by_a_live_migration_to_a_host_that_is_not_switched,
              switched_host_warns_until_its_vms_are_restarted,

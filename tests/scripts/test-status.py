@@ -261,7 +261,7 @@ def vm_of_a_replaced_qemu_is_marked_with_the_drivers_that_it_cannot_load(bench):
     assert marks(0) == [("ok", []), ("ok", [])], "the same build was installed again"
     bench.update_with_rebuild(result="running", reason="compiling")
     assert marks(1) == [("warning", ["gluster", "rbd"]), ("warning", ["gluster"])]
-    assert "; QEMU was updated, so hot-plug no gluster or rbd disk\n" in bench.run().stdout
+    assert "; QEMU was updated, so don't hot-plug any gluster or rbd disk\n" in bench.run().stdout
     bench.add_modules(f"rebuilt/{NEW}", "1.0")
     bench.select(f"../qemu-block-rs/rebuilt/{NEW}/block-{{}}.so")
     assert marks(0) == [("ok", ["gluster", "rbd"]), ("ok", ["gluster"])]
