@@ -9,7 +9,8 @@ import subprocess
 def limited_cell(cell):
     """The cell, with processes of a user of their own, as root has no limit of threads. They may still use root's files."""
     user = random.SystemRandom().randrange(1 << 20, 1 << 30)
-    return cell.behind("setpriv", f"--reuid={user}", "--inh-caps=+dac_override", "--ambient-caps=+dac_override")
+    # QEMU looks for modules with access(2), which ignores a user's capabilities without this securebit.
+    return cell.behind("setpriv", f"--reuid={user}", "--securebits=+no_setuid_fixup", "--inh-caps=+dac_override", "--ambient-caps=+dac_override")
 
 
 def set_limit(daemon, kind, limit):
