@@ -225,6 +225,10 @@ static void check_answer(const struct job *job)
         must_succeed &= whole_and_able(QBR_CHILD_FLUSH) >= t.threshold;
         break;
     case Q_STATUS:
+        if (job->ret < 0) {
+            CHECK(t.is_poor && job->ret == -ENOMEM);
+            return;
+        }
         CHECK(job->reach > 0 && job->reach <= job->count * SECTOR && job->reach % SECTOR == 0);
         for (i = 0; i < job->reach / SECTOR && job->ret & QBR_BLOCK_ZERO; i++) {
             CHECK(versions_have(&job->allowed[job->begin + i], 0));
