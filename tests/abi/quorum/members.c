@@ -349,6 +349,53 @@ TEST(blank_disk_that_was_being_filled_at_a_crash_is_no_source)
     finish(&voters);
 }
 
+/* Refills disk0, which is blank or an older copy. Each disk does only so many more writes before QEMU dies. */
+static void crash_in_a_refill(bool is_blank, unsigned writes0, unsigned writes1)
+{
+    struct voters voters;
+    struct image old;
+
+    create(&voters, 2, ONE);
+    old = image_of(voters.disk[0]);
+    write_durably(&voters, CHUNK);
+    heal(&voters);
+    miss_a_write(&voters, 0);
+    restore(voters.disk[0], old);
+    if (is_blank) {
+        wipe(voters.disk[0]);
+        CHECK_TEXT(voters_resync(&voters, "new:disk0"), "");
+    }
+    disk_restart(voters.disk[0]);
+    disk_fail_some(voters.disk[0], QBR_CHILD_WRITE, writes0, ENOUGH, EIO);
+    disk_fail_some(voters.disk[1], QBR_CHILD_WRITE, writes1, ENOUGH, EIO);
+    quorum_rounds(&voters.bs, 3);
+    crash(&voters);
+    OPEN(&voters, AB ONE);
+    CHECK(reads_news(&voters, 0) && reads_news(&voters, CHUNK));
+    finish(&voters);
+}
+
+static void crash_anywhere_in_a_refill(bool is_blank)
+{
+    unsigned writes0, writes1;
+
+    for (writes0 = 0; writes0 < 6; writes0++) {
+        for (writes1 = 0; writes1 < 4; writes1++) {
+            crash_in_a_refill(is_blank, writes0, writes1);
+        }
+    }
+}
+
+TEST(set_opens_after_a_crash_anywhere_in_the_resync_of_a_new_member)
+{
+    crash_anywhere_in_a_refill(true);
+}
+
+TEST(set_opens_after_a_crash_anywhere_in_the_resync_of_an_older_copy)
+{
+    crash_anywhere_in_a_refill(false);
+}
+
 /* --- Other disks ----------------------------------------------------------------------------------------------------------- */
 
 TEST(server_that_returns_with_a_blank_disk_is_not_written_until_the_operator_says_so)

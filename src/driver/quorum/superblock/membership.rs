@@ -12,6 +12,7 @@
 //! - The first record of a session changes nothing, and skips one event count. So the second one is newer than any record that a crash
 //!   has left on a missing member.
 //! - An older copy gets no record until a committed record says that it lacks everything.
+//! - An older copy becomes current only after it has stored a record. Otherwise a crash could leave a voter that no open recognises.
 
 use super::assembly::{needs_all_voters, Assembly, Candidate};
 use super::record::{Entry, Foreign, Label, Point, Record, Standing, Uuid, Voters, MAX_MEMBERS};
@@ -39,6 +40,8 @@ struct Seat {
     /// The copy of the record to overwrite next.
     spare: usize,
     trust: Trust,
+    /// False from the time when the member is found new, or an older copy, until it has stored a record.
+    has_record: bool,
     /// Whether the latest committed record calls the member current.
     was_current: bool,
 }
@@ -128,7 +131,7 @@ impl Membership {
             let mut seat = Seat { events, ..Seat::new(member, candidate.child, Trust::Suspect) };
             seat.note_header(candidate, record);
             if *standing == Standing::Member {
-                seat.trust = Trust::Trusted;
+                (seat.trust, seat.has_record) = (Trust::Trusted, true);
                 lacks.extend(
                     candidate.own_doubts(record).iter().chain([record.whole().advance(candidate.length)]),
                 );
@@ -182,7 +185,7 @@ impl Membership {
         }
         seat.note_header(candidate, &self.record);
         if standing == Standing::Older {
-            (seat.trust, self.needs_review) = (Trust::Suspect, true);
+            (seat.trust, seat.has_record, self.needs_review) = (Trust::Suspect, false, true);
             ledger.apply(Event::Lacks { child, ranges: &Ranges::from_iter([whole]) });
         }
         standing
@@ -333,7 +336,7 @@ impl Membership {
 
     /// Whether a member has all data of the last flush, so that the flush may be acknowledged once the set is settled.
     pub(crate) fn has_complete_member(&self, ledger: &Ledger) -> bool {
-        self.seat(|seat| ledger.has_flushed_data(seat.child)).is_some()
+        self.seat(|seat| seat.is_complete(ledger)).is_some()
     }
 
     /// The record to write now, and the children that get it, each with the index of the copy to overwrite.
@@ -351,7 +354,7 @@ impl Membership {
     /// Ends the update that these children have `stored` durably. Returns whether the record is committed.
     pub(crate) fn end_update(&mut self, stored: &[ChildId]) -> bool {
         for seat in self.seats.iter_mut().filter(|seat| stored.contains(&seat.child)) {
-            (seat.events, seat.spare) = (self.record.written.events, seat.spare ^ 1);
+            (seat.events, seat.spare, seat.has_record) = (self.record.written.events, seat.spare ^ 1, true);
         }
         let is = |member, wanted: &dyn Fn(&Seat) -> bool| {
             self.seat(|seat| seat.member == member).is_some_and(wanted)
@@ -414,11 +417,8 @@ impl Membership {
     fn entries(&self, ledger: &Ledger) -> Vec<Entry> {
         let is_known = self.has_complete_member(ledger);
         let entry = |seat: &Seat| {
-            let is_current = if is_known {
-                ledger.has_flushed_data(seat.child)
-            } else {
-                self.record.is_current(seat.member)
-            };
+            let is_current =
+                if is_known { seat.is_complete(ledger) } else { self.record.is_current(seat.member) };
             Entry { member: seat.member, is_current, events: seat.events }
         };
         self.seats.iter().map(entry).collect()
@@ -440,7 +440,20 @@ impl Membership {
 
 impl Seat {
     fn new(member: Uuid, child: ChildId, trust: Trust) -> Self {
-        Self { member, child, events: 0, spare: 0, trust, was_current: false }
+        Self {
+            member,
+            child,
+            events: 0,
+            spare: 0,
+            trust,
+            has_record: trust == Trust::Trusted,
+            was_current: false,
+        }
+    }
+
+    /// Whether the member has all flushed data, and an open would recognise the member.
+    fn is_complete(&self, ledger: &Ledger) -> bool {
+        self.has_record && ledger.has_flushed_data(self.child)
     }
 
     /// Whether the record claims no more than the member has. It may call an older copy current, as long as no other member is complete.
