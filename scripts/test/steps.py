@@ -97,8 +97,6 @@ def qemu_tests(name, tiers, processors, cell, driver, suite, options, variables=
 def core():
     """Each driver once, all with Debian 13's tree. Debian's emulator has no clock that tests of quorum's events can set."""
     yield qemu_tests("rbd-core", CHECK_ONLY, 1.2, "debian13", "rbd", "trixie", "--core --jobs 3")
-    # These need the qtest accelerator, which Debian's emulator does not have.
-    yield qemu_tests("rbd-core", CHECK_ONLY, 1, "qemu-10.0", "rbd", "trixie", "--core --topic rbd_migration --topic rbd_threads")
     yield qemu_tests("gluster-core", CHECK_ONLY, 0.7, "debian13", "gluster", "trixie", "--core")
     yield qemu_tests("quorum-core", CHECK_ONLY, 1, "qemu-10.0", "quorum", "trixie", "--core --jobs 2", "QBR_QUORUM_TABLE=quick")
     yield qemu_tests("replication-core", CHECK_ONLY, 0.7, "qemu-10.0", "replication", "trixie", "--core --jobs 2")

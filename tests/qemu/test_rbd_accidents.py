@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from lib.harness import Skip, cases, check, check_equal, test, wait_for
 from lib.model import compare
 from lib.nbd import NbdError
-from lib.qmp import QmpError, has_machine
+from lib.qmp import QmpError
 from lib.rbd import BITS, MIB, POOL, Served, c_cell, exported, info, make, node, plain, some_bytes, spec, url
 from lib.rbd_lock import DEFAULT, check_map
 from lib.rbd_operator import BLOCK, PASSPHRASE, WITH_KEY, librbd
@@ -30,8 +30,6 @@ class Vm(QueueGuest):
     """A VM with the node "r". Its guest writes, reads and flushes, and must never see an error or a wrong byte."""
 
     def __init__(self, t, options, *args, content=bytes(SIZE)):
-        if not has_machine(t.cell):
-            raise Skip("there is no emulator here")
         super().__init__(t.cell, t.work, 0, *args)
         self.content, self.drive, self._random, self._busy = bytearray(content), None, random.Random(1), {}
         try:

@@ -8,10 +8,10 @@ import threading
 import time
 
 from lib.guest import Guest
-from lib.harness import Skip, check, check_latency, test, wait_for
+from lib.harness import check, check_latency, test, wait_for
 from lib.model import Model, compare
 from lib.nbd import READ, WRITE, Client, NbdError
-from lib.qmp import Daemon, QmpError, has_machine
+from lib.qmp import Daemon, QmpError
 from lib.rbd import MIB, POOL, Served, both_fail, c_cell, exported, fill, image_json, io, make, node, read, some_bytes, spec, url
 
 SIZE = 16 * MIB
@@ -242,8 +242,6 @@ def begin_job(t, daemon, ceph):
 @contextlib.contextmanager
 def busy_emulator(t, ceph):
     """An emulator with the same, and with a disk."""
-    if not has_machine(t.cell):
-        raise Skip("there is no emulator here")
     make(t, "a", SIZE, ceph=ceph)
     make(t, "b", SIZE, ceph=ceph)
     fill(t, some_bytes(SIZE), where="b", ceph=ceph)

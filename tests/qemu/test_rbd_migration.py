@@ -12,7 +12,7 @@ from lib.guest import Guest
 from lib.harness import LONG_PAUSE, Skip, check, check_equal, test, wait_for
 from lib.model import compare
 from lib.nbd import Client
-from lib.qmp import Machine, has_machine
+from lib.qmp import Machine
 from lib.rbd import MIB, Served, exported, make, node, plain, snapshots, spec
 from lib.rbd_lock import EPERM, WATCH, Party, Scene, free_place
 from lib.virtio import Mix, QueueGuest, storm
@@ -84,8 +84,6 @@ class Move:
 def moving(t):
     if t.cell.version < (10, 0):
         raise Skip("no export of this QEMU can have an inactive image")
-    if not has_machine(t.cell):
-        raise Skip("there is no emulator here")
     with Scene(t) as scene:
         yield scene
 
@@ -424,8 +422,6 @@ def source_that_goes_on_beside_its_target_takes_turns_with_it(t):
 @test()
 def savevm_beside_a_qcow2_disk_works(t):
     """QEMU hands the id that the first disk has chosen for its snapshot to the next one."""
-    if not has_machine(t.cell):
-        raise Skip("there is no emulator here")
     make(t, "a", 8 * MIB)
     t.img("create", "-q", "-f", "qcow2", t.path("q.qcow2"), "8M")
     with Machine(t.cell, t.work) as machine:

@@ -8,7 +8,6 @@ import time
 
 from lib.harness import Skip, check, test
 from lib.model import compare
-from lib.qmp import has_machine
 from lib.rbd import MIB, exported, info, make, node, plain, spec
 from lib.rbd_lock import DEFAULT, Scene, check_map, free_place
 from lib.virtio import UNIT, Mix, QueueGuest, storm
@@ -18,8 +17,6 @@ from lib.virtio import UNIT, Mix, QueueGuest, storm
 def guest(t, iothreads, shares_lock=False, **variables):
     if t.cell.version < (9, 0):
         raise Skip("queues of this QEMU have one thread in common")
-    if not has_machine(t.cell):
-        raise Skip("there is no emulator here")
     with QueueGuest(t.cell, t.work, iothreads, variables=variables) as machine:
         yield machine
         machine.unmap()

@@ -12,7 +12,7 @@ from lib import top
 from lib.harness import cases, check, check_equal, check_latency, test, wait_for
 from lib.load import Load
 from lib.nbd import READ, Client
-from lib.qmp import Daemon, Machine, has_machine
+from lib.qmp import Daemon, Machine, has_qtest
 from lib.rbd import MIB, Served, make, node, plain, some_bytes, spec
 
 SIZE = 64 * MIB
@@ -113,7 +113,7 @@ def figures_agree_with_query_blockstats_in_a_vm_with_seccomp(t):
     for operation, short in (("read", "rd"), ("write", "wr")):
         check_equal((ours[operation]["count"], ours[operation]["bytes"]), (theirs[f"{short}_operations"], theirs[f"{short}_bytes"]))
         # With the accelerator qtest, QEMU counts 1 ms for every request.
-        if has_machine(t.cell):
+        if has_qtest(t.cell):
             continue
         ratio = ours[operation]["seconds"] * 1e9 / theirs[f"{short}_total_time_ns"]
         t.note(f"{operation}: {ratio:.3f} times QEMU's latency")

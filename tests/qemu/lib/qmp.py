@@ -252,15 +252,15 @@ class Daemon:
         return self.memory("VmRSS")
 
 
-_has_qtest = {}
+_qtest_by_cell = {}
 
 
-def has_machine(cell):
+def has_qtest(cell):
     """Whether the emulator has the accelerator qtest, whose clock a test can set. The distribution's lack it."""
     key = cell.suite or cell.folder
-    if key not in _has_qtest:
-        _has_qtest[key] = _starts_with_qtest(cell)
-    return _has_qtest[key]
+    if key not in _qtest_by_cell:
+        _qtest_by_cell[key] = _starts_with_qtest(cell)
+    return _qtest_by_cell[key]
 
 
 def _starts_with_qtest(cell):
@@ -286,7 +286,7 @@ class Machine(Daemon):
     program = "qemu-system-x86_64"
 
     def _words(self, name):
-        accelerator = "qtest" if has_machine(self.cell) else "tcg"
+        accelerator = "qtest" if has_qtest(self.cell) else "tcg"
         return ("-M", "none", "-nodefaults", "-display", "none", "-accel", accelerator, "-qtest", f"unix:{name}-clock,server=on,wait=off",
                 "-qtest-log", "none", "-chardev", f"socket,id=m,path={name},server=on,wait=off", "-qmp", "chardev:m")
 
@@ -297,7 +297,7 @@ class Machine(Daemon):
 
     def seconds_pass(self, seconds=5):
         """Let the clock run, so that whatever event was held back is sent and none of the next ones is."""
-        if not has_machine(self.cell):
+        if not has_qtest(self.cell):
             raise Skip("this emulator has no clock that a test can set")
         self._clock.sendall(b"clock_step %d\n" % (seconds * 1000000000))
         answer = b""
