@@ -28,9 +28,9 @@ PROCESS_DEADLINE, DEADLINE = 5, 25
 
 # `modules`: driver -> LoadedModule, or None if the process can't be inspected. `program` is None too if not even that is known.
 # `replaced_stamp`: the stamp of its binary, if an update has replaced that since.
-# `override`: "on" or "off", if its QEMU_MODULE_DIR is one of machine.OVERRIDES.
+# `module_dir`: its QEMU_MODULE_DIR, or None. The process supplies this path, so it must not be opened.
 # `disks`: what figures.py has read, or None if the process can't be inspected.
-Process = collections.namedtuple("Process", "pid program name modules replaced_stamp override disks", defaults=(None,) * 6)
+Process = collections.namedtuple("Process", "pid program name modules replaced_stamp module_dir disks", defaults=(None,) * 6)
 # `binary` is None if the file is not trusted, or can't be read.
 LoadedModule = collections.namedtuple("LoadedModule", "path binary")
 # The files that have been read. Hundreds of VMs share a few.
@@ -90,10 +90,10 @@ def replaced_stamp(pid):
     return binary and binary.stamp
 
 
-def override_of(pid):
+def module_dir_of(pid):
     """Raises OSError."""
     found = re.search(r"(?:^|\0)QEMU_MODULE_DIR=([^\0]*)", read_text(pid, "environ", MAX_COMMAND_LINE))
-    return found and machine.OVERRIDES.get(found[1].rstrip("/"))
+    return found and found[1][:MAX_TEXT]
 
 
 def program_of(pid):
@@ -126,7 +126,7 @@ def identify(pid):
 
 def with_modules(process):
     """Raises OSError."""
-    return process._replace(modules=loaded_modules(process.pid), replaced_stamp=replaced_stamp(process.pid), override=override_of(process.pid))
+    return process._replace(modules=loaded_modules(process.pid), replaced_stamp=replaced_stamp(process.pid), module_dir=module_dir_of(process.pid))
 
 
 def inspect(pid, complete):

@@ -250,6 +250,37 @@ def canary_that_has_not_got_our_driver_is_a_warning(bench):
     assert [(entry["override"], entry["state"]) for entry in bench.status(1)["running"]] == [(None, "ok"), ("on", "warning")]
 
 
+def start_with_module_dir(bench, pid, directory):
+    """A VM with QEMU's own rbd, on a host that wants none of our drivers."""
+    bench.write("etc/default/qemu-block-rs", "DRIVERS=\n")
+    bench.select()
+    bench.start(pid, ["kvm"], f"{QEMU}/block-rbd.so.distrib", environment=f"QEMU_MODULE_DIR={directory}\0")
+
+
+def mistyped_override_is_a_warning(bench):
+    for pid, ending in enumerate(("/On", "/on ", "/of", "/on/block-rbd.so", "/", "")):
+        start_with_module_dir(bench, pid + 1, bench.path(TOOLS) + ending)
+    assert {(entry["override"], entry["state"]) for entry in bench.status(1)["running"]} == {(None, "warning")}
+    assert f"QEMU's own; QEMU_MODULE_DIR is \"{bench.path(TOOLS)}/on \", not {bench.path(TOOLS)}/on or .../off\n" in bench.run().stdout
+
+
+def other_module_directory_is_shown_without_a_warning(bench):
+    start_with_module_dir(bench, 7, f"{bench.path(TOOLS)}-mine")
+    assert bench.status(0)["running"][0]["module_dir"] == f"{bench.path(TOOLS)}-mine"
+    assert f"QEMU_MODULE_DIR is \"{bench.path(TOOLS)}-mine\", not " in bench.run().stdout
+
+
+def override_with_redundant_slashes_is_recognised(bench):
+    start_with_module_dir(bench, 7, f"/{bench.path(TOOLS)}//./off//")
+    assert bench.status(0)["running"][0]["override"] == "off"
+
+
+def module_directory_is_escaped_and_short(bench):
+    start_with_module_dir(bench, 7, "\x1b[2J\nOK: " + "x" * 100000)
+    said = bench.run().stdout
+    assert '"\\x1b[2J\\nOK: xxx' in said and said.replace("\n", "").isprintable() and len(said) < 2000, said[:2000]
+
+
 def vm_of_a_replaced_qemu_is_marked_with_the_drivers_that_it_cannot_load(bench):
     bench.write("opt/block-iscsi.so", "")
     bench.write("usr/bin/kvm (deleted)", f"qemu_stamp_{OLD}")
@@ -355,7 +386,8 @@ TESTS = [selected_modules_are_ok, driver_that_is_not_wanted_is_ok, wrong_setting
          running_vm_with_an_earlier_version_is_a_warning, module_that_was_built_by_hand_has_no_version_to_compare,
          module_of_another_build_is_critical, running_machine_is_listed_with_its_name_and_driver,
          running_machine_with_the_driver_of_qemu_is_a_warning, vm_that_asks_for_the_driver_of_qemu_is_ok,
-         canary_that_has_not_got_our_driver_is_a_warning,
+         canary_that_has_not_got_our_driver_is_a_warning, mistyped_override_is_a_warning, other_module_directory_is_shown_without_a_warning,
+         override_with_redundant_slashes_is_recognised, module_directory_is_escaped_and_short,
          vm_of_a_replaced_qemu_is_marked_with_the_drivers_that_it_cannot_load, unknown_option_is_the_state_unknown,
          huge_mapped_file_is_not_read, fifo_in_the_place_of_a_mapped_file_is_not_opened, link_in_the_place_of_a_mapped_file_is_not_followed,
          mapped_device_is_not_opened, module_that_other_users_can_write_is_not_believed, names_are_escaped_and_short,
