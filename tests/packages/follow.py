@@ -242,7 +242,7 @@ class Updates:
         self.vm = Emulator(self.tree, self.tree.base, "-name", "first")
         self.vm.add(self.ceph.node("a", name="disk"))
         self.vm.io("disk", "write -P 7 0 1M")
-        check_equal(self.expect("qemu-block-rs"), "the package's module")
+        check_equal(self.expect("qemu-block-rs"), "from qemu-block-rs-modules")
         check_equal(self.tree.shell("systemctl", "is-active", TIMER), "active\n")
 
     def quorum_is_ours_only_for_those_who_ask(self):
