@@ -91,7 +91,7 @@ impl Ledger {
 
     /// An old rule: a write that has failed leaves no trace.
     pub(crate) fn forget_failed_writes(&mut self) {
-        self.unsettled = Dated::default();
+        self.note_settled(ByteRange::ALL);
         self.end_event();
     }
 }

@@ -35,7 +35,7 @@ pub(super) struct Account {
     /// The number of ranges above which some of `lacks` are joined.
     limit: usize,
     pub(super) unflushed: Dated,
-    /// The unsettled ranges whose last write the child has failed.
+    /// The unsettled ranges whose last write the child has failed, and a source has done.
     pub(super) failed_writes: Ranges,
     /// The period of the last unflushed copy.
     pub(super) copied_in: Option<Period>,
@@ -135,6 +135,13 @@ impl Account {
     pub(super) fn note_flush(&mut self, period: Period) {
         self.unflushed.forget(period);
         self.copied_in = self.copied_in.filter(|copied_in| *copied_in > period);
+    }
+
+    /// Forgets the unflushed ranges that the child lacks. Returns whether there were any; no read in flight may rely on the child then.
+    pub(super) fn forget_lacked(&mut self) -> bool {
+        let lacked = self.unflushed.all().intersection(&self.lacks);
+        lacked.iter().for_each(|range| self.unflushed.remove(range));
+        !lacked.is_empty()
     }
 
     /// Returns whether the child had anything to lose.

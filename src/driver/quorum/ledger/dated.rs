@@ -33,6 +33,11 @@ impl Dated {
         self.0.is_empty()
     }
 
+    /// The number of ranges, in all periods.
+    pub(super) fn len(&self) -> usize {
+        self.0.iter().map(|(_, ranges)| ranges.len()).sum()
+    }
+
     pub(super) fn add(&mut self, period: Period, range: ByteRange) {
         if range.is_empty() {
             return;
@@ -47,7 +52,11 @@ impl Dated {
             }
         }
         if self.0.len() > PERIODS {
-            let (oldest, ranges) = self.0.remove(0);
+            let (oldest, mut ranges) = self.0.remove(0);
+            // The oldest set grows for as long as flushes fail, so move the ranges of the smaller set.
+            if let Some((_, later)) = self.0.first_mut().filter(|(_, later)| later.len() < ranges.len()) {
+                std::mem::swap(later, &mut ranges);
+            }
             ranges.iter().for_each(|range| self.add(oldest, range));
         }
     }
@@ -70,6 +79,11 @@ impl Dated {
     /// The ranges, in no order. They may overlap.
     pub(super) fn iter(&self) -> impl Iterator<Item = ByteRange> + '_ {
         self.0.iter().flat_map(|(_, ranges)| ranges.iter())
+    }
+
+    /// The parts of the ranges that lie within `range`, in no order. They may overlap.
+    pub(super) fn within(&self, range: ByteRange) -> impl Iterator<Item = ByteRange> + '_ {
+        self.0.iter().flat_map(move |(_, ranges)| ranges.within(range))
     }
 
     pub(super) fn all(&self) -> Ranges {

@@ -95,7 +95,8 @@ pub(crate) struct Flush {
     began: Stamp,
     /// The flush covers this period and all earlier ones.
     period: Period,
-    /// The sources of each range that was durable on none. One child of each set has to be flushed.
+    /// The sources of each range that was durable on none. One child of each set has to be flushed. A set may be left out if
+    /// it contains another.
     needs: Vec<Vec<ChildId>>,
     /// The children that lacked data.
     incomplete: Vec<ChildId>,
@@ -139,7 +140,7 @@ impl Ledger {
         self.move_log();
         let has_succeeded = self.are_enough(began, failed);
         if has_succeeded {
-            self.unsettled.remove(range);
+            self.note_settled(range);
             for account in &mut self.accounts {
                 if account.has_kept(began, failed) {
                     account.receive(self.period, range);
@@ -149,8 +150,11 @@ impl Ledger {
             }
         } else {
             self.unsettled.add(self.period, range);
+            // If no source has done the write, no child has to give way. So a long outage takes no memory for `failed_writes`.
+            let has_winner =
+                self.accounts.iter().any(|own| !failed.contains(&own.id) && !own.lacks.covers(range));
             for account in &mut self.accounts {
-                if failed.contains(&account.id) {
+                if has_winner && failed.contains(&account.id) {
                     account.failed_writes.add(range);
                 } else {
                     account.failed_writes.remove(range);
@@ -208,6 +212,10 @@ impl Ledger {
             for child in failed {
                 let unflushed = self.account(*child).map(|account| account.unflushed.until(flush.period));
                 self.distrust(*child, &unflushed.unwrap_or_default(), |_| true);
+                // Otherwise each flush would go through all writes since the child's last good flush.
+                if self.account_mut(*child).is_some_and(Account::forget_lacked) {
+                    self.revise(*child);
+                }
             }
         }
         self.end_event();
@@ -322,10 +330,15 @@ impl Ledger {
     fn settle(&mut self, child: ChildId, ranges: Ranges) -> Ranges {
         let settled = self.account(child).map(|account| self.may_settle(account, ranges)).unwrap_or_default();
         for range in settled.iter() {
-            self.unsettled.remove(range);
+            self.note_settled(range);
             self.accounts.iter_mut().filter(|other| other.id != child).for_each(|other| other.lack(range));
         }
         settled
+    }
+
+    fn note_settled(&mut self, range: ByteRange) {
+        self.unsettled.remove(range);
+        self.accounts.iter_mut().for_each(|account| account.failed_writes.remove(range));
     }
 
     fn note_copy(&mut self, child: ChildId, range: ByteRange, began: Stamp) {
@@ -382,7 +395,7 @@ impl Ledger {
 
     fn resize(&mut self, length: i64, changed: ByteRange, failed: &[ChildId]) {
         self.absent.iter_mut().for_each(|absent| absent.note_change(changed));
-        self.unsettled.remove(changed);
+        self.note_settled(changed);
         for account in &mut self.accounts {
             account.unflushed.remove(ByteRange::ALL.advance(length));
             if failed.contains(&account.id) {
@@ -408,7 +421,7 @@ impl Ledger {
         let (period, unknown) = (self.period, self.unknown(within));
         for range in unknown.iter() {
             self.change(child, |account| account.receive_copy(period, range));
-            self.unsettled.remove(range);
+            self.note_settled(range);
             self.absent.iter_mut().for_each(|absent| absent.note_change(range));
         }
     }
@@ -439,9 +452,6 @@ impl Ledger {
             let mut account = self.accounts.remove(index);
             account.join_ranges(|gap| self.accounts.iter().any(|other| !other.lacks.overlaps(gap)));
             self.accounts.insert(index, account);
-        }
-        for account in self.accounts.iter_mut().filter(|account| !account.failed_writes.is_empty()) {
-            account.failed_writes = account.failed_writes.intersection(&self.unsettled.all());
         }
         let lacked = self.accounts.iter().filter_map(|account| account.lacks.first_offset());
         self.first = lacked.chain(self.unsettled.first_offset()).min().unwrap_or(i64::MAX);
@@ -493,10 +503,15 @@ impl Ledger {
 
     /// The state of a child of a node with the range `whole`.
     pub(crate) fn health(&self, child: ChildId, whole: ByteRange) -> Health {
-        match self.account(child).map_or(Health::Stale, Account::link) {
+        match self.link(child) {
             Health::InSync if self.lacks(child, whole) || self.needs_flush(child) => Health::Stale,
             health => health,
         }
+    }
+
+    /// The state that a child would have if its data were in sync. Unlike [`Ledger::health`], it is cheap enough for each request.
+    pub(crate) fn link(&self, child: ChildId) -> Health {
+        self.account(child).map_or(Health::Stale, Account::link)
     }
 
     /// Whether the child has not failed, and is neither silent nor suspended.
@@ -529,7 +544,11 @@ impl Ledger {
 
     /// Whether the child has unflushed copies, or its flush would settle a range.
     pub(crate) fn needs_flush(&self, child: ChildId) -> bool {
-        let settles = |account: &Account| !self.may_settle(account, self.unsettled.all()).is_empty();
+        let settles = |account: &Account| {
+            self.unsettled
+                .iter()
+                .any(|range| !self.may_settle(account, Ranges::from_iter([range])).is_empty())
+        };
         self.account(child).is_some_and(|account| account.copied_in.is_some() || settles(account))
     }
 
@@ -651,27 +670,55 @@ impl Ledger {
     /// See [`Flush::needs`]. An unknown range has the empty set.
     #[cold]
     fn needs(&self, whole: ByteRange) -> Vec<Vec<ChildId>> {
-        if !self.unknown(whole).is_empty() {
+        if self.has_unknown(whole) {
             return vec![Vec::new()];
         }
-        let mut volatile: Ranges =
-            self.accounts.iter().flat_map(|account| account.unflushed.iter()).collect();
-        for account in &self.accounts {
-            let durable = volatile.clone().without(&account.lacks).without(&account.unflushed.all());
-            volatile.subtract(&durable);
+        let complete = self.ids(|account| !account.lacks.overlaps(whole));
+        // Ranges pile up while flushes fail. But a complete child is in each set, so its ranges are enough.
+        let shortest =
+            complete.iter().filter_map(|child| self.account(*child)).min_by_key(|own| own.unflushed.len());
+        let searched = shortest.map_or(self.accounts.as_slice(), std::slice::from_ref);
+        let unflushed = searched.iter().flat_map(|account| account.unflushed.within(whole));
+        let mut needs = Vec::new();
+        for section in unflushed.flat_map(|range| self.sections(range)) {
+            if !needs.contains(&section.sources) && self.is_volatile(&section) {
+                // Every other set contains this one.
+                if section.sources == complete {
+                    return vec![complete];
+                }
+                needs.push(section.sources);
+            }
         }
-        let sections = volatile.within(whole).flat_map(|range| self.sections(range));
-        let mut needs: Vec<Vec<ChildId>> = sections.map(|section| section.sources).collect();
         needs.sort_unstable();
-        needs.dedup();
         needs
+    }
+
+    /// Whether [`Ledger::unknown`] has a range. Stops at the first.
+    fn has_unknown(&self, whole: ByteRange) -> bool {
+        let Some(fullest) = self.accounts.iter().min_by_key(|account| account.lacks.len()) else {
+            return true;
+        };
+        fullest.lacks.within(whole).any(|range| {
+            self.accounts.iter().all(|account| account.lacks.overlaps(range))
+                && !self.unknown(range).is_empty()
+        })
+    }
+
+    /// Whether the section has a byte that is durable on no source.
+    fn is_volatile(&self, section: &Section) -> bool {
+        let sources = section.sources.iter().filter_map(|child| self.account(*child));
+        let volatile = sources.fold(Ranges::from_iter([section.range]), |common, account| {
+            common.iter().flat_map(|range| account.unflushed.within(range)).collect()
+        });
+        !volatile.is_empty()
     }
 
     /// The parts of the unsettled `ranges` of which the child may become the only source.
     fn may_settle(&self, account: &Account, ranges: Ranges) -> Ranges {
         let working = self.accounts.iter().filter(|other| other.works());
         working.fold(ranges.without(&account.lacks), |ranges, other| {
-            ranges.without(&account.failed_writes.clone().without(&other.failed_writes).without(&other.lacks))
+            let failed = ranges.intersection(&account.failed_writes);
+            ranges.without(&failed.without(&other.failed_writes).without(&other.lacks))
         })
     }
 
@@ -690,5 +737,21 @@ impl Ledger {
 
     fn account(&self, child: ChildId) -> Option<&Account> {
         self.accounts.iter().find(|account| account.id == child)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn write_that_no_source_has_done_is_held_against_no_child() {
+        let (range, children) = (ByteRange::ALL.truncate(512), [ChildId(0), ChildId(1), ChildId(2)]);
+        let mut ledger = Ledger::new(Rules { threshold: 2, is_fifo: false });
+        for (child, origin) in children.into_iter().zip([Origin::Open, Origin::Open, Origin::Blank]) {
+            ledger.apply(Event::Added { child, origin, whole: range });
+        }
+        assert!(!ledger.end_write(range, ledger.now(), &[ChildId(0), ChildId(1)]));
+        assert!(ledger.accounts.iter().all(|account| account.failed_writes.is_empty()));
     }
 }

@@ -92,7 +92,7 @@ impl Member {
     // DIVERGES: a secondary that has failed once gets no further request; the C driver goes on writing when the connection is back,
     // although the secondary may have failed over meanwhile.
     pub(super) fn publish(&self, ledger: &Ledger) {
-        let health = ledger.health(self.id, ByteRange::EMPTY);
+        let health = ledger.link(self.id);
         let refusal = match health {
             // A late write must not overwrite a newer one.
             Health::Silent | Health::Suspended => Errno::ETIMEDOUT.code(),

@@ -215,7 +215,7 @@ impl Resync {
         }
         drop(state);
         for member in mirror.members() {
-            let is_suspended = mirror.ledger().health(member.id, ByteRange::EMPTY) == Health::Suspended;
+            let is_suspended = mirror.ledger().link(member.id) == Health::Suspended;
             if is_suspended && member.serve_suspension(pause) {
                 mirror.apply(Event::Readmitted(member.id));
             }

@@ -1,0 +1,110 @@
+/* SPDX-License-Identifier: GPL-2.0-or-later */
+/* Copyright (c) 2026 The qemu-block-rs authors */
+/* Faults that last while the guest continues to write: a request takes no more CPU time late in the fault than early. */
+
+#include "quorum.h"
+
+#include <time.h>
+
+#define SECTOR 512
+/* A window has that many batches, and a batch that many writes. */
+#define WINDOWS 40
+#define BATCHES 5
+#define WRITES 20
+/* Far above the noise, and below what even a quick pass over all earlier writes adds. */
+#define MAX_GROWTH 5
+
+/* The errno with which a child fails all writes, and all flushes; 0 if it does them. A stale child lacks the whole disk. */
+struct fault {
+    int write, flush;
+    bool is_stale;
+};
+
+static double cpu_time(void)
+{
+    struct timespec now;
+
+    clock_gettime(CLOCK_PROCESS_CPUTIME_ID, &now);
+    return now.tv_sec + now.tv_nsec / 1e9;
+}
+
+/* The CPU time of the window's fastest batch, which other processes have disturbed least. No two writes are adjacent. */
+static double run_window(struct voters *voters, unsigned window, bool flushes)
+{
+    int64_t offset = (int64_t)window * BATCHES * WRITES * 2 * SECTOR;
+    double fastest = 0;
+
+    for (unsigned batch = 0; batch < BATCHES; batch++) {
+        double began = cpu_time(), seconds;
+
+        for (unsigned i = 0; i < WRITES; i++, offset += 2 * SECTOR) {
+            quorum_write_news(&voters->bs, offset, SECTOR);
+            if (flushes) {
+                quorum_flush(&voters->bs);
+            }
+            events_take();
+        }
+        seconds = cpu_time() - began;
+        fastest = batch && fastest < seconds ? fastest : seconds;
+    }
+    return fastest;
+}
+
+static void check_cost_is_constant(const struct fault faults[3], bool flushes)
+{
+    struct voters voters;
+    double first;
+
+    voters_open(&voters, 3, WINDOWS * BATCHES * WRITES * 2 * SECTOR, "vote-threshold=#2");
+    for (unsigned i = 0; i < 3; i++) {
+        if (faults[i].is_stale) {
+            CHECK_TEXT(voters_resync(&voters, voters.disk[i]->name), "");
+        }
+        disk_fail(voters.disk[i], QBR_CHILD_WRITE, faults[i].write);
+        disk_fail(voters.disk[i], QBR_CHILD_FLUSH, faults[i].flush);
+    }
+    first = run_window(&voters, 0, flushes);
+    for (unsigned window = 1; window < WINDOWS; window++) {
+        double growth = run_window(&voters, window, flushes) / first;
+
+        if (growth > MAX_GROWTH) {
+            test_fail(__FILE__, __LINE__, "after %u writes, a request takes %.1f times the CPU time", window * BATCHES * WRITES, growth);
+        }
+    }
+    voters_close(&voters);
+}
+
+TEST(cost_stays_constant_while_all_children_fail_writes)
+{
+    check_cost_is_constant((struct fault[]) { { .write = EIO }, { .write = EIO }, { .write = EIO } }, false);
+}
+
+TEST(cost_stays_constant_while_only_one_child_does_writes)
+{
+    check_cost_is_constant((struct fault[]) { { .write = EIO }, { .write = EIO }, { 0 } }, false);
+}
+
+TEST(cost_stays_constant_while_only_a_stale_child_does_writes)
+{
+    check_cost_is_constant((struct fault[]) { { .write = EIO }, { .write = EIO }, { .is_stale = true } }, false);
+}
+
+TEST(cost_stays_constant_while_one_child_has_no_space_for_flushes)
+{
+    check_cost_is_constant((struct fault[]) { { .flush = ENOSPC }, { 0 }, { 0 } }, true);
+}
+
+TEST(cost_stays_constant_while_two_children_have_no_space_for_flushes)
+{
+    check_cost_is_constant((struct fault[]) { { .flush = ENOSPC }, { .flush = ENOSPC }, { 0 } }, true);
+}
+
+TEST(cost_stays_constant_while_no_child_has_space_for_flushes)
+{
+    check_cost_is_constant((struct fault[]) { { .flush = ENOSPC }, { .flush = ENOSPC }, { .flush = ENOSPC } }, true);
+}
+
+TEST(cost_stays_constant_while_each_flush_loses_the_caches_of_all_children)
+{
+    check_cost_is_constant((struct fault[]) { { .flush = EIO }, { .flush = EIO }, { .flush = EIO } }, true);
+}
