@@ -381,7 +381,10 @@ static void fall_ill(void)
         struct member *member = &t.members[i];
 
         for (j = 0; j < sizeof(kinds) / sizeof(kinds[0]) && !member->is_lost; j++) {
-            member->fails[kinds[j].op] = chaos_one_in(2 + t.count);
+            /* An added child gets no request until the driver has read its start. Only the wild trials have a model for that. */
+            bool is_first_read = kinds[j].op == QBR_CHILD_READ && !member->disk->calls[QBR_CHILD_READ];
+
+            member->fails[kinds[j].op] = chaos_one_in(2 + t.count) && !is_first_read;
             disk_fail(member->disk, kinds[j].op, member->fails[kinds[j].op] ? kinds[j].error : 0);
         }
         disk_fail(member->disk, QBR_CHILD_WRITE_ZEROES, member->fails[QBR_CHILD_WRITE] ? ENOSPC : 0);
