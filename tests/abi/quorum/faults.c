@@ -676,7 +676,7 @@ TEST(read_of_two_of_three_succeeds_with_one_source_and_a_child_that_is_catching_
     end(&voters);
 }
 
-TEST(target_that_loses_its_cache_keeps_most_of_its_progress)
+TEST(target_that_loses_its_cache_keeps_the_progress_that_was_flushed)
 {
     struct voters voters;
 
@@ -688,7 +688,8 @@ TEST(target_that_loses_its_cache_keeps_most_of_its_progress)
     }
     restart(voters.disk[1]);
     CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
-    CHECK(quorum_query(&voters.bs)->copied_bytes <= 28 * MIB);
+    /* Without a flush, the first 20 MiB would be copied again. On a slow host the flush comes by time, and so at any offset. */
+    CHECK(quorum_query(&voters.bs)->copied_bytes < (24 + 20) * MIB);
     heal_and_end(&voters);
 }
 
