@@ -101,7 +101,8 @@ impl Record {
         let count = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
         let mut bytes = RECORD_MAGIC.to_vec();
         bytes.extend(self.set.0.to_be_bytes());
-        bytes.extend([&self.written, &self.content].into_iter().flat_map(point));
+        bytes.extend(point(&self.written));
+        bytes.extend(point(&self.content));
         bytes.extend([self.size, self.chunk].into_iter().flat_map(i64::to_be_bytes));
         for ranges in [&self.intent, &self.missed] {
             bytes.extend(bitmap_of(ranges, self.chunk));
