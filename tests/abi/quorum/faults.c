@@ -676,11 +676,13 @@ TEST(read_of_two_of_three_succeeds_with_one_source_and_a_child_that_is_catching_
     end(&voters);
 }
 
-TEST(target_that_loses_its_cache_keeps_the_progress_that_was_flushed)
+TEST(target_that_loses_its_cache_keeps_most_of_its_progress)
 {
     struct voters voters;
 
     open_servers(&voters, 2, 24 * MIB, FIFO);
+    /* Without a speed, the pauses grow on a slow host, and the resync flushes after a second instead of after 16 MiB. */
+    qbr_quorum_set_resync_speed(&voters.bs, 32 * MIB, NULL);
     CHECK_TEXT(voters_resync(&voters, "disk1"), "");
     while (quorum_query(&voters.bs)->copied_bytes < 20 * MIB) {
         CHECK_INT(read_old(&voters, 0, BYTES), 0);
@@ -688,8 +690,7 @@ TEST(target_that_loses_its_cache_keeps_the_progress_that_was_flushed)
     }
     restart(voters.disk[1]);
     CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
-    /* Without a flush, the first 20 MiB would be copied again. On a slow host the flush comes by time, and so at any offset. */
-    CHECK(quorum_query(&voters.bs)->copied_bytes < (24 + 20) * MIB);
+    CHECK(quorum_query(&voters.bs)->copied_bytes <= 28 * MIB);
     heal_and_end(&voters);
 }
 
