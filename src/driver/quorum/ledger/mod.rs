@@ -151,10 +151,10 @@ impl Ledger {
         } else {
             self.unsettled.add(self.period, range);
             // If no source has done the write, no child has to give way. So a long outage takes no memory for `failed_writes`.
-            let has_winner =
+            let is_done_by_source =
                 self.accounts.iter().any(|own| !failed.contains(&own.id) && !own.lacks.covers(range));
             for account in &mut self.accounts {
-                if has_winner && failed.contains(&account.id) {
+                if is_done_by_source && failed.contains(&account.id) {
                     account.failed_writes.add(range);
                 } else {
                     account.failed_writes.remove(range);
