@@ -11,13 +11,13 @@ import time
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 TOOLS = os.path.join(TOP, "packaging", "tools")
-SIZE = 96560
+SIZE, NOBODY = 96560, 65534
 # Byte offsets in src/host/stats/layout.rs.
 DRIVER, NODE, IMAGE, DEGRADED, IN_FLIGHT, CHILDREN, SLOW, EVENTS = 24, 40, 72, 408, 464, 22056, 23080, 31024
 PROCESS = """
 import ctypes, mmap, os, sys, threading
 if os.geteuid() == 0:
-    os.setuid(65534)
+    os.setuid(int(sys.argv[3]))
     ctypes.CDLL(None).prctl(4, 1)  # PR_SET_DUMPABLE
 def publish(data):
     descriptor = os.memfd_create("qemu-block-rs")
@@ -44,12 +44,13 @@ def waiting(seconds):
 
 
 @contextlib.contextmanager
-def process(folder, statements, name="vm"):
-    """Within it a VM with this name has run these statements, as the user nobody if possible. Gives its process id."""
+def process(folder, statements, name="vm", user=NOBODY):
+    """Within it a VM with this name has run these statements, as this user if possible. Gives its process id."""
     binary = os.path.join(folder, "qemu-system-x86_64")
     if not os.path.exists(binary):
         shutil.copy("/usr/bin/python3", binary)
-    with subprocess.Popen(["/usr/bin/python3", "-c", PROCESS, "-name", name], executable=binary, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+    with subprocess.Popen(["/usr/bin/python3", "-c", PROCESS, "-name", name, str(user)], executable=binary,
+                          stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         child.stdin.write(f"exec({statements!r})\n".encode())
         child.stdin.flush()
         assert child.stdout.readline() == b"ready\n", "the process has failed"
@@ -59,8 +60,8 @@ def process(folder, statements, name="vm"):
             child.kill()
 
 
-def publishing(folder, *pages, name="vm"):
-    return process(folder, f"for data in {pages!r}: publish(data)", name)
+def publishing(folder, *pages, name="vm", user=NOBODY):
+    return process(folder, f"for data in {pages!r}: publish(data)", name, user)
 
 
 def run(*words, status=0):
