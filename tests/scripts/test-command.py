@@ -3,6 +3,7 @@
 """packaging/tools/qemu-block-rs: which commands `run` starts. Scripts that print LD_PRELOAD stand in the place of the binaries."""
 
 import os
+import struct
 import subprocess
 import sys
 import tempfile
@@ -50,15 +51,35 @@ def command_that_would_lose_the_loader_is_refused(bench):
         assert (done.returncode, done.stdout) == (1, "") and "qemu-block-rs: run: " in done.stderr, done
 
 
+def qemu_that_gains_rights_is_refused_behind_another_command_too(bench):
+    bench.write("qemu-io", "#!/bin/sh\n")
+    os.chmod(os.path.join(bench.folder, "qemu-io"), 0o2755)
+    done = bench.run("nice qemu-io")
+    assert done.returncode == 1 and "is set-user-ID or set-group-ID" in done.stderr, done
+
+
+def qemu_with_file_capabilities_is_refused(bench):
+    try:
+        # As `setcap cap_net_admin+ep` does.
+        os.setxattr(os.path.join(bench.folder, "qemu-img"), "security.capability", struct.pack("<5I", 0x02000001, 1 << 12, 0, 0, 0))
+    except OSError as error:
+        return f"no capability can be set: {error.strerror}"
+    for command in ("qemu-img info a", f"nice {bench.folder}/qemu-img info a"):
+        done = bench.run(command)
+        assert (done.returncode, done.stdout) == (1, "") and "qemu-img has file capabilities" in done.stderr, done
+    return None
+
+
 def main():
     failed = 0
     for test in (command_gets_the_loader, quorum_tool_gets_the_loader_whatever_its_images_are_called,
-                 command_that_would_lose_the_loader_is_refused):
+                 command_that_would_lose_the_loader_is_refused, qemu_that_gains_rights_is_refused_behind_another_command_too,
+                 qemu_with_file_capabilities_is_refused):
         name = f"qemu-block-rs run: {test.__name__.replace('_', ' ')}"
         with tempfile.TemporaryDirectory() as folder:
             try:
-                test(Bench(folder))
-                print(f"ok - {name}")
+                skipped = test(Bench(folder))
+                print(f"skip - {name} # {skipped}" if skipped else f"ok - {name}")
             except AssertionError as error:
                 failed += 1
                 print(f"not ok - {name}\n# {error}")
