@@ -41,6 +41,15 @@ groups:
         annotations:
           summary: "The modules for the installed QEMU could not be built"
           description: "On {{ $labels.instance }}, run: qemu-block-rs status"
+      # The other alerts say nothing about a disk that is missing.
+      - alert: QemuDiskMetricsIncomplete
+        expr: qemu_block_rs_unread_processes > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Disks of QEMU processes are missing from the metrics"
+          description: "On {{ $labels.instance }}, run: qemu-block-rs top --once"
       # The node exporter serves an old file for ever, which would hide all other alerts.
       - alert: QemuDiskMetricsStale
         expr: time() - node_textfile_mtime_seconds{file=~"(.*/)?qemu-block-rs.prom"} > 300

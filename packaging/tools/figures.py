@@ -2,6 +2,7 @@
 """The statistics that the nodes of a running QEMU publish, each in a memfd. src/host/stats/layout.rs defines the bytes.
 
 The process is hostile, and changes the bytes at any time. So they are copied once, every value is possible, and no value is an index or a length.
+Root only copies them, in with_disks(). decode() needs no privileges.
 """
 
 import array
@@ -9,6 +10,7 @@ import collections
 import itertools
 import os
 import stat
+import struct
 import time
 
 import processes
@@ -26,10 +28,11 @@ COUNTERS = len(OPERATIONS) * (4 + len(BUCKETS)) + len(WAITS) + len(COUNTS) + 3 *
 TICK_BITS, RECENT_TICKS = 30, 9
 # Of one process.
 MAX_DESCRIPTORS = 1 << 16
-# How many disks are read of one process, of the processes of one user, and of all. One user can't hide the disks of another.
-MAX_DISKS, MAX_USER_DISKS, MAX_HOST_DISKS = 512, 2048, 4096
-# User -> how many disks this inspector has read.
-COUNTED = collections.Counter()
+# The events come last, with the number of the next one before them.
+EVENT_BYTES = 8 + 256 * EVENTS
+
+# The bytes of a node, with or without its events; and CLOCK_MONOTONIC in nanoseconds when they were read.
+Copy = collections.namedtuple("Copy", "data now")
 
 
 class Words:
@@ -104,8 +107,8 @@ def events(words, age):
     return [{"seconds_ago": age(when), "count": count, "text": text} for when, count, text in rows[following:] + rows[:following] if count]
 
 
-def decode(data, now, with_events):
-    """The dictionary of a node. docs/monitoring.md describes it. `now`: CLOCK_MONOTONIC in nanoseconds."""
+def decode(data, now):
+    """The dictionary of a Copy. docs/monitoring.md describes it."""
     def age(when):
         return max(0, now - when) / 1e9
 
@@ -123,7 +126,7 @@ def decode(data, now, with_events):
     disk["in_flight"] = in_flight(slots, sum(begun) - sum(kind["count"] for kind in disk["total"]["requests"].values()), age)
     disk["children"] = list(children(words, child_totals, child_growth))
     disk["slow_operations"] = sorted(slow_operations(words, age), key=lambda operation: -operation["seconds"])
-    return {**disk, "events": events(words, age)} if with_events else disk
+    return {**disk, "events": events(words, age)} if len(data) == SIZE else disk
 
 
 def memfd_device():
@@ -153,9 +156,11 @@ def read_memfd(link, device):
         os.close(handle)
 
 
-def with_disks(process, with_events=False):
-    """For processes.running(). Each disk is a dictionary, or None if its layout is unknown or it is beyond a limit. Raises OSError."""
-    disks, device, user = [], memfd_device(), processes.user_of(process.pid)
+def with_disks(process, room, with_events=False, any_binary=False):
+    """For processes.running(). Each disk is a Copy, or None if its layout is unknown or it is beyond a limit. Raises OSError."""
+    if not any_binary and not processes.is_trusted(os.stat(f"{processes.PROC}/{process.pid}/exe")):
+        return process._replace(is_foreign=True)
+    disks, device = [], memfd_device()
     with os.scandir(f"{processes.PROC}/{process.pid}/fd") as links:
         for link in itertools.islice(links, MAX_DESCRIPTORS):
             try:
@@ -164,9 +169,8 @@ def with_disks(process, with_events=False):
                 continue
             if not data.startswith(MAGIC):
                 continue
-            if len(disks) >= MAX_DISKS or COUNTED[user] >= MAX_USER_DISKS or COUNTED.total() >= MAX_HOST_DISKS:
+            if len(disks) >= room:
                 return process._replace(disks=[*disks, None])
-            COUNTED[user] += 1
-            is_known = len(data) == SIZE and Words(data[:16]).numbers(2)[1] == VERSION
-            disks.append(decode(data, time.monotonic_ns(), with_events) if is_known else None)
+            is_known = len(data) == SIZE and data.startswith(struct.pack("=Q", VERSION), len(MAGIC))
+            disks.append(Copy(data if with_events else data[:-EVENT_BYTES], time.monotonic_ns()) if is_known else None)
     return process._replace(disks=disks)

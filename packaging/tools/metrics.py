@@ -4,6 +4,7 @@
 The node exporter drops a file with one wrong line. So no value of a hostile process may give a duplicate or a line that can't be parsed.
 """
 
+import collections
 import itertools
 
 import figures
@@ -12,6 +13,9 @@ import processes
 PREFIX = "qemu_block_rs_"
 # Characters of a label, and OSDs of a disk.
 MAX_LABEL, MAX_OSDS = 100, 8
+# So many disks of a user have all their series by default, and HOST_FACTOR times as many of the host. The others have only these families.
+DETAILED_DISKS, HOST_FACTOR = 256, 4
+BRIEF = ("disk_info", "oldest_request_age_seconds", "quorum_degraded")
 # Name: type and help.
 FAMILIES = {
     "disk_info": ("gauge", "A node of one of the four drivers, with its image and state."),
@@ -40,6 +44,7 @@ FAMILIES = {
     "quorum_child_operation_seconds_total": ("counter", "Time of the operations on a child that have ended."),
     "replication_checkpoint_age_seconds": ("gauge", "Time since the last checkpoint."),
     "unread_processes": ("gauge", "QEMU processes whose disks are missing from these metrics."),
+    "brief_disks": ("gauge", "Disks beyond the limit of --detailed, which have only the series that the alerts need."),
     "status": ("gauge", "1 for the state that qemu-block-rs status reports."),
     "driver_info": ("gauge", "Who provides a driver to a QEMU that starts now."),
     "process_driver_info": ("gauge", "Who provides a driver that a running QEMU has loaded."),
@@ -119,8 +124,8 @@ def status_samples(status):
             yield "process_driver_info", labels + labels_text(provider=entry["provider"], version=entry["version"], state=entry["state"]), 1
 
 
-def text(found, status):
-    """`found`: what `top --json` prints. `status`: what `status --json` prints."""
+def text(found, status, detailed=DETAILED_DISKS):
+    """`found`: what `top --json` prints. `status`: what `status --json` prints. `detailed`: how many disks of a user have all series."""
     series = {family: {} for family in FAMILIES}
 
     def add(samples, common=""):
@@ -128,9 +133,14 @@ def text(found, status):
             labels = (common + labels)[1:]
             series[name if name in series else name.rpartition("_")[0]].setdefault(f"{name}{{{labels}}}" if labels else name, value)
 
-    for disk in found["disks"]:
-        add(disk_samples(disk), labels_text(vm=disk["vm"], pid=disk["pid"], node=disk["node"], driver=disk["driver"]))
-    add([("unread_processes", "", len(found["problems"])), *status_samples(status)])
+    counts = collections.Counter()
+    # In an order that lasts, so that a disk keeps its series.
+    for disk in sorted(found["disks"], key=lambda disk: (disk["user"], disk["pid"], disk["node"])):
+        is_detailed = counts[disk["user"]] < detailed and counts.total() < HOST_FACTOR * detailed
+        counts[disk["user"]] += is_detailed
+        add((sample for sample in disk_samples(disk) if is_detailed or sample[0] in BRIEF),
+            labels_text(vm=disk["vm"], pid=disk["pid"], node=disk["node"], driver=disk["driver"]))
+    add([("unread_processes", "", len(found["problems"])), ("brief_disks", "", len(found["disks"]) - counts.total()), *status_samples(status)])
     lines = []
     for family, (kind, description) in FAMILIES.items():
         if series[family]:

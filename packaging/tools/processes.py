@@ -3,9 +3,11 @@
 
 Root runs this, and any user can start a process that is named like QEMU. So no path that a process supplies is opened, every read
 has a limit, and a child process does the reading: a process can block a read of its files in /proc for as long as it likes.
+Each user has a share of the time and of the disks, so that no user can hide the VMs of another.
 """
 
 import collections
+import contextlib
 import multiprocessing
 import os
 import re
@@ -14,6 +16,7 @@ import stat
 import time
 
 import installation as machine
+import privileges
 
 PROC = "/proc"
 PROGRAM_DIRECTORY = "/usr/bin"
@@ -25,12 +28,19 @@ MAX_COMMAND_LINE, MAX_MAPS, MAX_BINARY = 1 << 20, 16 << 20, 64 << 20
 MAX_TEXT = 256
 # Seconds for one process, and for all.
 PROCESS_DEADLINE, DEADLINE = 5, 25
+# How many processes of one user are inspected.
+MAX_USER_PROCESSES = 2048
+# How many disks are read of one process, of the processes of one user, and of all.
+MAX_DISKS, MAX_USER_DISKS, MAX_HOST_DISKS = 512, 2048, 4096
+# The user ids from here on count as one user: subordinate ids give a single account thousands of them.
+HIGH_IDS = 65536
 
 # `modules`: driver -> LoadedModule, or None if the process can't be inspected. `program` is None too if not even that is known.
 # `replaced_stamp`: the stamp of its binary, if an update has replaced that since.
 # `module_dir`: its QEMU_MODULE_DIR, or None. The process supplies this path, so it must not be opened.
-# `disks`: what figures.py has read, or None if the process can't be inspected.
-Process = collections.namedtuple("Process", "pid program name modules replaced_stamp module_dir disks", defaults=(None,) * 6)
+# `disks`: what figures.py has read, or None if the process can't be inspected. `is_foreign`: it has not, as another user can write the binary.
+# `user`: its real user id, at most HIGH_IDS.
+Process = collections.namedtuple("Process", "pid program name modules replaced_stamp module_dir disks is_foreign user", defaults=(None,) * 8)
 # `binary` is None if the file is not trusted, or can't be read.
 LoadedModule = collections.namedtuple("LoadedModule", "path binary")
 # The files that have been read. Hundreds of VMs share a few.
@@ -45,13 +55,18 @@ def read_text(pid, name, limit):
         return file.read(limit)
 
 
+def is_trusted(found):
+    """Whether a status is that of a regular file that only root or the caller can write."""
+    return stat.S_ISREG(found.st_mode) and found.st_uid in (0, os.geteuid()) and not found.st_mode & 0o022
+
+
 def trusted_binary(link):
     """The Binary behind a link of /proc, or None unless it is a regular file that only root or the caller can write. Raises OSError."""
     # O_PATH opens no device and no FIFO, and the process can't exchange the file after the check.
     handle = os.open(link, os.O_PATH)
     try:
         found = os.fstat(handle)
-        if not stat.S_ISREG(found.st_mode) or found.st_uid not in (0, os.geteuid()) or found.st_mode & 0o022 or found.st_size > MAX_BINARY:
+        if not is_trusted(found) or found.st_size > MAX_BINARY:
             return None
         key = (found.st_dev, found.st_ino, found.st_ctime_ns)
         if key not in BINARIES:
@@ -106,9 +121,19 @@ def program_of(pid):
 
 
 def user_of(pid):
-    """The real user id. Raises OSError."""
+    """The real user id, at most HIGH_IDS. Raises OSError."""
     # The kernel escapes line breaks in the name of the process, which comes before.
-    return read_text(pid, "status", 4096).partition("\nUid:")[2].lstrip().partition("\t")[0]
+    return min(int(read_text(pid, "status", 4096).partition("\nUid:")[2].split()[0]), HIGH_IDS)
+
+
+def by_user(pids):
+    """User -> the ids of the user's processes that are named like QEMU. No process can block these reads."""
+    found = {}
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            if PROGRAMS.fullmatch(program_of(pid)):
+                found.setdefault(user_of(pid), []).append(pid)
+    return found
 
 
 def identify(pid):
@@ -124,61 +149,81 @@ def identify(pid):
     return Process(pid, program[:MAX_TEXT], names[-1][:MAX_TEXT] if names else None)
 
 
-def with_modules(process):
-    """Raises OSError."""
+def with_modules(process, _room):
+    """For running(). Raises OSError."""
     return process._replace(modules=loaded_modules(process.pid), replaced_stamp=replaced_stamp(process.pid), module_dir=module_dir_of(process.pid))
 
 
-def inspect(pid, complete):
+def inspect(pid, complete, room):
     """The Process as `complete` returns it, or as identify() does if it can't be inspected."""
     process = identify(pid)
     try:
-        return process and complete(process)
+        return process and complete(process, room)
     except OSError:
         return process if os.path.exists(f"{PROC}/{pid}") else None
 
 
-def start_inspector(pids, complete):
+def disks_in(found):
+    return sum(bool(disk) for process in found if process for disk in process.disks or ())
+
+
+def start_inspector(pids, complete, room):
     """Fork a child that sends the result of inspect() for each of the processes. Its process id, and the connection."""
     results, sender = multiprocessing.Pipe(duplex=False)
     child = os.fork()
     if child == 0:
         try:
             # A child that can't even be killed must not keep the caller's pipes open.
-            os.closerange(0, sender.fileno())
-            os.closerange(sender.fileno() + 1, os.sysconf("SC_OPEN_MAX"))
+            privileges.close_all_but(sender.fileno())
             for pid in pids:
-                sender.send(inspect(pid, complete))
+                process = inspect(pid, complete, min(room, MAX_DISKS))
+                room -= disks_in([process])
+                sender.send(process)
         finally:
             os._exit(0)
     sender.close()
     return child, results
 
 
-def running(complete, pids=None):
-    """The list of QEMU processes, and whether the time was enough to look at all `pids`, or at every process of the host.
-
-    `complete` runs in a child process. It gets a Process, and returns it with more fields, or raises OSError.
-    """
-    pending = collections.deque(pids or sorted(int(name) for name in os.listdir(PROC) if name.isdigit()))
-    found, end = [], time.monotonic() + DEADLINE
-    # An inspector is not waited for, as a hostile process can keep it from dying.
-    CHILDREN[:] = [child for child in CHILDREN if not os.waitpid(child, os.WNOHANG)[0]]
-    while pending and time.monotonic() < end:
-        child, results = start_inspector(pending, complete)
+def inspect_all(pids, complete, end, room):
+    """The results of inspect() for the first processes, as far as the time until `end` allows. They have `room` for disks together."""
+    found = []
+    while len(found) < len(pids) and time.monotonic() < end:
+        child, results = start_inspector(pids[len(found):], complete, room - disks_in(found))
         CHILDREN.append(child)
         try:
-            while pending and time.monotonic() < end:
-                if not results.poll(PROCESS_DEADLINE):
+            while len(found) < len(pids) and time.monotonic() < end:
+                if not results.poll(min(PROCESS_DEADLINE, end - time.monotonic())):
                     raise TimeoutError
                 found.append(results.recv())
-                pending.popleft()
         except (EOFError, TimeoutError):
-            found.append(Process(pending.popleft()))
+            found.append(Process(pids[len(found)]))
         finally:
             os.kill(child, signal.SIGKILL)
             results.close()
-    return [process for process in found if process], not pending
+    return found
+
+
+def running(complete, pids=None):
+    """The list of QEMU processes among `pids`, or on the host; and a message for each user whose share was not enough.
+
+    `complete` runs in a child process. It gets a Process and the number of disks that it may read. It returns the Process with more
+    fields, or raises OSError.
+    """
+    users = by_user(pids or sorted(int(name) for name in os.listdir(PROC) if name.isdigit()))
+    found, problems, end = [], [], time.monotonic() + DEADLINE
+    # An inspector is not waited for, as a hostile process can keep it from dying.
+    CHILDREN[:] = [child for child in CHILDREN if not os.waitpid(child, os.WNOHANG)[0]]
+    # Each user gets an equal share of what is left. The user with the most processes comes last, and so gets what the others haven't used.
+    for number, user in enumerate(sorted(users, key=lambda user: len(users[user]))):
+        now, shares = time.monotonic(), len(users) - number
+        room = min(MAX_USER_DISKS, (MAX_HOST_DISKS - disks_in(found)) // shares)
+        own = inspect_all(users[user][:MAX_USER_PROCESSES], complete, now + (end - now) / shares, room)
+        found += [process._replace(user=user) for process in own if process]
+        if len(own) < len(users[user]):
+            name = f"the user ids from {HIGH_IDS} on" if user == HIGH_IDS else privileges.name_of(user)
+            problems.append(f"not all processes of {name} could be inspected: they are too many, or too slow")
+    return sorted(found, key=lambda process: process.pid), problems
 
 
 def escaped(text):

@@ -9,6 +9,8 @@ import processes
 
 # Characters of a name in a row of `top`.
 MAX_NAME = 48
+# The problems that `top` shows on a terminal. More would let any user push the disks off the screen.
+MAX_PROBLEMS = 3
 
 
 def duration(seconds):
@@ -43,12 +45,15 @@ def top_row(disk):
             disk["in_flight"]["count"], duration(disk["in_flight"]["oldest_seconds"]), " ".join(filter(None, remarks)) or "-"]
 
 
-def top(found):
+def top(found, is_live=False):
     """The lines for all disks."""
+    problems = found["problems"]
+    if is_live and len(problems) > MAX_PROBLEMS:
+        problems = [*problems[:MAX_PROBLEMS - 1], f"{len(problems) - MAX_PROBLEMS + 1} more problems with --once"]
     heading = ["DISK", "DRIVER", "READ/S", "WRITE/S", "MIB/S", "READ", "WRITE", "FLUSH", "QUEUE", "OLDEST", "CAUSE"]
     rows = table("<<>>>>>>>><", [heading, *map(top_row, found["disks"])])
     none = ["No running QEMU has a disk with our drivers. `qemu-block-rs status` tells which drivers are loaded."]
-    return [*(processes.escaped(f"! {problem}") for problem in found["problems"]), *(rows if found["disks"] else none)]
+    return [*(processes.escaped(f"! {problem}") for problem in problems), *(rows if found["disks"] else none)]
 
 
 def percentile(histogram, part):

@@ -50,6 +50,7 @@ def series_in_the_tests_of_the_rules_are_real(folder):
     with vm(folder):
         real = run("metrics") + metrics.text({"disks": [], "problems": []}, STATUS)
     for part in ("qemu_block_rs_oldest_request_age_seconds{vm=", "qemu_block_rs_quorum_degraded{vm=", "qemu_block_rs_rebuild_failed 1",
+                 "qemu_block_rs_unread_processes 0",
                  'process_driver_info{vm="old",pid="7",driver="rbd",provider="qemu-block-rs",version="0.1",state="warning"} 1'):
         assert part in real, part
 

@@ -38,7 +38,7 @@ class Bench:
 
     def __init__(self, folder):
         self.folder = os.path.realpath(folder)
-        for name in ("status", "installation.py", "processes.py", "setting"):
+        for name in ("status", "installation.py", "privileges.py", "processes.py", "setting"):
             with open(os.path.join(TOP, "packaging", "tools", name), encoding="utf-8") as file:
                 text = file.read()
             for top in ("usr", "etc", "run", "proc"):
@@ -91,9 +91,10 @@ class Bench:
         self.write(f"{TOOLS}/rebuild", "")
         self.write("run/qemu-block-rs/rebuild.json", json.dumps({"stamp": NEW, "version": "1.0", "pid": 99, **state}))
 
-    def start(self, pid, words, module, shown=None, environment=""):
+    def start(self, pid, words, module, shown=None, environment="", user=0):
         """A process that has mapped the file `module`, which its maps name as `shown`."""
         self.write(f"proc/{pid}/cmdline", "\0".join(words) + "\0")
+        self.write(f"proc/{pid}/status", f"Name:\tkvm\nUid:\t{user}\t0\t0\t0\n")
         self.write(f"proc/{pid}/environ", environment)
         self.write(f"proc/{pid}/maps", f"00007f00-00007f10 r--p 00000000 fe:00 12      {self.path(shown or module)}\n")
         os.symlink(os.path.join("/usr/bin", words[0]), self.path(f"proc/{pid}/exe"))
@@ -353,9 +354,9 @@ def endless_files_of_a_process_are_read_with_a_limit(bench):
     assert (entry["program"], entry["drivers"]) == ("kvm", None), entry
 
 
-def start_blocking(bench, pid):
+def start_blocking(bench, pid, user=0):
     """A process whose command line can't be read, as when it is in a page that never arrives."""
-    bench.start(pid, ["kvm"], f"{OURS}/{OLD}/block-rbd.so")
+    bench.start(pid, ["kvm"], f"{OURS}/{OLD}/block-rbd.so", user=user)
     os.remove(bench.path(f"proc/{pid}/cmdline"))
     os.mkfifo(bench.path(f"proc/{pid}/cmdline"))
 
@@ -372,6 +373,18 @@ def many_processes_that_block_share_one_deadline(bench):
     for pid in range(1, 20):
         start_blocking(bench, pid)
     assert "not all processes" in bench.status(3)["problems"][0]["reason"]
+
+
+def users_whose_processes_block_hide_no_vm_of_another_user(bench):
+    """One of the users has many subordinate ids."""
+    bench.edit("processes.py", "DEADLINE = 5, 25", "DEADLINE = 1, 3")
+    for pid in range(1, 40):
+        start_blocking(bench, pid, user=1234 if pid < 10 else 100000 + pid)
+    for pid in range(100, 112):
+        bench.start(pid, ["kvm"], f"{OURS}/{OLD}/block-rbd.so", user=64055)
+    found = json.loads(bench.run("--json").stdout)
+    assert [entry["pid"] for entry in found["running"] if entry["state"] == "ok"] == list(range(100, 112)), found
+    assert len(found["problems"]) == 2 and "ids from 65536 on" in found["problems"][1]["reason"], found["problems"]
 
 
 def exception_is_the_state_unknown(bench):
@@ -392,7 +405,7 @@ TESTS = [selected_modules_are_ok, driver_that_is_not_wanted_is_ok, wrong_setting
          huge_mapped_file_is_not_read, fifo_in_the_place_of_a_mapped_file_is_not_opened, link_in_the_place_of_a_mapped_file_is_not_followed,
          mapped_device_is_not_opened, module_that_other_users_can_write_is_not_believed, names_are_escaped_and_short,
          endless_files_of_a_process_are_read_with_a_limit, process_that_blocks_a_read_hides_no_other,
-         many_processes_that_block_share_one_deadline, exception_is_the_state_unknown]
+         many_processes_that_block_share_one_deadline, users_whose_processes_block_hide_no_vm_of_another_user, exception_is_the_state_unknown]
 
 
 def main():

@@ -10,7 +10,7 @@ import sys
 import tempfile
 import time
 
-from pages import EVENTS, IMAGE, SIZE, SLOW, page, process, publishing, run, waiting
+from pages import EVENTS, IMAGE, NOBODY, SIZE, SLOW, page, process, publishing, run, waiting
 
 ESCAPES = '\x1b[2J\n"\\\u202e'
 
@@ -118,10 +118,63 @@ def too_many_nodes_are_reported(folder):
 
 
 def disks_of_one_user_have_a_limit(folder):
-    statements = f"for number in range(500): publish({page()!r}.replace(b'disk', b'%04d' % number))"
     with contextlib.ExitStack() as stack:
-        pids = [stack.enter_context(process(folder, statements)) for _ in range(5)]
+        pids = [stack.enter_context(process(folder, many(500))) for _ in range(5)]
         assert 500 <= len(disks_of(*pids)) <= 2048
+
+
+def many(count):
+    """The statements for so many disks."""
+    return f"for number in range({count}): publish({page()!r}.replace(b'disk', b'%04d' % number))"
+
+
+def series_of(text, *pids):
+    return [line for line in text.splitlines() if any(f',pid="{pid}",' in line for pid in pids)]
+
+
+def users_with_too_many_disks_hide_no_disk_of_another_user(folder):
+    if os.geteuid():
+        return "needs root"
+    with contextlib.ExitStack() as stack:
+        for user in (65530, 65531) * 4:
+            stack.enter_context(process(folder, many(512), user=user))
+        pids = [stack.enter_context(publishing(folder, page())) for _ in range(5)]
+        assert len(disks_of(*pids)) == 5
+    return None
+
+
+def disks_beyond_the_limit_have_only_the_series_for_alerts(folder):
+    with contextlib.ExitStack() as stack:
+        pids = [stack.enter_context(process(folder, many(512))) for _ in range(4)]
+        text = run("metrics")
+    series = series_of(text, *pids)
+    assert 20000 < len(series) < 32000 and "qemu_block_rs_brief_disks 0" not in text, len(series)
+    assert sum("_oldest_request_age_seconds" in line for line in series) == sum("_disk_info" in line for line in series) > 1000
+
+
+def binary_that_root_has_not_installed_is_reported_and_read_only_on_request(folder):
+    with publishing(folder, page()) as pid:
+        binary = os.path.join(folder, "qemu-system-x86_64")
+        os.chmod(binary, 0o777) if os.geteuid() else os.chown(binary, NOBODY, NOBODY)
+        text = run("metrics")
+        assert not series_of(text, pid) and "qemu_block_rs_unread_processes 0" not in text, text
+        assert f"! process {pid} (vm) runs a binary that root has not installed" in run("top")
+        assert series_of(run("metrics", "--any-binary"), pid)
+
+
+def metrics_follow_no_link_that_another_user_can_have_placed(folder):
+    for name in ("target", "theirs", "theirs/real"):
+        os.mkdir(f"{folder}/{name}", 0o755)
+    for link in ("ours", "theirs/link"):
+        os.symlink(f"{folder}/target", f"{folder}/{link}")
+    os.symlink(f"{folder}/target/a.prom", f"{folder}/theirs/a.prom")
+    os.chmod(f"{folder}/theirs", 0o777) if os.geteuid() else os.chown(f"{folder}/theirs", NOBODY, NOBODY)
+    assert "has a symbolic link that" in run("metrics", "--output", f"{folder}/theirs/link/a.prom", status=1)
+    assert "is not a regular file" in run("metrics", "--output", f"{folder}/theirs/a.prom", status=1)
+    assert not os.listdir(f"{folder}/target")
+    for directory in ("theirs/real", "ours"):
+        run("metrics", "--output", f"{folder}/{directory}/a.prom")
+        assert os.listdir(f"{folder}/{directory}") == ["a.prom"]
 
 
 def other_user_sees_no_figures(folder):
@@ -149,7 +202,9 @@ TESTS = [slowest_disk_comes_first_with_the_name_of_its_vm, osd_that_the_slow_ope
          write_that_librados_holds_back_blames_no_osd, name_of_several_disks_lists_them, events_are_shown_the_oldest_first,
          wrong_sizes_and_later_versions_are_reported_and_hide_no_disk, garbage_crashes_no_command, escapes_reach_no_terminal,
          nodes_with_one_name_give_no_series_twice, bytes_that_change_while_they_are_read_crash_no_command, too_many_nodes_are_reported,
-         other_user_sees_no_figures, metrics_replace_their_file_and_no_other_kind_of_file]
+         other_user_sees_no_figures, metrics_replace_their_file_and_no_other_kind_of_file,
+         users_with_too_many_disks_hide_no_disk_of_another_user, disks_beyond_the_limit_have_only_the_series_for_alerts,
+         binary_that_root_has_not_installed_is_reported_and_read_only_on_request, metrics_follow_no_link_that_another_user_can_have_placed]
 
 
 def main():

@@ -16,8 +16,9 @@ DEADLINE = 10
 
 
 def command(*words):
-    """The output of the command."""
-    done = subprocess.run([sys.executable, "-B", os.path.join(TOP, "packaging", "tools", "disks"), *words], capture_output=True, text=True, check=False)
+    """The output of the command. A QEMU that was built from source can belong to the developer."""
+    done = subprocess.run([sys.executable, "-B", os.path.join(TOP, "packaging", "tools", "disks"), *words, "--any-binary"],
+                          capture_output=True, text=True, check=False)
     check(done.returncode == 0, done.stderr)
     return done.stdout
 
