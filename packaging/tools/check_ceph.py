@@ -2,6 +2,7 @@
 """What `check` asks Ceph's own libraries: the images of a pool, their properties, and the user's permission to blocklist.
 
 librbd opens images read-only, which takes neither a watch nor a lock. It runs in a child process, as a damaged header can abort it.
+Root imports this module too, so only a process that uses the libraries loads them.
 """
 
 import collections
@@ -9,18 +10,15 @@ import concurrent.futures
 import contextlib
 import errno
 import functools
+import importlib.util
 import json
 import multiprocessing
 import os
 import signal
 
-from images import Failure, end_with_parent
+from privileges import Failure, end_with_parent
 
-try:
-    import rados
-    import rbd
-except ImportError:
-    rados = rbd = None
+rados = rbd = None
 
 # `features`: names as in FEATURES. `snapshots`: the names of the user snapshots, the oldest first. `settings`: name -> Setting, as for librbd.
 Properties = collections.namedtuple("Properties", "features is_clone snapshots has_mirror_snapshots has_user_lock settings")
@@ -37,6 +35,30 @@ QUIET = {"admin_socket": "", "log_file": ""}
 NO_ADDRESS = "qemu-block-rs-check/0"
 
 
+def check_libraries():
+    """Raises Failure if they are missing."""
+    if not all(map(importlib.util.find_spec, ("rados", "rbd"))):
+        raise Failure("check needs the packages python3-rados and python3-rbd")
+
+
+def _load():
+    global rados, rbd
+    import rados
+    import rbd
+
+
+def file_settings(conf, user):
+    """Where a configuration has the key of a user, and where this Ceph has its plugins by default. Doesn't connect. Raises Failure."""
+    _load()
+    try:
+        cluster = rados.Rados(rados_id=user)
+        plugins = cluster.conf_get("plugin_dir")
+        cluster.conf_read_file(conf)
+        return {"usual_plugin_dir": plugins, **{name: cluster.conf_get(name) or "" for name in ("key", "keyfile", "keyring")}}
+    except rados.Error as error:
+        raise Failure(reason(error)) from None
+
+
 class Connection:
     """A connection of librados. Only the child process has one."""
 
@@ -48,12 +70,7 @@ class Connection:
         if client.key:
             settings["key"] = client.key
         self._cluster = rados.Rados(rados_id=client.user)
-        try:
-            self._cluster.conf_read_file(client.conf)
-        except rados.Error as error:
-            # As for the drivers, a missing default file is no error.
-            if client.conf:
-                raise Failure(f"can't read {client.conf}: {reason(error)}") from None
+        self._cluster.conf_read_file(client.conf)
         for name, value in settings.items():
             self._cluster.conf_set(name, value)
         self._cluster.connect()
@@ -124,9 +141,7 @@ _connections = {}
 
 def _begin():
     end_with_parent(signal.SIGKILL)
-    # The parent reports a crash in one line, and ends this process after Ctrl-C.
-    os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    _load()
 
 
 def _call(client, timeout, method, arguments):
@@ -142,8 +157,6 @@ class Ceph:
     """The child process."""
 
     def __init__(self, timeout):
-        if rbd is None:
-            raise Failure("check needs the packages python3-rados and python3-rbd")
         self._timeout, self._child = timeout, None
 
     def ask(self, client, method, *arguments):

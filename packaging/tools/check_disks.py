@@ -7,10 +7,11 @@ import subprocess
 from xml.etree import ElementTree
 
 import processes
-from images import Failure
+from privileges import Failure
 
 # How to connect to a cluster. `monitors`: pairs of host and port. `key`: in base64. What is None or empty comes from Ceph's configuration.
-Client = collections.namedtuple("Client", "user conf monitors key", defaults=(None, (), None))
+# `secret`: the arguments of secret_value(), for the key.
+Client = collections.namedtuple("Client", "user conf monitors key secret", defaults=(None, (), None, None))
 # The cache modes of libvirt that mean cache.direct=on.
 DIRECT_MODES = ("none", "directsync")
 
@@ -43,31 +44,31 @@ def attribute(element, path, name):
     return None if found is None else found.get(name)
 
 
+def secret_value(uuid, usage):
+    """The key in a secret of libvirt, which has this UUID or else this usage; None if libvirt keeps it private."""
+    try:
+        listed = (line.split(maxsplit=2) for line in virsh("secret-list").split("\n"))
+        found = uuid or next((words[0] for words in listed if [word.strip() for word in words[1:]] == ["ceph", usage]), "")
+        return virsh("secret-get-value", "--secret", found).strip()
+    except Failure:
+        return None
+
+
 class Libvirt:
     """The running domains. Their live definitions have the disks that were hot-plugged, too."""
 
     def __init__(self):
-        self._keys = {}
         self.names = [name for name in virsh("list", "--name").split("\n") if name]
-
-    def _key(self, secret):
-        """The key in a <secret>; None if libvirt keeps it private."""
-        uuid, usage = secret.get("uuid"), secret.get("usage")
-        if (uuid, usage) not in self._keys:
-            try:
-                listed = (line.split(maxsplit=2) for line in virsh("secret-list").split("\n"))
-                found = uuid or next((words[0] for words in listed if [word.strip() for word in words[1:]] == ["ceph", usage]), "")
-                self._keys[uuid, usage] = virsh("secret-get-value", "--secret", found).strip()
-            except Failure:
-                self._keys[uuid, usage] = None
-        return self._keys[uuid, usage]
 
     def _client(self, layer):
         """The Client of a <disk>, <backingStore> or <mirror>."""
         auth = next(iter(layer.findall("source/auth") + layer.findall("auth")), None)
-        user, key = ("admin", None) if auth is None else (auth.get("username"), self._key(auth.find("secret")))
+        user = "admin" if auth is None else auth.get("username")
+        secret = None if auth is None else (attribute(auth, "secret", "uuid"), attribute(auth, "secret", "usage"))
         monitors = tuple((host.get("name"), host.get("port", "0")) for host in layer.findall("source/host"))
-        return Client(user, attribute(layer, "source/config", "file"), monitors, key)
+        conf = attribute(layer, "source/config", "file")
+        # The working directory of a VM is /.
+        return Client(user, conf and os.path.join("/", conf), monitors, secret=secret)
 
     def disks(self, vm):
         """The Disks of a domain, with backing images and the targets of block copies; and the subjects of its images on Gluster."""

@@ -16,38 +16,45 @@ import time
 import installation
 import processes
 from check_ceph import QUIET, TIMEOUTS
-from images import CommandError, Failure, Qemu, explain, image_options, running
+from images import CommandError, Qemu, explain, image_options, running
+from privileges import Failure
 
 # `warnings`: without the name of the image. `size`: in bytes.
 Node = collections.namedtuple("Node", "name warnings size is_encrypted")
 WARNING = re.compile(r"(?m)^(?:qemu-storage-daemon: )?warning: rbd(?: image '.*?')?: (.*)$")
 MODULE = "block-rbd.so"
+# The descriptor lets a user load the module who may not enter its directory.
+Module = collections.namedtuple("Module", "path descriptor")
+
+
+def opened(path):
+    return Module(os.path.realpath(path), os.open(path, os.O_RDONLY))
 
 
 def our_module(directory):
-    """The path of our module: in `directory`, or else the package's for the installed QEMU, whether or not that is selected."""
+    """Our Module: in `directory`, or else the package's for the installed QEMU, whether or not that is selected."""
     path = os.path.join(directory, MODULE) if directory else installation.module_for(installation.installed_stamp(), "rbd")
     if not path:
         raise Failure("there is no rbd module of qemu-block-rs for the installed QEMU; see 'qemu-block-rs status'")
     if not installation.binary_at(path).is_ours:
         raise Failure(f"{path} is no module of qemu-block-rs")
-    return path
+    return opened(path)
 
 
 def qemus_module():
-    """The path of QEMU's own module, whether or not that is selected."""
+    """QEMU's own Module, whether or not that is selected."""
     for name in (f"{MODULE}.distrib", MODULE):
         path = os.path.join(installation.QEMU_MODULES, name)
         if (binary := installation.binary_at(path)).stamp and not binary.is_ours:
-            return path
+            return opened(path)
     raise Failure("--compare needs QEMU's own rbd module, of the package qemu-block-extra")
 
 
 class Driver:
-    """A storage daemon with one rbd module. `settings` are Ceph's, and win over its configuration."""
+    """A storage daemon with one Module. `settings` are Ceph's, and win over its configuration."""
 
     def __init__(self, module, timeout, **settings):
-        self._module = os.path.realpath(module)
+        self._module = module
         self._settings = {**QUIET, **dict.fromkeys((*TIMEOUTS, "client_mount_timeout"), timeout), **settings}
         self._stack, self._numbers = contextlib.ExitStack(), itertools.count()
         try:
@@ -58,20 +65,21 @@ class Driver:
 
     def _start(self):
         directory = self._stack.enter_context(tempfile.TemporaryDirectory(prefix="qemu-block-rs-"))
-        os.symlink(self._module, os.path.join(directory, MODULE))
+        os.symlink(f"/proc/self/fd/{self._module.descriptor}", os.path.join(directory, MODULE))
         log = self._stack.enter_context(open(os.path.join(directory, "log"), "ab"))
         self._log = self._stack.enter_context(open(log.name, encoding="utf-8", errors="replace"))
         self._socket, self._secrets, self._last = {"type": "unix", "path": os.path.join(directory, "nbd")}, {}, None
         arguments = [os.environ.get("CEPH_ARGS", ""), *(f"--{name}={value}" for name, value in self._settings.items())]
         qemu = Qemu(QEMU_MODULE_DIR=directory, QBR_RBD_SHARE_CONNECTIONS="1", CEPH_ARGS=" ".join(arguments).strip())
-        self._monitor = self._stack.enter_context(qemu.monitor(["--nbd-server", image_options({"addr": self._socket})], log))
+        server = ["--nbd-server", image_options({"addr": self._socket})]
+        self._monitor = self._stack.enter_context(qemu.monitor(server, log, pass_fds=[self._module.descriptor]))
         # QEMU silently takes another module if it doesn't find this one. A node that can't be opened loads the module, and touches no image.
         try:
             self._monitor.command("blockdev-add", {"driver": "rbd", "node-name": "none", "pool": "-", "image": "-", "conf": f"{directory}/none"})
         except CommandError as error:
             loaded = (processes.loaded_modules(self._monitor.pid) or {}).get("rbd")
-            if not loaded or not os.path.samefile(loaded.path, self._module):
-                raise Failure(f"QEMU doesn't load {self._module}: {error}") from None
+            if not loaded or loaded.path != self._module.path[:processes.MAX_TEXT]:
+                raise Failure(f"QEMU doesn't load {self._module.path}: {error}") from None
 
     def close(self):
         self._stack.close()

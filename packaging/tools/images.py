@@ -2,36 +2,26 @@
 """Images as the user of `qemu-block-rs quorum` names them, and QEMU's programs, which do all I/O on images."""
 
 import contextlib
-import ctypes
 import json
 import os
 import re
-import signal
 import stat
 import subprocess
 import sys
 import tempfile
 import time
 
+from privileges import Failure, end_with_parent
+
 FORMATS = ("raw", "qcow2", "qed", "vdi", "vhdx", "vmdk", "vpc")
 # After this many seconds a short command says what it may be waiting for.
 PATIENCE = 15
-PRCTL, PR_SET_PDEATHSIG = ctypes.CDLL(None).prctl, 1
 # A key in the name of an rbd image, the data of a secret object, and a password in a URL.
 SECRET = re.compile(r""":key=((?:\\.|[^:"])+)|^secret,(?:.*,)?data=((?:,,|[^,])+)|"data"\s*:\s*"([^"]+)|://[^/@]*?[:%]([^/@]+)@""")
 
 
-class Failure(Exception):
-    """The command can't go on. The text is for the user."""
-
-
 class CommandError(Failure):
     """QEMU has answered a command with an error, and still runs."""
-
-
-def end_with_parent(number=signal.SIGTERM):
-    """Has this process get a signal when its parent dies."""
-    PRCTL(PR_SET_PDEATHSIG, number)
 
 
 def without_secrets(text):
@@ -47,19 +37,20 @@ def say(text, file=None):
     print(without_secrets(text), file=file or sys.stdout, flush=True)
 
 
+def flattened(value, key=""):
+    """Yields the dotted keys of nested options, each with its value as text."""
+    if isinstance(value, (dict, list)):
+        for name, part in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from flattened(part, f"{key}.{name}" if key else str(name))
+    elif isinstance(value, bool):
+        yield key, "on" if value else "off"
+    else:
+        yield key, "" if value is None else str(value)
+
+
 def image_options(options):
     """Nested options as the text for --image-opts."""
-
-    def flatten(key, value):
-        if isinstance(value, (dict, list)):
-            for name, part in value.items() if isinstance(value, dict) else enumerate(value):
-                yield from flatten(f"{key}.{name}" if key else name, part)
-        elif isinstance(value, bool):
-            yield f"{key}={'on' if value else 'off'}"
-        else:
-            yield f"{key}={'' if value is None else str(value).replace(',', ',,')}"
-
-    return ",".join(flatten("", options))
+    return ",".join(f"{key}={value.replace(',', ',,')}" for key, value in flattened(options))
 
 
 class Image:
@@ -208,10 +199,10 @@ class Qemu:
             yield stack.enter_context(self.monitor(nodes, log, images))
 
     @contextlib.contextmanager
-    def monitor(self, arguments, log, images=()):
+    def monitor(self, arguments, log, images=(), **popen):
         """A storage daemon with these arguments, whose messages go to the file `log`. Yields its Monitor."""
         with running(self.start("qemu-storage-daemon", *arguments, "--chardev", "stdio,id=m", "--monitor", "chardev=m",
-                                stdin=subprocess.PIPE, stderr=log)) as process:
+                                stdin=subprocess.PIPE, stderr=log, **popen)) as process:
             yield Monitor(process, log, images)
 
 

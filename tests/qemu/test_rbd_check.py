@@ -13,6 +13,7 @@ from lib.cell import TOP
 from lib.harness import Skip, check, check_equal, check_latency, test, wait_for
 from lib.load import Load
 from lib.rbd import DATA_POOL, MIB, Served, features, plain, some_bytes
+from lib.trap import Trap
 from test_rbd_formats import KINDS
 
 TOOLS = os.path.join(TOP, "packaging", "tools")
@@ -295,6 +296,49 @@ def what_cannot_be_checked_is_named_and_never_passes(t):
         other.write(ours.read().replace(b"qemu_stamp_", b"qemu_stomp_"))
     check("QEMU doesn't load" in pool.text(3, "--modules", t.work, pool.name).out, "the module of another build was taken")
     check("name pools, or give --vms" in pool.text(3, "--json").err, "no pool is needed")
+
+
+@test(core=True)
+def ceph_runs_without_privileges_and_gets_a_key_that_only_root_can_read(t):
+    pool = Pool(t, "stranger")
+    pool.make("a")
+    with Trap(t.stock, pool.ceph, "root") as trap:
+        check_texts(pool.check(3, conf=trap.conf), "not-checked", {"a": "the image opens, but librbd"})
+        check(trap.users() and 0 not in trap.users(), trap.users())
+
+
+@test()
+def configuration_in_the_working_directory_is_not_read(t):
+    pool = Pool(t, "directory")
+    pool.make("a")
+    with Trap(t.stock, pool.ceph, "nobody") as trap:
+        done = t.stock.run("python3", "-B", f"{TOOLS}/check", "--modules", t.cell.folder, "--id", "vm", "--timeout", "2", pool.name, cwd=trap.folder)
+        check_equal(trap.users(), set())
+    check(done.status == 3 and "give --conf" in " ".join(done.out.split()), done)
+
+
+@test()
+def configuration_of_another_user_loads_no_library_and_gets_only_the_keys_of_that_user(t):
+    pool = Pool(t, "foreign")
+    pool.make("a")
+    with Trap(t.stock, pool.ceph, "nobody") as trap:
+        for words in ([], ["--keyring", pool.ceph.keyring()]):
+            check_texts(pool.check(3, "--timeout", "2", *words, pool.name, conf=trap.conf), "not-checked", {"client.vm": "the user nobody can change"})
+        trap.add_key(pool.ceph.key("vm"))
+        check_texts(pool.check(3, conf=trap.conf), "not-checked", {"a": "the image opens, but librbd"})
+        check_equal(trap.users(), set())
+
+
+@test()
+def key_comes_from_a_keyfile_or_from_the_keyring_of_the_clusters_name(t):
+    pool = Pool(t, "keys")
+    pool.make("a")
+    for name, text in (("key", pool.ceph.key("vm")), ("backup.client.vm", f"[client.other]\nkey = AAAA\n[client.vm]\n\tkey = {pool.ceph.key('vm')}")):
+        with open(os.open(t.path(name), os.O_WRONLY | os.O_CREAT, 0o600), "w", encoding="utf-8") as file:
+            file.write(f"{text}\n")
+        os.chown(t.path(name), int(os.environ.get("SUDO_UID", 0)), -1)
+    for settings in ({"keyring": "/nowhere", "keyfile": t.path("key")}, {"keyring": f"/nowhere, {t.work}/$cluster.$name"}):
+        check_equal(pool.check(0, conf=pool.ceph.with_settings(t.path("backup.conf"), **settings))["images"], 1)
 
 
 @test(alone=True)
