@@ -117,7 +117,8 @@ def kill(process):
 
 
 def main(stack):
-    show_tool("create", "--from", f"raw:{IMAGE}", *MEMBERS)
+    # With an absolute path, root would become the owner of the checkout.
+    show_tool("create", "--from", f"raw:{os.path.relpath(IMAGE)}", *MEMBERS)
     servers = {name: start_server(stack, name) for name in NAMES}
     daemon, command = start_quorum(stack)
     show_children(command)

@@ -11,6 +11,7 @@ import sys
 import tempfile
 import time
 
+import ceph_keys
 from privileges import Failure, end_with_parent
 
 FORMATS = ("raw", "qcow2", "qed", "vdi", "vhdx", "vmdk", "vpc")
@@ -84,6 +85,24 @@ class Image:
     def is_local(self):
         """Whether the image is a file or a device, which QEMU locks."""
         return self.filename is not None and not re.match(r"[^/]*:", self.filename)
+
+    def is_public(self):
+        """Whether every user of this host has the same access to the image: it is an export of NBD over TCP."""
+        return bool(re.match(r"nbd(\+tcp)?://", self.filename or ""))
+
+    def _values(self, *names):
+        return [value for key, value in flattened(self.options) if key.rpartition(".")[2] in names]
+
+    def files(self):
+        """The files and devices of this host that the name has."""
+        names = (re.sub("^(file|host_device):", "", name) for name in self._values("filename", "x-image"))
+        return [name for name in names if not re.match(r"[^/]*:", name)]
+
+    def configurations(self):
+        """The configuration files that Ceph reads for the image."""
+        found = [ceph_keys.options_in(name).get("conf") for name in self._values("filename", "x-image") if name.startswith("rbd:")]
+        found += self._values("conf") + [None] * (self._values("driver").count("rbd") - len(self._values("conf")))
+        return list(filter(None, (path or ceph_keys.default_conf() for path in found)))
 
     def is_regular_file(self):
         return self.is_local() and os.path.isfile(self.filename)

@@ -7,14 +7,14 @@ import random
 import subprocess
 
 from lib import rbd
-from lib.harness import check, check_equal, test, wait_for
+from lib.harness import Skip, check, check_equal, test, wait_for
 from lib.nbd import Client
 from lib.nbd_server import Server
 from lib.qmp import Daemon
 from lib.quorum import quorum_node
-from lib.quorum_tool import HEADER, content, examine, refused, start_tool, tool
+from lib.quorum_tool import HEADER, content, examine, is_open_to_others, refused, start_tool, tool
 
-MIB = 1 << 20
+MIB, NOBODY = 1 << 20, 65534
 SIZE = 2 * MIB
 DATA = random.Random(40).randbytes(MIB) + bytes(MIB)
 NEW = b"n" * 4096
@@ -85,6 +85,45 @@ def source_and_members_are_never_overwritten(t):
     refused(t, "or a copy of one", "add", "--force", "--new", "clone", "a", "b")
     refused(t, "is a member of this set", "export", "--force", "--to", "c", "a", "b")
     check(before == [content(t, name) for name in ("disk", "a", "b", "c")], "a refusal has changed something")
+
+
+@test()
+def root_becomes_the_user_who_controls_a_file(t):
+    if not is_open_to_others(t):
+        raise Skip("other users can't enter the checkout")
+    os.mkdir(t.path("theirs"))
+    os.chown(t.path("theirs"), NOBODY, NOBODY)
+    write(t, "secret", DATA)
+    os.chmod(t.path("secret"), 0o600)
+    os.symlink("../secret", t.path("theirs/link"))
+    t.img("create", "-q", "-f", "qcow2", "-b", "../secret", "-F", "raw", "theirs/overlay")
+    for words in (("--force", "--size", "1M", "theirs/link"), ("--from", "qcow2:theirs/overlay", "theirs/a")):
+        refused(t, "Permission denied", "create", *words, "theirs/b")
+    check(content(t, "secret") == DATA and not os.path.exists(t.path("theirs/a")), "the file of root was written or copied")
+    tool(t, "create", "--size", "1M", "theirs/a", "theirs/b")
+    tool(t, "add", "--new", "theirs/c", "theirs/a", "theirs/b")
+    check_equal({os.stat(t.path(f"theirs/{name}")).st_uid for name in "abc"}, {NOBODY})
+    os.chmod(t.path("theirs"), 0o777)
+    refused(t, "several users can change theirs/a", "examine", "theirs/a")
+
+
+@test()
+def image_on_an_nbd_server_gets_no_file_of_root_as_its_backing_file(t):
+    if not is_open_to_others(t):
+        raise Skip("other users can't enter the checkout")
+    write(t, "secret", DATA)
+    os.chmod(t.path("secret"), 0o600)
+    with Server(t, "hostile", SIZE) as hostile, Server(t, "member", 2 * SIZE) as member:
+        t.img("create", "-q", "-f", "qcow2", "-b", f"file:{t.path('secret')}", "-F", "raw", "overlay")
+        t.img("convert", "-n", "-f", "raw", "-O", "raw", "overlay", hostile.uri())
+        refused(t, "Permission denied", "create", "--from", f"qcow2:{hostile.uri()}", member.uri())
+        check(not any(member.content()), "the file of root was copied")
+
+
+@test()
+def configuration_of_ceph_in_the_working_directory_is_not_read(t):
+    rbd.plain(t).with_settings(t.path("ceph.conf"))
+    refused(t, "rbd:rbd/", "create", "--size", "1M", "a", f"rbd:rbd/{t.image()}:client_mount_timeout=2")
 
 
 @test()
@@ -267,7 +306,10 @@ def member_is_a_file_on_gluster(t):
 
 @test()
 def member_is_an_image_on_ceph_which_the_tool_creates(t):
-    create(t, "a", rbd.url(t))
-    refused(t, "is a member of the set", "create", "--size", "1M", "b", rbd.url(t))
-    tool(t, "replace", "--old", "a", "--new", "b", rbd.url(t))
+    # The tool would become the owner of the checkout for a configuration with an absolute path.
+    rbd.plain(t).with_settings(t.path("conf"))
+    url = rbd.url(t).replace(rbd.plain(t).conf, "conf")
+    create(t, "a", url)
+    refused(t, "is a member of the set", "create", "--size", "1M", "b", url)
+    tool(t, "replace", "--old", "a", "--new", "b", url)
     check(disk_of(t, "b") == DATA == rbd.exported(t)[HEADER:], "the members")

@@ -19,6 +19,11 @@ def _environment(cell):
     return {"TMPDIR": "/proc/self/cwd"} | ({} if cell.suite else {"PATH": f"{cell.folder}:{os.environ['PATH']}"})
 
 
+def is_open_to_others(t):
+    """Whether other users can run QEMU with the checkout's drivers."""
+    return not t.cell.run("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "test", "-r", t.cell.folder).status
+
+
 def start_tool(t, *arguments, **popen):
     return t.cell.start("python3", "-B", TOOL, *arguments, cwd=t.work, variables=_environment(t.cell), **popen)
 
@@ -27,6 +32,9 @@ def tool(t, *arguments, status=0, cell=None):
     """Run the tool, which must exit with that status."""
     t.needs_native_qemu("the tool can't start QEMU's binaries")
     cell = cell or t.cell
+    if any("nbd://" in word for word in arguments) and not is_open_to_others(t):
+        # With an object the tool stays root.
+        arguments += ("--object", "throttle-group,id=unused")
     done = cell.run("python3", "-B", TOOL, *arguments, cwd=t.work, variables=_environment(cell))
     check(done.status == status and "Traceback" not in done.err, done)
     return done
