@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 import signal
+import threading
 
 from lib.harness import Skip, cases, check, test, wait_for
 from lib.qmp import Machine, halting_firmware
@@ -18,6 +19,8 @@ COMMANDS = ("server", "connect", "primary alone", "secondary alone", "copy", "co
 PORTS = ("9001", "9003", "9004", "9005", "9998", "9999")
 # What only COLO needs.
 COLO = ("migrate", "migrate-set-capabilities", "migrate-set-parameters")
+# Seconds; a quorum without COLO gives a child 15.
+STALL = 18
 
 
 def documented():
@@ -141,12 +144,16 @@ def wait_until_alone(machine):
              "the end of COLO")
 
 
+def wait_for_checkpoint(primary):
+    """A guest doesn't write during a checkpoint, so nor does a test: there are two seconds from the end of one to the next."""
+    for runs in (False, True):
+        wait_for(lambda: primary.command("query-status")["running"] == runs, 60, "the end of a checkpoint")
+
+
 def follow(primary, secondary, pattern):
     """Have the secondary see, after a checkpoint, what the primary writes, and forget what it writes itself."""
     try:
-        # A guest doesn't write during a checkpoint, so nor does this: there are two seconds from the end of one to the next.
-        for runs in (False, True):
-            wait_for(lambda: primary.command("query-status")["running"] == runs, 60, "the end of a checkpoint")
+        wait_for_checkpoint(primary)
         secondary.io("colo-disk0", "write -P 0x77 1M 64k")
         primary.io("colo-disk0", f"write -P 0x{pattern} 0 64k")
         wait_for(lambda: holds(secondary, pattern, "0"), 60, "a checkpoint")
@@ -293,6 +300,44 @@ def documented_commands_go_on_with_the_primary_beside_a_silent_secondary(t, has_
         check(primary.quit() == 0, primary.output())
 
 
+def stall(primary, secondary):
+    """The secondary answers nothing for longer than a quorum's timeout, while a write and then a drain of the primary wait for it."""
+    os.kill(secondary.pid, signal.SIGSTOP)
+    end = threading.Timer(STALL, os.kill, (secondary.pid, signal.SIGCONT))
+    end.start()
+    try:
+        primary.io("colo-disk0", "aio_write -P 0x33 64k 64k")
+        primary.io("colo-disk0", "aio_flush")
+    finally:
+        end.join()
+    check(not primary.take_events("QUORUM_REPORT_BAD", "COLO_EXIT") and status(primary) is None, primary.output())
+
+
+@test()
+def checkpoints_continue_after_a_stall_of_the_secondary(t, has_replication_node=False):
+    page = Page(t, has_replication_node)
+    with page.secondary(page.folder(), False) as secondary, page.primary(page.folder(), False) as primary:
+        page.say(secondary, "server", colo=False)
+        page.say(primary, "connect", colo=False)
+        page.say(secondary, "begin", slice(1))
+        primary.command("xen-set-replication", enable=True, primary=True)
+        stall(primary, secondary)
+        for machine in (primary, secondary):
+            page.say(machine, "begin", slice(1, None))
+        check(holds(secondary, "33", "64k"), "the write has not reached the secondary")
+
+
+@test()
+def colo_continues_after_a_stall_of_the_secondary(t):
+    page = Page(t)
+    primary, secondary = start_colo(page, page.folder(), page.folder())
+    with primary, secondary:
+        wait_for_checkpoint(primary)
+        stall(primary, secondary)
+        follow(primary, secondary, "22")
+        check(holds(secondary, "33", "64k"), "the write has not reached the secondary")
+
+
 @test(core=True)
 def colo_ends_when_the_secondary_has_missed_a_write(t, has_replication_node=False):
     """Both guests stand still then, and either can go on."""
@@ -317,5 +362,6 @@ cases("replication_documents", [(f"{function.__name__} with a replication node o
     documented_colo_goes_on_with_the_primary_and_a_new_secondary,
     documented_commands_work_on_both_sides,
     documented_commands_go_on_with_the_primary_beside_a_silent_secondary,
+    checkpoints_continue_after_a_stall_of_the_secondary,
     colo_ends_when_the_secondary_has_missed_a_write,
 )])

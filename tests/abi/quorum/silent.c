@@ -337,6 +337,31 @@ TEST(timeout_of_zero_means_no_timer_and_no_bounce_buffer)
     qiov_free(news);
 }
 
+TEST(primary_of_colo_waits_for_each_child_without_a_limit)
+{
+    for (unsigned silent = 0; silent < 2; silent++) {
+        QEMUIOVector *news = qiov_of_news(BYTES);
+        struct quorum_request *rq;
+        struct voters voters;
+        Error *error = NULL;
+
+        voters_open_nbd(&voters, 2, LENGTH, FIFO);
+        qbr_quorum_start_replication(&voters.bs, QBR_REPLICATION_PRIMARY, &error);
+        CHECK(!error);
+        disk_hang(voters.disk[silent]);
+        rq = start(&voters, Q_WRITE, news);
+        quorum_tick(&voters.bs, 2 * TIMEOUT);
+        CHECK(!rq->has_ended);
+        disk_resume(voters.disk[silent]);
+        loop_main_turn();
+        CHECK_INT(finish_after(&voters, rq, 0), 0);
+        qbr_quorum_check_replication(&voters.bs, &error);
+        CHECK(!error);
+        voters_close(&voters);
+        qiov_free(news);
+    }
+}
+
 TEST(quorum_open_with_a_bad_timeout_is_refused)
 {
     BlockDriverState bs = { .name = "q" };

@@ -11,6 +11,8 @@ mod repair;
 mod tally;
 mod watch;
 
+use std::time::Duration;
+
 use watch::{Watch, TICK};
 
 pub(crate) use repair::{Repairs, Tracked, Writing};
@@ -87,20 +89,25 @@ impl Fanout {
     /// Whether the child gets a bounce buffer in the place of guest memory, so that its operation can be abandoned.
     #[inline]
     pub(crate) fn bounces(&self, member: &Member) -> bool {
-        (self.settings.bounces_all || member.is_remote()) && self.has_timeout()
+        (self.settings.bounces_all || member.is_remote()) && self.timeout().is_some()
     }
 
     /// Whether writes go through a bounce buffer.
     #[inline]
     pub(crate) fn bounces_writes(&self) -> bool {
         (self.settings.bounces_all || self.mirror.members().iter().any(Member::is_remote))
-            && self.has_timeout()
+            && self.timeout().is_some()
     }
 
-    /// Whether a job can ever go on without a child.
+    /// How long a child may be silent; `None` if jobs wait for all children.
+    ///
+    /// A primary of COLO has no timeout. A secondary that misses a write ends COLO, and that is the cluster manager's decision.
     #[inline]
-    fn has_timeout(&self) -> bool {
-        self.settings.timeout.is_some() && self.mirror.members().len() > self.mirror.options().threshold
+    fn timeout(&self) -> Option<Duration> {
+        let members = self.mirror.members();
+        self.settings.timeout.filter(|_| {
+            members.len() > self.mirror.options().threshold && !members.iter().any(Member::is_secondary)
+        })
     }
 
     /// Runs a job on the children whose index is `wanted`, and waits for them. A child that gets no requests fails at once. Once the
@@ -156,7 +163,7 @@ impl Fanout {
             Some(member) => refusal(member).map_or(Target::Chosen(member.row), Target::Refused),
         };
         // A request that waits for all children anyway runs the last operation in its own coroutine.
-        let needs_all = !self.has_timeout();
+        let needs_all = self.timeout().is_none();
         operations.report_to(self.mirror.failures(), self.mirror.stats());
         let mut running =
             operations.start(rq, self.mirror.children().get().list(), job, needs_all, target)?;
@@ -262,7 +269,7 @@ impl Fanout {
         let ids: Vec<ChildId> =
             late.iter().map(|(_, member)| member.id).chain(overdue.iter().map(|(_, child)| *child)).collect();
         let can_go_on = self.mirror.ledger().can_do_without(&ids, &usable, self.mirror.whole());
-        let Some(timeout) = self.settings.timeout.filter(|_| can_go_on) else { return };
+        let Some(timeout) = self.timeout().filter(|_| can_go_on) else { return };
         // The first tick may come right after the last answer.
         let has_timed_out = TICK.saturating_mul(*ticks) >= timeout;
         *ticks = ticks.saturating_add(1);
