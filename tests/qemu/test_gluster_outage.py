@@ -5,7 +5,7 @@ import os
 import signal
 from pathlib import Path
 
-from lib.harness import cases, check, check_equal, test, wait_for
+from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
 from lib.model import compare
 from lib.nbd import Client, NbdError
 from lib.qmp import Daemon, QmpError
@@ -116,6 +116,43 @@ def fails(request, *arguments):
     except NbdError as error:
         return error
     return None
+
+
+def query_during_outage(t, kind):
+    """An idle guest has an unflushed write, and a management tool asks for the sizes of its disks."""
+    name = f"asked-{kind}"
+    t.gluster.volume(name, kind)
+    t.img("create", "-q", "-f", "raw", t.url(volume=name), "1M")
+    log = Path(t.path("client.log"))
+
+    def logged(text):
+        return log.read_text(errors="replace").count(text)
+
+    with Daemon(t.cell, t.work) as daemon:
+        daemon.add(t.node(volume=name, cache={"direct": True}, debug=8, logfile=str(log)))
+        with Client(t.work, daemon.export()) as client:
+            client.write(0, b"a" * 4096)
+            # The read waits until the write is on the bricks.
+            client.read(0, 4096)
+            bricks = range(len(t.gluster.bricks(name)))
+            for index in bricks:
+                t.gluster.kill_brick(name, index)
+
+            def has_query_failed():
+                daemon.command("query-named-block-nodes")
+                # At this level the client logs each call that fails.
+                return logged("io_stats_fstat_cbk")
+
+            wait_for(has_query_failed, 30, "a query that finds the bricks gone", LONG_PAUSE)
+            t.gluster.restart_bricks(name)
+            wait_for(lambda: logged("notifying CHILD_UP") >= len(bricks), 60, "the reconnection")
+            client.flush()
+            compare(b"a" * 4096, client.read(0, 4096), "the disk")
+            check("may be lost" not in daemon.output(), daemon.output())
+
+
+cases("gluster_outage", [(f"query during an outage of a {kind} volume leaves the disk usable", query_during_outage, kind)
+                         for kind in ("plain", "replica3")], alone=True)
 
 
 def power_cut(t, kind, request):

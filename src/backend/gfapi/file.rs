@@ -201,7 +201,7 @@ impl File {
     pub fn seek(&self, offset: i64, target: Target) -> Result<i64, Error> {
         // DIVERGES: no search begins at the end of a file. On a dispersed volume such a search makes the client forget which bricks are
         // good, and a concurrent write is lost.
-        if offset >= self.known_length.load(Ordering::Relaxed) && offset >= self.length()? {
+        if offset >= self.known_length.load(Ordering::Relaxed) && offset >= self.stat()? {
             return Err(Error { op: LSEEK, errno: Errno::ENXIO });
         }
         match target {
@@ -240,7 +240,7 @@ impl File {
     fn search_again(&self, offset: i64) -> Result<i64, Error> {
         if self.search(offset, Target::Hole).is_err() {
             // The fstat reveals the move to the client, unless the client answers it from its cache.
-            self.length()?;
+            self.stat()?;
             let stale = |_| Error { op: LSEEK, errno: Errno::from_code(libc::ESTALE) };
             self.search(offset, Target::Hole).map_err(stale)?;
         }
@@ -259,7 +259,7 @@ impl File {
         let fd = seeker.lock();
         // SAFETY: the descriptor is valid (type invariant). No other thread moves its position while the mutex is held.
         let ret = unsafe { glfs_lseek(fd.as_ptr(), offset, whence) };
-        let result = self.check(LSEEK, ret);
+        let result = Error::check(LSEEK, ret);
         drop(fd);
         result
     }
@@ -280,17 +280,22 @@ impl File {
                 &self.state,
                 &Arc::downgrade(self),
                 |state| &state.is_refreshed,
-                |file| drop(file.length()),
+                |file| drop(file.stat()),
             );
         }
         last.map_or(0, |(bytes, _)| bytes)
     }
 
-    /// The length in bytes. Also refreshes [`File::allocated`].
+    /// The length in bytes, for an open, an activation or a resize. Also refreshes [`File::allocated`].
     ///
     /// # Errors
     /// The server's.
     pub fn length(&self) -> Result<i64, Error> {
+        self.state.noticed(self.stat())
+    }
+
+    /// As [`File::length`], for queries and for the watchdog. Their failures reach no guest, and leave the file as it was.
+    fn stat(&self) -> Result<i64, Error> {
         /// The unit of `st_blocks`, in bytes.
         const BLOCK: i64 = 512;
         let _call = begin_call(&self.state);
@@ -298,7 +303,7 @@ impl File {
         let mut stat = MaybeUninit::<libc::stat>::zeroed();
         // SAFETY: `fd` is valid (type invariant), and `stat` is a writable struct stat.
         let ret = unsafe { glfs_fstat(self.fd.as_ptr(), stat.as_mut_ptr()) };
-        self.check("glfs_fstat", ret.into())?;
+        Error::check("glfs_fstat", ret.into())?;
         // SAFETY: zeroed is a valid struct stat, and the call filled it.
         let stat = unsafe { stat.assume_init() };
         self.known_length.store(stat.st_size, Ordering::Relaxed);
@@ -511,7 +516,7 @@ impl File {
         self.completed(zeroed).await.map(drop)
     }
 
-    /// Checks the result of a synchronous call; must directly follow the call.
+    /// Checks the result of a request's synchronous call; must directly follow the call.
     fn check(&self, op: &'static str, ret: i64) -> Result<i64, Error> {
         self.state.noticed(Error::check(op, ret))
     }
@@ -549,7 +554,7 @@ impl Unblock for File {
     fn retry_writes(&self) {
         // Any call makes the client retry, and the result is not needed. If this call hangs too, the watchdog has to unblock it like
         // any other, because `File::close` waits for it.
-        drop(self.length());
+        drop(self.stat());
     }
 
     fn give_up_writes(&self) {

@@ -185,7 +185,7 @@ impl State {
         drop(done);
     }
 
-    /// Passes the result of any other call on. A lost connection counts as a failed fsync: the bricks may have lost power, and the next
+    /// Passes the result of a request's other calls on. A lost connection counts as a failed fsync: the bricks may have lost power, and the next
     /// fsync would succeed all the same.
     // DIVERGES: a call that fails for a lost connection counts as a failed fsync. With the C driver the next flush succeeds.
     pub(super) fn noticed<T, E: ToErrno>(&self, result: Result<T, E>) -> Result<T, E> {

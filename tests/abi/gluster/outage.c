@@ -132,6 +132,27 @@ TEST(a_request_that_finds_the_connection_lost_counts_as_a_failed_fsync)
     }
 }
 
+TEST(a_query_that_finds_the_connection_lost_changes_nothing)
+{
+    BlockDriverState bs = { 0 };
+    struct request status = change(&bs, OP_STATUS);
+    unsigned asked;
+
+    node_with_image(&bs, 4096);
+    CHECK_INT(request_run(change(&bs, OP_WRITE)), 0);
+    fake_fail(FAKE_FSTAT, ENOTCONN);
+    fake_fail(FAKE_LSEEK, ENOTCONN);
+    /* The second refresh begins when the first one has ended. */
+    for (asked = fake_count(FAKE_FSTAT); fake_count(FAKE_FSTAT) < asked + 2;) {
+        CHECK(gluster.get_allocated_file_size(&bs) >= 0);
+    }
+    status.mode = QBR_WANT_ZERO;
+    CHECK(request_run(status) & QBR_BLOCK_DATA);
+    CHECK_INT(fake_count(FAKE_LSEEK), 1);
+    check_goes_on(&bs);
+    fake_wait_for_no_file();
+}
+
 TEST(a_request_that_a_brick_refuses_loses_no_earlier_write)
 {
     BlockDriverState bs = { 0 };
