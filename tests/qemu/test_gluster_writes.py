@@ -4,16 +4,21 @@
 import contextlib
 import os
 import random
+import signal
 import threading
 import time
 
 from lib.gluster import Gluster
 from lib.harness import Skip, check, test, wait_for
-from lib.nbd import Client, NbdError
+from lib.model import compare
+from lib.nbd import READ, Client, NbdError
 from lib.qmp import Daemon, QmpError
 
-# Longer than the driver waits before it gives up such writes, and than a busy machine takes.
+# Longer than a busy host takes for a request.
 PATIENCE = 60
+# How long a request waits for space, in seconds.
+STALL = 15
+PIECE = 65536
 
 
 class Guest:
@@ -96,23 +101,32 @@ def small_volume(t):
 
 
 @test(alone=True)
-def requests_to_a_full_volume_are_answered(t):
+def disk_continues_when_a_full_volume_has_space_again(t):
+    """The client keeps the writes that it has acknowledged, as long as nobody flushes. Requests fail or wait meanwhile."""
     with small_volume(t) as (small, filler):
-        for seed in range(3):
-            image = t.image(f"full{seed}.img")
-            t.img("create", "-q", "-f", "raw", small.url("tiny", image), "100M")
-            with open(filler, "wb", buffering=0) as file:
-                with contextlib.suppress(OSError):
-                    while True:
-                        file.write(b"f" * 4096)
-            with Daemon(t.cell, t.work) as daemon:
-                daemon.add(small.node("tiny", image))
-                with Client(t.work, daemon.export(), timeout=PATIENCE) as client:
-                    guest = Guest(client, seed)
-                    wait_for(lambda: guest.trouble or guest.ended >= 2000, PATIENCE + 30, "the end of 2000 requests")
-                    t.note(guest.stop())
-                    answers(daemon)
-            os.unlink(filler)
+        t.img("create", "-q", "-f", "raw", small.url("tiny", t.image()), "100M")
+        with open(filler, "wb", buffering=0) as file, contextlib.suppress(OSError):
+            while True:
+                file.write(b"f" * 4096)
+        with Daemon(t.cell, t.work) as daemon:
+            daemon.add(small.node("tiny", t.image()))
+            with Client(t.work, daemon.export(), timeout=PATIENCE) as client:
+                client.read(0, 4096)
+                (brick,) = small.brick_pids("tiny")
+                # The first write fails only after the second one was acknowledged. The second one waits for it, and a read for the second.
+                os.kill(brick, signal.SIGSTOP)
+                try:
+                    client.write(0, b"a" * 2 * PIECE)
+                    client.write(PIECE, b"b" * 2 * PIECE)
+                    client.submit(READ, 2 * PIECE, 4096)
+                finally:
+                    os.kill(brick, signal.SIGCONT)
+                check(not client.has_reply(STALL), f"the read has ended: {daemon.output()}")
+                os.unlink(filler)
+                check(client.receive()[1:] == (0, b"b" * 4096), "the read has failed")
+                client.flush()
+                compare(b"a" * PIECE + b"b" * 2 * PIECE, client.read(0, 3 * PIECE), "the disk")
+                answers(daemon)
 
 
 def is_readable(client):

@@ -25,7 +25,7 @@ use super::state::{State, Unblock};
 use super::unflushed::Span;
 use super::watch::{begin_call, spawn_helper};
 use crate::errno::Errno;
-use crate::host::{block_on, Completion, Mutex, Request, RwLock, Token};
+use crate::host::{Completion, Mutex, Request, RwLock, Token};
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::gfapi::{
@@ -378,15 +378,6 @@ impl File {
         closed.wait().clone()
     }
 
-    /// Runs `call`, which closes descriptors, as a sync call (see `state.rs`): its error may report lost writes.
-    fn run_sync_call(&self, call: impl FnOnce() -> Result<(), Error>) -> Result<(), Error> {
-        let id = Arc::as_ptr(&self.state).addr();
-        State::begin_sync(&self.state, id);
-        let result = call();
-        State::end_sync(id, result.as_ref().err().map(|error| error.errno));
-        result
-    }
-
     /// Closes both descriptors, even if one close fails. Returns the first error.
     ///
     /// # Safety
@@ -556,25 +547,16 @@ impl Unblock for File {
         // any other, because `File::close` waits for it.
         drop(self.stat());
     }
-
-    fn give_up_writes(&self) {
-        if let Ok(Ok(())) = block_on(async |rq| self.fsync(rq).await) {
-            return;
-        }
-        // Closing a descriptor ends the calls that are queued behind the lost writes.
-        // SAFETY: `fd` is valid (type invariant).
-        let fd = unsafe { glfs_dup(self.fd.as_ptr()) };
-        if let Some(fd) = NonNull::new(fd) {
-            // SAFETY: the descriptor is new, and only this function has it.
-            drop(self.run_sync_call(|| unsafe { close(fd) }));
-        }
-    }
 }
 
 impl Drop for File {
     fn drop(&mut self) {
+        // A close is a sync call (see `state.rs`): its error may report lost writes.
+        let id = Arc::as_ptr(&self.state).addr();
+        State::begin_sync(&self.state, id);
         // SAFETY: no descriptor is used again.
-        let mut closed = self.run_sync_call(|| unsafe { self.close_descriptors() });
+        let mut closed = unsafe { self.close_descriptors() };
+        State::end_sync(id, closed.as_ref().err().map(|error| error.errno));
         if self.is_at_risk() {
             State::wait_for_syncs(&self.state);
             if let (Ok(()), Some(errno)) = (&closed, self.lost()) {

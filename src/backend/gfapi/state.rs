@@ -22,12 +22,10 @@ use crate::host::{Mutex, Signal};
 /// The errors of a call whose bricks are unreachable, or have reconnected without the file being open there again.
 const DISCONNECTED: [i32; 2] = [libc::ENOTCONN, libc::EBADFD];
 
-/// The watchdog's two ways to unblock calls that hang. Both block, and may hang too.
+/// The watchdog's way to unblock calls that hang.
 pub(super) trait Unblock: Send + Sync {
-    /// Makes the client retry the writes that it has acknowledged and holds back.
+    /// Makes the client retry the writes that it has acknowledged and holds back. Blocks, and may hang too.
     fn retry_writes(&self);
-    /// Makes the client either write or drop the writes that it holds back. Dropped writes are lost.
-    fn give_up_writes(&self);
 }
 
 /// The state of one open file.
@@ -50,8 +48,6 @@ pub(super) struct State {
     pub(super) is_retried: AtomicBool,
     /// Whether a thread refreshes the size on disk.
     pub(super) is_refreshed: AtomicBool,
-    /// Whether a thread is in [`Unblock::give_up_writes`].
-    pub(super) is_given_up: AtomicBool,
 }
 
 /// An entry of the list of open files. A thread that upgrades the `Weak` may end up with the last reference, and so close the file.
@@ -130,7 +126,6 @@ impl State {
             durability: Durability::default(),
             is_retried: AtomicBool::new(false),
             is_refreshed: AtomicBool::new(false),
-            is_given_up: AtomicBool::new(false),
         }
     }
 

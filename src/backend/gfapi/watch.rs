@@ -6,7 +6,7 @@
 //! Gluster's client acknowledges writes before they are on the bricks (write-behind). A failed write goes back into a queue, and later
 //! calls that overlap it wait behind it. The client only processes the queue when another call arrives. A guest that waits for a
 //! blocked call sends no other, and QEMU's monitor hangs too. So the watchdog checks once a second for old calls, and sends an extra
-//! call.
+//! call. It never makes the client drop a write: the bricks may return, or get space, at any time.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -20,9 +20,6 @@ use crate::host::spawn_thread;
 const TICK: Duration = Duration::from_secs(1);
 /// The watchdog exits after this many ticks with no call in flight.
 const IDLE_TICKS: u32 = 5;
-/// A call in flight for this many ticks may be waiting for a write that keeps failing. The watchdog then gives up the writes that the
-/// client holds back, and does so again at every multiple.
-const GIVE_UP_TICKS: u32 = 10;
 
 /// Whether the watchdog runs.
 static WATCHING: AtomicBool = AtomicBool::new(false);
@@ -60,9 +57,6 @@ fn watch() {
             for (state, file) in files.iter().filter(|(state, _)| ticks > 0 && state.is_same_file(waiting)) {
                 // If the bricks are back, a retry unblocks the call.
                 spawn_helper(state, file, |state| &state.is_retried, |file| file.retry_writes());
-                if ticks % GIVE_UP_TICKS == 0 && !state.unflushed.span().is_empty() {
-                    spawn_helper(state, file, |state| &state.is_given_up, |file| file.give_up_writes());
-                }
             }
         }
         if idle_ticks < IDLE_TICKS {

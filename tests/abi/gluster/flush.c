@@ -390,33 +390,29 @@ TEST(a_request_without_an_answer_makes_the_client_look_at_its_queue)
 }
 
 /* As on a full volume: writes that were acknowledged fail again and again, and what comes later waits behind them. */
-TEST(a_request_that_waits_behind_lost_writes_ends_and_the_node_has_failed)
+TEST(a_request_that_waits_behind_failed_writes_leaves_the_node_usable)
 {
-    BlockDriverState bs = { .name = "disk0" };
+    BlockDriverState bs = { 0 };
     QEMUIOVector *qiov = qiov_flat(512);
     struct request *write;
-    unsigned closed;
 
     if (test_is_instrumented()) {
-        test_skip("it takes 12 seconds, and its point is not memory");
+        test_skip("it takes 13 seconds, and its point is not memory");
     }
     node_with_image(&bs, 4096);
     write_a_sector(&bs);
     fake_mode(FAKE_WHEN_RELEASED);
-    closed = fake_count(FAKE_CLOSE);
+    fake_fail(FAKE_FSTAT, ENOTCONN);
     write = request_start(loop_default(), (struct request) { .op = OP_WRITE, .bs = &bs, .bytes = 512, .qiov = qiov });
-    fake_wait_for(FAKE_FSYNC, 1);
-    fake_wait_for_held(2);
-    fake_next_error(FAKE_FSYNC, ENOSPC);
-    CHECK(fake_release(1));
-    /* A descriptor that is closed makes the library forget them. */
-    fake_wait_for(FAKE_CLOSE, closed + 1);
+    fake_wait_for(FAKE_FSTAT, fake_count(FAKE_FSTAT) + 12);
+    /* Either call would make the client drop the writes. */
+    CHECK_INT(fake_count(FAKE_FSYNC) + fake_count(FAKE_CLOSE), 0);
+    fake_mode(FAKE_ON_THREAD);
     fake_release_all();
     CHECK_INT(request_finish(write), 0);
-    CHECK_INT(do_read(&bs, 0, qiov), -ENOMEDIUM);
-    CHECK_INT(do_flush(&bs), -ENOSPC);
-    CHECK_CONTAINS(last_error_reported(), "disk0");
+    CHECK_INT(do_flush(&bs), 0);
     gluster.close(&bs);
+    fake_wait_for_no_file();
     qiov_free(qiov);
 }
 
