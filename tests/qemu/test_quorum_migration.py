@@ -2,7 +2,7 @@
 """A quorum that repairs its children where it must not write: after a migration, and before it is activated."""
 
 from lib.harness import Skip, check, test, wait_for
-from lib.qmp import Machine
+from lib.qmp import Machine, migrate
 from lib.quorum import edges, is_self, quorum_node, raw_children
 
 REPAIRS = {"rewrite-corrupted": True}
@@ -32,20 +32,6 @@ def is_damaged(t):
 def read(machine):
     said = machine.io("q", "read -P 0 0 4k")
     check("failed" not in said, said)
-
-
-def migrate(source, target):
-    address = f"unix:move{target.tag}"
-    target.raw("migrate-incoming", {"uri": address})
-    source.raw("migrate", {"uri": address})
-
-    def ended():
-        return source.command("query-migrate").get("status") in ("completed", "failed")
-
-    wait_for(ended, 60, "the end of the migration")
-    found = source.command("query-migrate")
-    check(found["status"] == "completed", f"{found}\n{source.output()}")
-    wait_for(lambda: source.command("query-status")["status"] == "postmigrate", 60, "what follows the migration")
 
 
 @test(core=True)

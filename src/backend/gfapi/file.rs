@@ -239,7 +239,7 @@ impl File {
     // and so reports data as a hole.
     fn search_again(&self, offset: i64) -> Result<i64, Error> {
         if self.search(offset, Target::Hole).is_err() {
-            // The fstat reveals the move to the client, unless the client answers it from its cache.
+            // The fstat reveals the move to the client.
             self.stat()?;
             let stale = |_| Error { op: LSEEK, errno: Errno::from_code(libc::ESTALE) };
             self.search(offset, Target::Hole).map_err(stale)?;

@@ -56,6 +56,16 @@ pub struct VolumeSpec {
     pub debug: i32,
 }
 
+/// The options that switch off the client's caches of attributes, missing names and data: translator, option and value.
+const NO_CACHES: [(&CStr, &CStr, &CStr); 5] = [
+    (c"*-md-cache", c"pass-through", c"true"),
+    (c"*-nl-cache", c"pass-through", c"true"),
+    (c"*-io-cache", c"pass-through", c"true"),
+    (c"*-read-ahead", c"pass-through", c"true"),
+    // This translator has no pass-through.
+    (c"*-quick-read", c"max-file-size", c"0"),
+];
+
 /// The longest wait for a client to finish its background work. The client gives up a brick that is silent for 42 seconds
 /// (`network.ping-timeout`), and then finishes without that brick.
 pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -129,6 +139,11 @@ impl Volume {
         // DIVERGES: requests skip the client's io-threads, which would hand each request to another thread of the library. A submission
         // never waits, and the hand-over costs more processor time than the work that it would spread.
         self.set_option(c"*-io-threads", c"pass-through", c"true")?;
+        // DIVERGES: the client caches nothing that it has read. No call empties these caches, so with the C driver a node that is
+        // activated or opened may get the length or the data from before another host's writes.
+        for (xlator, key, value) in NO_CACHES {
+            self.set_option(xlator, key, value)?;
+        }
         // SAFETY: as above.
         let ret = unsafe { glfs_init(fs) };
         if ret < 0 {

@@ -112,6 +112,11 @@ TEST(a_uri_connects_before_it_opens)
                                    "logging /tmp/log 4\n"
                                    "xlator vol log-level ERROR\n"
                                    "xlator *-io-threads pass-through true\n"
+                                   "xlator *-md-cache pass-through true\n"
+                                   "xlator *-nl-cache pass-through true\n"
+                                   "xlator *-io-cache pass-through true\n"
+                                   "xlator *-read-ahead pass-through true\n"
+                                   "xlator *-quick-read max-file-size 0\n"
                                    "init\n");
     gluster.close(&bs);
 }

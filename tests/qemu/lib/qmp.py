@@ -8,7 +8,7 @@ import socket
 import subprocess
 import time
 
-from .harness import Environment, Failure, Skip
+from .harness import Environment, Failure, Skip, check, wait_for
 from .top import last_events
 
 # The instructions HLT, and a jump back to it.
@@ -313,3 +313,18 @@ class Machine(Daemon):
         said = self.command("human-monitor-command", command_line=f'qemu-io {node} "{command}"')
         lines = self.output()[before:].splitlines(keepends=True)
         return "".join(line for line in lines if not line.startswith(f"{self.program}: ")) + said
+
+
+def migrate(source, target):
+    """Migrates to a Machine that was started with `-incoming defer`, and waits until the source has handed over."""
+    address = f"unix:move{target.tag}"
+    target.raw("migrate-incoming", {"uri": address})
+    source.raw("migrate", {"uri": address})
+
+    def ended():
+        return source.command("query-migrate").get("status") in ("completed", "failed")
+
+    wait_for(ended, 60, "the end of the migration")
+    found = source.command("query-migrate")
+    check(found["status"] == "completed", f"{found}\n{source.output()}")
+    wait_for(lambda: source.command("query-status")["status"] == "postmigrate", 60, "what follows the migration")
