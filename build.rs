@@ -234,6 +234,7 @@ fn gluster(out: &std::path::Path) {
         "close",
         "unlink",
         "lseek",
+        "stat",
         "fstat",
         "pread",
         "ftruncate",

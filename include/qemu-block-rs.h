@@ -343,6 +343,15 @@ int qbr_gluster_co_block_status(BlockDriverState *bs,
                                 BlockDriverState **file);
 
 /*
+ `.bdrv_co_invalidate_cache`. Looks the image up again, which another process may have changed. Coroutine. On failure @errp is set.
+
+ # Safety
+ Pointers as the block layer passes them.
+ */
+void qbr_gluster_co_invalidate_cache(BlockDriverState *bs,
+                                     Error **errp);
+
+/*
  `.bdrv_refresh_limits`. Sets the node's request limits. Main loop.
 
  # Safety

@@ -384,6 +384,17 @@ pub unsafe extern "C" fn qbr_gluster_co_block_status(
     unsafe { guard::request(c"qbr_gluster_co_block_status", bs, body) }
 }
 
+/// `.bdrv_co_invalidate_cache`. Looks the image up again, which another process may have changed. Coroutine. On failure @errp is set.
+///
+/// # Safety
+/// Pointers as the block layer passes them.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_gluster_co_invalidate_cache(bs: *mut BlockDriverState, errp: *mut *mut Error) {
+    let body = async |rq: &_, state: &Gluster| state.activate(rq).await.map(|()| 0);
+    // SAFETY: the block layer passes a valid node, and its errp.
+    unsafe { guard::request_errp(c"qbr_gluster_co_invalidate_cache", bs, errp, body) };
+}
+
 /// `.bdrv_refresh_limits`. Sets the node's request limits. Main loop.
 ///
 /// # Safety

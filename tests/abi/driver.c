@@ -21,6 +21,7 @@ const struct driver gluster = {
     .co_flush_to_disk = qbr_gluster_co_flush_to_disk,
     .co_flush_to_os = qbr_gluster_co_flush_to_os,
     .co_block_status = qbr_gluster_co_block_status,
+    .co_invalidate_cache = qbr_gluster_co_invalidate_cache,
     .refresh_limits = qbr_gluster_refresh_limits,
 };
 

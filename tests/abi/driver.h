@@ -26,6 +26,7 @@ struct driver {
     int (*co_flush_to_os)(BlockDriverState *bs);
     int (*co_block_status)(BlockDriverState *bs, unsigned mode, int64_t offset, int64_t bytes, int64_t *pnum, int64_t *map,
                            BlockDriverState **file);
+    void (*co_invalidate_cache)(BlockDriverState *bs, Error **errp);
     void (*refresh_limits)(BlockDriverState *bs, Error **errp);
 };
 

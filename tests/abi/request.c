@@ -29,6 +29,9 @@ static int64_t call(struct request *rq)
         return gluster.getlength(rq->bs);
     case OP_ALLOCATED:
         return gluster.get_allocated_file_size(rq->bs);
+    case OP_INVALIDATE:
+        gluster.co_invalidate_cache(rq->bs, rq->errp);
+        return 0;
     case OP_CREATE:
         return gluster.co_create(as_create_options(rq->options), rq->errp);
     case OP_CREATE_OPTS:

@@ -20,6 +20,7 @@ enum op {
     OP_TRUNCATE,
     OP_LENGTH,
     OP_ALLOCATED,
+    OP_INVALIDATE,
     OP_CREATE,
     OP_CREATE_OPTS,
     /* What the block layer asks before every flush, also where it leaves out the flush itself. */

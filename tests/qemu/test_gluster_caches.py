@@ -3,6 +3,7 @@
 
 import contextlib
 import os
+import struct
 
 from lib.harness import cases, check, check_equal, test, wait_for
 from lib.qmp import Machine, QmpError, migrate
@@ -121,3 +122,28 @@ def image_that_was_missing_is_found_once_it_exists(t):
         t.img("create", "-q", "-f", "raw", t.url("new.img", volume), "1M")
         machine.add(t.node("new.img", volume, "new"))
         check_equal(length(machine, "new"), MIB)
+
+
+@test()
+def activated_node_does_not_read_from_a_brick_that_the_source_could_not_reach(t):
+    """The target's client has never lost that brick. The test writes to the other bricks what the source's client would."""
+    make_image(t, "replica3", MIB)
+    copies = [t.brick(volume="replica3", index=index) for index in range(3)]
+
+    def overwrite(path, byte):
+        with open(path, "r+b") as file:
+            file.write(bytes([byte]) * 4096)
+
+    with Machine(t.cell, t.work, "-incoming", "defer") as target:
+        target.add(t.node(volume="replica3", cache={"direct": True}))
+        # The client reads from one brick, which may be any.
+        for index, path in enumerate(copies):
+            overwrite(path, index)
+        (missed,) = [index for index in range(3) if "failed" not in target.io("g", f"read -P {index} 0 4k")]
+        del copies[missed]
+        for path in copies:
+            overwrite(path, 7)
+            # The counts of missed changes of data, attributes and directory entries.
+            os.setxattr(path, f"trusted.afr.replica3-client-{missed}", struct.pack(">III", 1, 0, 0))
+        activate(t, target)
+        io(target, "g", "read -P 7 0 4k")

@@ -313,6 +313,21 @@ impl File {
         Ok(stat.st_size)
     }
 
+    /// Forgets what is known of the file's content, as another client may have written to it. Blocks on the network.
+    ///
+    /// # Errors
+    /// The server's, unless the file was renamed or removed.
+    // DIVERGES: an activation looks the file up. Only a lookup tells the client that a brick has missed another client's writes, and the
+    // C driver continues to read from that brick.
+    pub fn invalidate(&self) -> Result<(), Error> {
+        *self.last_hole.lock() = None;
+        let _call = begin_call(&self.state);
+        match self.connection.volume()?.look_up(&self.state.path) {
+            Err(error) if error.errno == Errno::ENOENT => Ok(()),
+            result => result,
+        }
+    }
+
     /// Tests whether the bricks accept a request of `bytes` bytes, by reading the start of the file into a scratch buffer.
     ///
     /// # Errors

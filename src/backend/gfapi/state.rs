@@ -39,7 +39,7 @@ pub(super) struct State {
     /// The [`Connection::name`](super::Connection::name) of the file's connection.
     connection: usize,
     /// The path by which the file was opened.
-    path: CString,
+    pub(super) path: CString,
     /// The inode number; 0 until the first `File::length`.
     pub(super) number: AtomicU64,
     /// Which changes are not durable yet.

@@ -4,6 +4,7 @@
 //! One client of one volume: a `glfs_t`.
 
 use std::ffi::{CStr, CString};
+use std::mem::MaybeUninit;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -13,7 +14,7 @@ use super::frames;
 use crate::errno::Errno;
 use crate::sys::gfapi::{
     glfs, glfs_close, glfs_creat, glfs_fd, glfs_fini, glfs_init, glfs_new, glfs_open, glfs_pread,
-    glfs_set_logging, glfs_set_volfile_server, glfs_set_xlator_option, glfs_unlink,
+    glfs_set_logging, glfs_set_volfile_server, glfs_set_xlator_option, glfs_stat, glfs_unlink,
 };
 
 /// A server that the description of the volume (the volfile) can be fetched from.
@@ -177,6 +178,14 @@ impl Volume {
         // SAFETY: as in `open`.
         let fd = unsafe { glfs_creat(self.fs.as_ptr(), path.as_ptr(), flags | libc::O_CREAT, MODE) };
         NonNull::new(fd).ok_or_else(|| Error::last("glfs_creat"))
+    }
+
+    /// Looks a file up on all its bricks. Blocks on the network.
+    pub(super) fn look_up(&self, path: &CStr) -> Result<(), Error> {
+        let mut stat = MaybeUninit::<libc::stat>::uninit();
+        // SAFETY: as in `open`; `stat` is a writable struct stat.
+        let ret = unsafe { glfs_stat(self.fs.as_ptr(), path.as_ptr(), stat.as_mut_ptr()) };
+        Error::check("glfs_stat", ret.into()).map(drop)
     }
 
     /// Removes a file. Blocks on the network.

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Length, size on disk and block status. No query of the monitor waits for a server.
+//! Length, size on disk, block status and activation. No query of the monitor waits for a server.
 
 use std::sync::Arc;
 
@@ -30,6 +30,15 @@ impl Gluster {
         self.check_usable()?;
         let file = Arc::clone(&self.file);
         Ok(spawn_blocking(rq, move || file.length()).await??)
+    }
+
+    /// Activates the node: another process may have written to the image. QEMU asks for the length next.
+    ///
+    /// # Errors
+    /// The server's.
+    pub async fn activate(&self, rq: &Request) -> Result<(), Error> {
+        let file = Arc::clone(&self.file);
+        Ok(spawn_blocking(rq, move || file.invalidate()).await??)
     }
 
     /// Bytes that the file was last known to occupy on its bricks. An old value is refreshed in the background.

@@ -34,6 +34,7 @@ TEST(requests_without_a_node_are_einval)
     check_refused((struct request) { .op = OP_LENGTH }, -EINVAL);
     check_refused((struct request) { .op = OP_ALLOCATED }, -EINVAL);
     check_refused_with_error((struct request) { .op = OP_TRUNCATE }, -EINVAL);
+    check_refused_with_error((struct request) { .op = OP_INVALIDATE }, 0);
     gluster.refresh_limits(NULL, NULL);
     gluster.close(NULL);
     qiov_free(qiov);

@@ -93,6 +93,7 @@ REQUEST(co_pdiscard, OP_DISCARD)
 REQUEST(co_flush_to_disk, OP_FLUSH)
 REQUEST(co_flush_to_os, OP_FLUSH_TO_OS)
 REQUEST(co_block_status, OP_STATUS)
+REQUEST(co_invalidate_cache, OP_INVALIDATE)
 
 static const struct export known[] = {
     { "qbr_gluster_open", call_open, -EIO, true, UNTOUCHED },
@@ -112,6 +113,7 @@ static const struct export known[] = {
     { "qbr_gluster_co_flush_to_disk", call_co_flush_to_disk, -EIO, false, POISONED },
     { "qbr_gluster_co_flush_to_os", call_co_flush_to_os, -EIO, false, POISONED },
     { "qbr_gluster_co_block_status", call_co_block_status, -EIO, false, POISONED },
+    { "qbr_gluster_co_invalidate_cache", call_co_invalidate_cache, 0, true, POISONED },
     { "qbr_gluster_refresh_limits", call_refresh_limits, 0, false, POISONED },
 };
 

@@ -631,3 +631,23 @@ TEST(allocated_size_is_asked_anew_after_a_time_without_threads)
     gluster.close(&bs);
     fake_wait_for_no_file();
 }
+
+/* --- Activation ----------------------------------------------------------------------------------------------------------- */
+
+TEST(activation_fails_if_the_bricks_cannot_be_asked_but_not_for_a_renamed_image)
+{
+    BlockDriverState bs = { 0 };
+    Error *error = NULL;
+    struct request activation = { .op = OP_INVALIDATE, .bs = &bs, .errp = &error };
+
+    node_with_image(&bs, 4096);
+    fake_fail(FAKE_STAT, ENOENT);
+    request_run(activation);
+    CHECK(!error);
+    fake_fail(FAKE_STAT, ENOTCONN);
+    request_run(activation);
+    CHECK(error);
+    CHECK_CONTAINS(error->message, "not connected");
+    error_free(error);
+    gluster.close(&bs);
+}

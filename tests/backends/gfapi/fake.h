@@ -30,6 +30,7 @@ enum fake_call {
     FAKE_LSEEK,
     /* Not a call: the moment between the server's answer to a search, or its error, and glfs_lseek's own. */
     FAKE_LSEEK_ANSWER,
+    FAKE_STAT,
     FAKE_FSTAT,
     FAKE_PREAD,
     FAKE_FTRUNCATE,

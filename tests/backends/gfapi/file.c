@@ -186,6 +186,20 @@ int glfs_unlink(struct glfs *fs, const char *path)
     return image ? 0 : -1;
 }
 
+int glfs_stat(struct glfs *fs, const char *path, struct stat *buf)
+{
+    (void)fs;
+    if (!fake_begin(FAKE_STAT)) {
+        return -1;
+    }
+    memset(buf, 0, sizeof(*buf));
+    if (!fake_image_exists(path)) {
+        errno = ENOENT;
+        return -1;
+    }
+    return 0;
+}
+
 /* Begins a call on a file; with the lock if it answers true. */
 static bool begin(enum fake_call call, struct glfs_fd *fd)
 {
