@@ -125,6 +125,20 @@ def image_that_was_missing_is_found_once_it_exists(t):
 
 
 @test()
+def image_whose_shards_were_replaced_can_be_opened_again(t):
+    with Machine(t.cell, t.work) as machine:
+        make_image(t, "shard", MIB)
+        for pattern in (1, 2):
+            for size in ("1M", "12M"):
+                t.img("resize", "-q", "-f", "raw", "--shrink", t.url(volume="shard"), size)
+            t.io(t.url(volume="shard"), f"write -P {pattern} 9M 4k")
+            machine.add(t.node(volume="shard"))
+            io(machine, "g", f"read -P {pattern} 9M 4k")
+            io(machine, "g", "write -P 3 9M 4k")
+            machine.remove()
+
+
+@test()
 def activated_node_does_not_read_from_a_brick_that_the_source_could_not_reach(t):
     """The target's client has never lost that brick. The test writes to the other bricks what the source's client would."""
     make_image(t, "replica3", MIB)

@@ -80,7 +80,7 @@ impl File {
     /// Opens an existing file with the flags of `open(2)`. Blocks on the network.
     ///
     /// # Errors
-    /// The server's; `ENOMEM`.
+    /// The server's; `ENOMEM`; `ESTALE` if the connection was idle, and another client has changed the file since this client last saw it.
     pub fn open(connection: &Connection, path: &CStr, flags: i32) -> Result<Arc<Self>, Error> {
         if flags & libc::O_ACCMODE != libc::O_RDONLY {
             connection.mark_changed()?;
@@ -90,7 +90,23 @@ impl File {
         let seeker = unsafe { glfs_dup(file.fd.as_ptr()) };
         // INVARIANT: the descriptor is new, and only this file has it.
         file.seeker = Some(Mutex::new(NonNull::new(seeker).ok_or_else(|| Error::last("glfs_dup"))?));
+        if connection.was_idle() {
+            file.check_unchanged()?;
+        }
         Ok(file.listed())
+    }
+
+    /// Fails if the client has seen another version of the file. The client never forgets a shard, and can't read one that another client
+    /// has removed and created again.
+    fn check_unchanged(&self) -> Result<(), Error> {
+        let volume = self.connection.volume()?;
+        let version = || volume.versions.lock().get(&self.state.path).copied();
+        let Some(seen) = version() else { return Ok(()) };
+        self.stat()?;
+        if version() != Some(seen) {
+            return Err(Error { op: "glfs_open", errno: Errno::from_code(libc::ESTALE) });
+        }
+        Ok(())
     }
 
     /// Creates a file with the flags of `open(2)` and mode 0600. [`File::seek`] doesn't work on it. Blocks on the network.
@@ -308,6 +324,8 @@ impl File {
         let stat = unsafe { stat.assume_init() };
         self.known_length.store(stat.st_size, Ordering::Relaxed);
         self.state.number.store(stat.st_ino, Ordering::Relaxed);
+        let version = (stat.st_size, stat.st_ctime, stat.st_ctime_nsec);
+        self.connection.volume()?.versions.lock().insert(self.state.path.clone(), version);
         let allocated = stat.st_blocks.saturating_mul(BLOCK);
         *self.allocated.lock() = Some((allocated, began));
         Ok(stat.st_size)
@@ -566,6 +584,10 @@ impl Unblock for File {
 
 impl Drop for File {
     fn drop(&mut self) {
+        if self.state.has_changes() {
+            // For `check_unchanged`. After an error the next open just takes a new connection.
+            drop(self.stat());
+        }
         // A close is a sync call (see `state.rs`): its error may report lost writes.
         let id = Arc::as_ptr(&self.state).addr();
         State::begin_sync(&self.state, id);

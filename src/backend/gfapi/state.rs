@@ -146,6 +146,11 @@ impl State {
         self.changes.fetch_add(1, Ordering::Release);
     }
 
+    /// Whether a call has begun that changes the file.
+    pub(super) fn has_changes(&self) -> bool {
+        self.changes.load(Ordering::Acquire) > 0
+    }
+
     /// A counter that grows with every change by any node of the same image. It may also grow when any file is closed.
     pub(super) fn changes_by_all(&self) -> u64 {
         let files = files();

@@ -3,6 +3,7 @@
 
 //! One client of one volume: a `glfs_t`.
 
+use std::collections::BTreeMap;
 use std::ffi::{CStr, CString};
 use std::mem::MaybeUninit;
 use std::ptr::{self, NonNull};
@@ -12,6 +13,7 @@ use std::time::{Duration, Instant};
 use super::error::Error;
 use super::frames;
 use crate::errno::Errno;
+use crate::host::Mutex;
 use crate::sys::gfapi::{
     glfs, glfs_close, glfs_creat, glfs_fd, glfs_fini, glfs_init, glfs_new, glfs_open, glfs_pread,
     glfs_set_logging, glfs_set_volfile_server, glfs_set_xlator_option, glfs_stat, glfs_unlink,
@@ -90,6 +92,9 @@ fn level_name(level: i32) -> &'static CStr {
     }
 }
 
+/// The attributes that show whether a file has changed: its length, and the seconds and nanoseconds of its ctime.
+pub(super) type Version = (i64, i64, i64);
+
 /// A live client of a volume.
 ///
 /// # Invariants
@@ -99,6 +104,8 @@ pub(super) struct Volume {
     fs: NonNull<glfs>,
     /// Whether a file may have been changed through this client.
     is_changed: AtomicBool,
+    /// The last version that this client has seen of each file, by path.
+    pub(super) versions: Mutex<BTreeMap<CString, Version>>,
 }
 
 // SAFETY: libgfapi serialises on its own locks: glfs.h offers one glfs_t to all threads of a program (its asynchronous calls
@@ -113,7 +120,7 @@ impl Volume {
         // SAFETY: the name is a C string; the library copies it.
         let fs = unsafe { glfs_new(spec.volume.as_ptr()) };
         // INVARIANT: a new handle is valid until glfs_fini().
-        let volume = |fs| Self { fs, is_changed: AtomicBool::new(false) };
+        let volume = |fs| Self { fs, is_changed: AtomicBool::new(false), versions: Mutex::default() };
         NonNull::new(fs).map(volume).ok_or_else(|| Error::last("glfs_new"))
     }
 

@@ -76,6 +76,24 @@ TEST(an_idle_connection_is_used_again)
     CHECK_INT(fake_count(FAKE_FINI), 0);
 }
 
+TEST(an_idle_connection_is_replaced_only_if_another_client_has_changed_the_image)
+{
+    BlockDriverState bs = { 0 }, other = { 0 };
+
+    node_with_image(&bs, 512);
+    CHECK_INT(request_run((struct request) { .op = OP_TRUNCATE, .bs = &bs, .offset = 4096 }), 0);
+    gluster.close(&bs);
+    node_open_ok(&bs, IMAGE_URI, 0);
+    gluster.close(&bs);
+    CHECK_INT(fake_count(FAKE_NEW), 1);
+    node_open_ok(&other, "filename=gluster://elsewhere/vol/" IMAGE, QBR_O_RDWR);
+    CHECK_INT(request_run((struct request) { .op = OP_TRUNCATE, .bs = &other, .offset = 8192 }), 0);
+    node_open_ok(&bs, IMAGE_URI, 0);
+    CHECK_INT(fake_count(FAKE_NEW), 3);
+    gluster.close(&bs);
+    gluster.close(&other);
+}
+
 TEST(an_idle_connection_ends_after_a_while)
 {
     BlockDriverState bs = { 0 };
@@ -262,8 +280,9 @@ TEST(failed_opens_and_reopens_leave_their_connection_idle)
     CHECK_INT(node_open(&bs, IMAGE_URI, 0, NULL), -ENOENT);
     fake_image(IMAGE, 512);
     check_idle();
-    fake_fail_some(FAKE_FSTAT, 0, 1, EIO);
+    fake_fail(FAKE_FSTAT, EIO);
     CHECK_INT(node_open(&bs, IMAGE_URI, 0, NULL), -EIO);
+    fake_pass(FAKE_FSTAT);
     check_idle();
     node_open_ok(&bs, IMAGE_URI, 0);
     fake_fail_some(FAKE_FSTAT, 0, 1, EIO);
