@@ -62,7 +62,9 @@ impl Connection {
         // If another node is connecting with the same specification, this call waits for that attempt.
         let connected = volume.get_or_try_init(|| {
             let volume = Volume::new(spec)?;
-            match volume.init(spec) {
+            let initialised = volume.init(spec);
+            wait_at_exit();
+            match initialised {
                 Ok(()) => Ok(volume),
                 Err(error) => {
                     end(volume);
@@ -134,10 +136,7 @@ impl Connection {
 
     /// Records that a file may be changed through the connection, so that the process waits at exit for the client's background work.
     pub(super) fn mark_changed(&self) -> Result<(), Error> {
-        if self.volume()?.mark_changed() {
-            wait_at_exit();
-        }
-        Ok(())
+        self.volume().map(Volume::mark_changed)
     }
 
     /// The client.

@@ -7,6 +7,9 @@
 //! dispersed volume, and clears the marks for healing on every volume with copies. If the process exits first, all clients may see an
 //! image that is too short. `glfs_fini` waits for this work, but then takes another 5 to 10 seconds that an exiting process doesn't
 //! need.
+//!
+//! `glfs_fini` unloads the translators, and can crash a process that exits at the same time. So the handler waits for the calls of
+//! `glfs_fini` that have begun, and prevents further calls.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,8 +18,7 @@ use super::registry::{registry, CHANGED};
 use super::volume::{settle_deadline, SETTLE_TIMEOUT};
 use crate::host::{at_exit, qemu, ExitHandler, Registration};
 
-/// Registers the exit handler. Called before the first change through a connection, when the connection is up: this handler must run before
-/// the library's own handlers take the library down.
+/// Registers the exit handler. Called after `glfs_init`: this handler must run before the library's own handlers take the library down.
 pub(super) fn wait_at_exit() {
     at_exit::<Clients>();
 }
@@ -37,6 +39,7 @@ impl ExitHandler for Clients {
 /// Waits until every client has finished its background work, or until the deadline.
 fn wait() {
     let deadline = settle_deadline();
+    registry().is_exiting = true;
     let volumes: Vec<_> = registry().entries.iter().map(|entry| Arc::clone(&entry.volume)).collect();
     let mut is_done = true;
     for volume in &volumes {
@@ -44,7 +47,8 @@ fn wait() {
     }
     // Also wait for the clients that a reaper has already taken out of the registry.
     let left = deadline.saturating_duration_since(Instant::now());
-    let (registry, _) = CHANGED.wait_timeout_while(registry(), left, |registry| registry.settling > 0);
+    let (registry, _) = CHANGED
+        .wait_timeout_while(registry(), left, |registry| registry.settling > 0 || registry.in_fini > 0);
     is_done &= registry.settling == 0;
     drop(registry);
     if !is_done {

@@ -3,8 +3,8 @@
 
 //! Reaper threads, which end connections in the background.
 //!
-//! `glfs_fini` always takes 5 to 10 seconds, so closing a node never calls it. A reaper thread ends a connection that stays idle. The
-//! process may exit while a reaper is in `glfs_fini`.
+//! `glfs_fini` always takes 5 to 10 seconds, so closing a node never calls it. A reaper thread ends a connection that stays idle. An exit
+//! waits only for a `glfs_fini` that has begun (see `exit.rs`).
 
 use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
@@ -18,8 +18,8 @@ use crate::host::{run_at_idle_priority, spawn_thread};
 /// How long an idle connection waits for its next user.
 // DIVERGES: the C driver ends the connection when its last node closes, so every command waits 5 to 10 seconds for `glfs_fini`.
 const LINGER: Duration = Duration::from_secs(10);
-/// The delay before a client that could not connect is ended. The library can crash if the process exits during `glfs_fini` of such a
-/// client, and a command that failed to connect has exited before this delay is over.
+/// The delay before a client that could not connect is ended. A command that failed to connect exits earlier, and so doesn't wait for
+/// `glfs_fini`.
 const FAILED_LINGER: Duration = Duration::from_secs(1);
 /// The maximum number of connections that are ended concurrently.
 const MAX_REAPERS: usize = 8;
@@ -98,7 +98,7 @@ fn need_reaper_for_the_rest(registry: MutexGuard<'static, Registry>) {
 /// The body of a reaper thread. It returns after ending one connection, or when it has no deadline to wait for.
 fn reap() {
     let mut guard = registry();
-    loop {
+    while !guard.is_exiting {
         match guard.next_to_end() {
             Ok(volume) => {
                 guard.settling = guard.settling.saturating_add(1);
@@ -108,8 +108,12 @@ fn reap() {
                 volume.settle(settle_deadline());
                 let mut guard = registry();
                 guard.settling = guard.settling.saturating_sub(1);
-                drop(guard);
                 CHANGED.notify_all();
+                if guard.is_exiting {
+                    return;
+                }
+                guard.in_fini = guard.in_fini.saturating_add(1);
+                drop(guard);
                 // `glfs_fini` does not wait for all of the library's network threads. If one of them is preempted just before it ends,
                 // it finds its memory freed, and the process crashes. So `glfs_fini` runs at idle priority, on a separate thread. The
                 // reaper keeps its own priority: it takes the registry's mutex again, for which the main loop may wait, and the reapers
@@ -121,6 +125,7 @@ fn reap() {
                     }
                 });
                 let mut guard = registry();
+                guard.in_fini = guard.in_fini.saturating_sub(1);
                 guard.reapers = guard.reapers.saturating_sub(1);
                 need_reaper_for_the_rest(guard);
                 return;

@@ -38,6 +38,10 @@ pub(super) struct Registry {
     pub(super) ending: Vec<(Instant, Volume)>,
     /// How many clients the reapers have taken that may still have background work to finish.
     pub(super) settling: usize,
+    /// How many reapers are in `glfs_fini`.
+    pub(super) in_fini: usize,
+    /// Whether the process is exiting. No `glfs_fini` begins then.
+    pub(super) is_exiting: bool,
     pub(super) reapers: usize,
     pub(super) idle_reapers: usize,
 }
@@ -46,6 +50,8 @@ static REGISTRY: Mutex<Registry> = Mutex::new(Registry {
     entries: Vec::new(),
     ending: Vec::new(),
     settling: 0,
+    in_fini: 0,
+    is_exiting: false,
     reapers: 0,
     idle_reapers: 0,
 });

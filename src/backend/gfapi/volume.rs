@@ -202,9 +202,9 @@ impl Volume {
         Error::check("glfs_unlink", ret.into()).map(drop)
     }
 
-    /// Records that a file is about to be changed through this client. Returns true for the first call.
-    pub(super) fn mark_changed(&self) -> bool {
-        !self.is_changed.swap(true, Ordering::Relaxed)
+    /// Records that a file is about to be changed through this client.
+    pub(super) fn mark_changed(&self) {
+        self.is_changed.store(true, Ordering::Relaxed);
     }
 
     /// Waits until the client has finished the background work for changes of closed files. Returns false if `deadline` passes first.

@@ -474,7 +474,7 @@ TEST(exit_with_an_idle_connection_is_clean_each_of_many_times)
     check_exits("exit-idle", 150);
 }
 
-TEST(exit_while_fini_hangs_is_clean_each_of_many_times)
+TEST(exit_waits_for_a_fini_that_has_begun_each_of_many_times)
 {
     /* Each one waits a second for the end to begin. */
     check_exits("exit-in-fini", 20);

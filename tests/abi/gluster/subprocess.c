@@ -8,6 +8,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <time.h>
 
 #include "../request.h"
 
@@ -58,6 +59,23 @@ static void *finish_late(void *opaque)
     return NULL;
 }
 
+/* Lets glfs_fini return a moment after the exit handler has asked the other client for its calls. */
+static void *end_fini_late(void *opaque)
+{
+    (void)opaque;
+    fake_wait_for(FAKE_FRAMES, 1);
+    nanosleep(&(struct timespec) { .tv_nsec = 20000000 }, NULL);
+    fake_open_gate(FAKE_FINI);
+    return NULL;
+}
+
+static void check_one_client_is_left(void)
+{
+    if (fake_volumes() != 1) {
+        abort();
+    }
+}
+
 static void print_frames(void)
 {
     fprintf(stderr, "asked %u times\n", fake_count(FAKE_FRAMES));
@@ -104,11 +122,14 @@ int gluster_child(const char *argument)
         return use_an_image();
     }
     if (!strcmp(argument, "exit-in-fini")) {
-        /* A thread is in glfs_fini and won't come out of it. */
+        /* A thread is in glfs_fini until the exit has begun. Handlers run in reverse order. */
+        pthread_t thread;
+
+        atexit(check_one_client_is_left);
         fake_close_gate(FAKE_FINI);
         fail_to_connect();
         fake_wait_for(FAKE_FINI, 1);
-        return use_an_image();
+        return use_an_image() || pthread_create(&thread, NULL, end_fini_late, NULL) || pthread_detach(thread);
     }
     if (!strcmp(argument, "exit-racing-fini")) {
         /* A thread is somewhere in glfs_fini, or through. */
