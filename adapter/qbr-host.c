@@ -75,6 +75,14 @@ void qbr_host_next_turn(QbrTurnFn callback, void *opaque)
     aio_bh_schedule_oneshot(qemu_get_current_aio_context(), callback, opaque);
 }
 
+/* Only a system emulator has this function. */
+bool runstate_is_running(void) __attribute__((weak));
+
+bool qbr_host_vm_is_running(void)
+{
+    return runstate_is_running && runstate_is_running();
+}
+
 /* --- Node state ----------------------------------------------------------------------------------------------------------- */
 
 void **qbr_host_bs_state(BlockDriverState *bs)

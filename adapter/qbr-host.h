@@ -34,7 +34,7 @@ typedef struct QemuOpts QemuOpts;
 typedef struct ReplicationState ReplicationState;
 
 /* Raised whenever a declaration below changes; an adapter and an archive with different numbers do not register. */
-#define QBR_HOST_VERSION 26u
+#define QBR_HOST_VERSION 27u
 
 /* Modules and built-in drivers alike keep these services to themselves. */
 #ifndef QBR_HOST_API
@@ -63,6 +63,8 @@ QBR_HOST_API void qbr_host_co_wake(QbrTask task);
 /* Calls back when the calling coroutine's event loop has done what it has to do now, in its thread. Only in a coroutine. */
 typedef void (*QbrTurnFn)(void *opaque);
 QBR_HOST_API void qbr_host_next_turn(QbrTurnFn callback, void *opaque);
+/* Whether the process has a VM that runs, and that a blocked main loop would hold up. Main loop. */
+QBR_HOST_API bool qbr_host_vm_is_running(void);
 
 /* --- Node state ----------------------------------------------------------------------------------------------------------- */
 

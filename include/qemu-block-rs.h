@@ -908,7 +908,7 @@ void qbr_rbd_co_invalidate_cache(BlockDriverState *bs,
 
 /*
  `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE` and the image is to have one writer, acquires the exclusive lock. Main loop;
- blocks on the network then. 0, or -errno with @errp set.
+ blocks for some seconds at most then. 0, or -errno with @errp set.
 
  # Safety
  Pointers as the block layer passes them.

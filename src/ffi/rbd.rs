@@ -602,7 +602,7 @@ pub unsafe extern "C" fn qbr_rbd_co_invalidate_cache(bs: *mut BlockDriverState, 
 }
 
 /// `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE` and the image is to have one writer, acquires the exclusive lock. Main loop;
-/// blocks on the network then. 0, or -errno with @errp set.
+/// blocks for some seconds at most then. 0, or -errno with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.

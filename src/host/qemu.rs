@@ -237,6 +237,13 @@ pub fn exit_with(line: &str) -> ! {
     unsafe { raw::qbr_host_exit_with(line.as_ptr()) }
 }
 
+/// Whether the process has a VM that runs, and that a blocked main loop would hold up. Main loop.
+#[must_use]
+pub fn is_vm_running() -> bool {
+    // SAFETY: the service has no precondition.
+    unsafe { raw::qbr_host_vm_is_running() }
+}
+
 /// Prints an error where QEMU prints its errors.
 pub fn report_error(message: &str) {
     let message = c_message(message);

@@ -29,8 +29,8 @@ CACHES = {"none": {"cache": {"direct": True}}, "writeback": {}}
 class Vm(QueueGuest):
     """A VM with the node "r". Its guest writes, reads and flushes, and must never see an error or a wrong byte."""
 
-    def __init__(self, t, options, *args, content=bytes(SIZE)):
-        super().__init__(t.cell, t.work, 0, *args)
+    def __init__(self, t, options, *args, content=bytes(SIZE), cell=None):
+        super().__init__(cell or t.cell, t.work, 0, *args)
         self.content, self.drive, self._random, self._busy = bytearray(content), None, random.Random(1), {}
         try:
             self.add(options)
@@ -45,6 +45,11 @@ class Vm(QueueGuest):
     def attach(self, **policies):
         self.drive = Disk(self, 0, "r", 1, 8, None, {"write-cache": "on", **pausing_options(self.cell), **policies})
         return self
+
+    def start(self):
+        """Attach the disk before the VM runs. A hot-plug does not wait long for a refusal."""
+        self.command("stop")
+        self.attach().command("cont")
 
     def take_over(self, source):
         """The guest has migrated to this VM."""
@@ -158,7 +163,7 @@ def of_two_vms_that_start_at_the_same_moment_one_runs(t):
         make(t, name, SIZE, wanted=DEFAULT)
         options = node(t, name, conf=plain(t).with_settings(t.path("host.conf"), rbd_default_map_options="exclusive"))
         with Vm(t, options) as one, Vm(t, options) as other, ThreadPoolExecutor(2) as pool:
-            errors = list(pool.map(refusal, (one.attach, other.attach)))
+            errors = list(pool.map(refusal, (one.start, other.start)))
             check(errors.count(None) == 1 and any("keeps the lock" in (error or "") for error in errors), errors)
             compare(bytes((one, other)[errors.index(None)].works().content), exported(t, name), "the image")
 

@@ -171,6 +171,14 @@ pub enum Error {
         /// Its answer.
         errno: Errno,
     },
+    /// The image is to have one writer, and another client was there first.
+    #[error("image '{image}' is in use by {user}, and is to have one writer")]
+    InUse {
+        /// The image.
+        image: String,
+        /// The other client.
+        user: String,
+    },
     /// The owner of the lock is dead, and can't be blocklisted.
     #[error("image '{image}' is still locked by {holder}, which is gone and can't be blocklisted: {errno}; the capability 'profile rbd' for monitors allows that")]
     Blocklist {
@@ -239,6 +247,7 @@ impl ToErrno for Error {
             | Self::Errno(errno) => *errno,
             Self::ParentLoop | Self::TooManyParents(_) => Errno::from_code(libc::ELOOP),
             Self::NoSnapshot { .. } => Errno::ENOENT,
+            Self::InUse { .. } => Errno::EROFS,
             Self::LockHeld { .. } => Errno::EBUSY,
             Self::FlattenWithoutKey => Errno::from_code(libc::EPERM),
             Self::Replaced { .. } => Errno::from_code(libc::ESTALE),
@@ -301,6 +310,7 @@ impl Error {
                 Some("No monitor has answered. The Ceph option 'client_mount_timeout' says how long to wait.")
             }
             Self::LockRefused { .. } => Some("Is a VM on the host with that address using the image?"),
+            Self::InUse { .. } => Some("'rbd status' lists the clients that have the image open."),
             _ => None,
         }
     }

@@ -309,10 +309,10 @@ impl Rbd {
     }
 
     /// Prepares a change of QEMU's permissions, after which the node has a writer or none. If the image is to have one writer, this
-    /// acquires the exclusive lock. Main loop; blocks on the network then.
+    /// acquires the exclusive lock. Main loop; blocks for some seconds at most then.
     ///
     /// # Errors
-    /// Only for the node's first writer: `EROFS` if another client keeps the lock; why the lock can't be acquired.
+    /// Only for the node's first writer: `EROFS` if another client uses the image; why the lock can't be acquired.
     pub fn check_perm(&self, has_writer: bool) -> Result<(), Error> {
         self.image.check_perm(has_writer)
     }
@@ -358,6 +358,7 @@ fn snapshot_error(what: &'static str, name: &[u8], error: Error) -> Error {
         | Error::SnapshotEncryption(_)
         | Error::LockHeld { .. }
         | Error::LockRefused { .. }
+        | Error::InUse { .. }
         | Error::Restart(Restart::LockLost)
         | Error::Blocklist { .. }
         | Error::Blocklisted(_) => error,

@@ -64,7 +64,7 @@ pub fn open(
     }
     let key = options.key_secret.as_deref().map(&secret).transpose()?.map(Key);
     let encryption = Keys::Passphrases(passphrases(&options, secret)?);
-    match connect_and_open(&options, key.clone(), &encryption, mode, stats) {
+    let node = match connect_and_open(&options, key.clone(), &encryption, mode, stats) {
         Err(error @ Error::Encryption { .. }) => Err(error),
         // DIVERGES: an image that may only be read is opened read-only, where its user allows that.
         Err(error) if mode.access == Access::Write && is_read_only(error.errno()) => {
@@ -73,7 +73,9 @@ pub fn open(
             connect_and_open(&options, key, &encryption, Mode { access: Access::Read, ..mode }, stats)
         }
         opened => opened,
-    }
+    }?;
+    node.image.state().owner().arrive(true);
+    Ok(node)
 }
 
 /// Makes the node that replaces `old`, with another mode for the same image. The image stays open, unless its connection has become

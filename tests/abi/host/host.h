@@ -197,6 +197,9 @@ const char *warnings_keep(unsigned count);
 unsigned infos_reported(void);
 const char *info_wait(unsigned index);
 
+/* What qbr_host_vm_is_running() answers. */
+extern bool vm_is_running;
+
 /* --- Guest memory (qiov.c) ------------------------------------------------------------------------------------------------ */
 
 struct QEMUIOVector {

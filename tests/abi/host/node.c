@@ -35,6 +35,13 @@ bool qbr_host_bs_is_inactive(BlockDriverState *bs)
     return bs->inactive;
 }
 
+bool vm_is_running;
+
+bool qbr_host_vm_is_running(void)
+{
+    return vm_is_running;
+}
+
 bool qbr_host_bs_is_draining(BlockDriverState *bs)
 {
     CHECK(qbr_host_in_coroutine());

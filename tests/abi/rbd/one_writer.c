@@ -88,6 +88,115 @@ TEST(rbd_second_writer_is_refused_with_the_name_of_the_first)
     rbd_close(&second);
 }
 
+/* The message with which a node is refused. */
+static void check_refused(const char *message)
+{
+    BlockDriverState bs = { 0 };
+    Error *error = NULL;
+
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(attach(&bs, &error), -EROFS);
+    CHECK_CONTAINS(error->message, message);
+    error_free(error);
+    rbd.close(&bs);
+}
+
+static unsigned requests_for_the_lock(void)
+{
+    static const unsigned char operation[] = { 2, 0, 0, 0 };
+    unsigned char rest;
+
+    return ceph_sent(operation, sizeof(operation), &rest, 1, 0, 0);
+}
+
+TEST(rbd_newcomer_is_refused_beside_an_owner_with_librbd_and_does_not_ask_for_the_lock)
+{
+    exclusive_image(MAPPED);
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
+    ceph_stranger(ceph_header(IMAGE), 77, "", 0);
+    check_refused("is in use by client.9999 at ");
+    CHECK_INT(requests_for_the_lock(), 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), CEPH_STRANGER);
+    ceph_wait_for_no_client();
+}
+
+TEST(rbd_newcomer_is_refused_beside_an_idle_writer_without_the_setting)
+{
+    BlockDriverState running = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
+    start_vm(&running);
+    ceph_configure(SETTING, "exclusive");
+    check_refused("is in use by client.");
+    CHECK_INT(rbd_write_at(&running, 0, 512, 0), 0);
+    rbd_close(&running);
+}
+
+TEST(rbd_one_writer_starts_beside_a_watch_and_gives_the_lock_to_its_client)
+{
+    BlockDriverState bs = { 0 };
+
+    exclusive_image(MAPPED);
+    ceph_stranger(ceph_header(IMAGE), 77, "", 0);
+    start_vm(&bs);
+    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    CHECK_INT(ceph_tell_as(CEPH_STRANGER + 1, ceph_header(IMAGE), request_lock, REQUEST_SIZE), 1);
+    CHECK_INT(ceph_answer(), -EROFS);
+    CHECK_INT(answer_to_a_request(), 0);
+    WAIT_UNTIL(!ceph_lock_holder(IMAGE));
+    rbd_close(&bs);
+}
+
+TEST(rbd_vms_that_share_a_disk_continue_when_the_setting_comes)
+{
+    BlockDriverState first = { 0 }, second = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
+    start_vm(&first);
+    start_vm(&second);
+    ceph_image_setting(IMAGE, SETTING, "exclusive");
+    ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
+    ceph_wait_for_log(" lock [", 2);
+    CHECK_INT(rbd_write_at(&first, 0, 512, 0), 0);
+    CHECK_INT(rbd_write_at(&second, 0, 512, 0), 0);
+    rbd.close(&first);
+    rbd_close(&second);
+    warnings_keep(0);
+}
+
+TEST(rbd_writer_is_attached_beside_a_silent_owner_and_takes_over_when_its_watch_has_expired)
+{
+    BlockDriverState bs = { 0 };
+
+    exclusive_image(MAPPED);
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
+    ceph_stranger(ceph_header(IMAGE), 77, NULL, 0);
+    vm_is_running = true;
+    start_vm(&bs);
+    check_hole(&bs, 0, 512);
+    /* An owner that is only slow would release the lock later. */
+    CHECK_INT(requests_for_the_lock(), 0);
+    ceph_stranger(NULL, 0, NULL, 0);
+    WAIT_UNTIL(ceph_lock_holder(IMAGE) == ceph_last_client());
+    rbd_close(&bs);
+}
+
+TEST(rbd_writer_that_was_attached_beside_a_slow_owner_never_writes)
+{
+    BlockDriverState bs = { 0 };
+
+    exclusive_image(MAPPED);
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 77", "internal");
+    ceph_stranger(ceph_header(IMAGE), 77, NULL, 0);
+    start_vm(&bs);
+    ceph_stranger(ceph_header(IMAGE), 77, "", 0);
+    CHECK_INT(rbd_write_at(&bs, 0, 512, 0), -EROFS);
+    ceph_stranger(NULL, 0, NULL, 0);
+    ceph_lock_as(IMAGE, 0, "", "");
+    CHECK_INT(rbd_write_at(&bs, 0, 512, 0), -EROFS);
+    rbd_close(&bs);
+}
+
 TEST(rbd_one_writer_with_a_journal_replays_it_at_its_first_request)
 {
     BlockDriverState bs = { 0 };

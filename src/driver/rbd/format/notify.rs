@@ -12,6 +12,9 @@ use super::records::SnapshotKind;
 
 /// The version of the messages that this client sends. Received messages may have any version.
 const VERSION: u8 = 7;
+/// The operation of [`Message::RollCall`]: "QBR" and a 1, far from Ceph's numbers.
+const ROLL_CALL: u32 = 0x5142_5201;
+
 /// Flags of a request to create a snapshot.
 const SKIP_QUIESCE: u64 = 2;
 const IGNORE_QUIESCE_ERROR: u64 = 4;
@@ -65,6 +68,8 @@ pub enum Message {
     Quiesce(RequestId),
     /// The snapshot is over: clients may resume their writes.
     Unquiesce(RequestId),
+    /// Who has the image open, and has a writer? Only this driver knows the message. Other clients acknowledge it, and do nothing.
+    RollCall,
 }
 
 /// What a watcher has received.
@@ -124,6 +129,7 @@ impl Notification {
                 5 => Message::AsyncComplete { request: decode_request(d)?, result: d.i32("result")? },
                 18 => Message::Quiesce(decode_request(d)?),
                 19 => Message::Unquiesce(decode_request(d)?),
+                ROLL_CALL => Message::RollCall,
                 number => return Ok(Self::decode_operation(number, version, d).unwrap_or(Self::Malformed)),
             }))
         })
@@ -196,6 +202,7 @@ impl Message {
             Self::AsyncComplete { request, result } => encode_request(e.u32(5), request).i32(result),
             Self::Quiesce(request) => encode_request(e.u32(18), request),
             Self::Unquiesce(request) => encode_request(e.u32(19), request),
+            Self::RollCall => e.u32(ROLL_CALL),
         };
         Encoder::new().versioned(VERSION, 1, members).finish()
     }

@@ -20,7 +20,7 @@ use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::notify::Message;
-use crate::driver::rbd::jobs::Job;
+use crate::driver::rbd::jobs::{Job, RETRY};
 use crate::driver::rbd::journal::{self, JournalHeader};
 use crate::driver::rbd::owner::acquire::{Attempts, Next};
 use crate::driver::rbd::owner::lock::{Event, State};
@@ -177,23 +177,28 @@ impl ExclusiveLock {
         Ok(())
     }
 
-    /// Acquires the lock before any write needs it, if this client has to keep it. For the worker; blocks.
+    /// Acquires the lock before any write needs it, if this client has to keep it. For the worker; blocks, but does not wait for an owner that
+    /// has not answered the roll call: the worker tries again later.
     ///
     /// # Errors
     /// Why nothing can be written.
     pub(super) async fn claim(&self, rq: &Request) -> Result<(), Error> {
         let is_due = || self.owner().keeps_lock() && !self.owner().lock.state().allows_writes();
-        if !is_due() {
+        if is_due() && self.state.needs_replay() {
+            journal::check_primary(rq, self.state.header()).await?;
+        }
+        if self.owner().keeps_lock() && !self.owner().call_roll(rq).await? {
+            self.owner().jobs.add_after(Job::Claim, RETRY);
             return Ok(());
         }
-        if self.state.needs_replay() {
-            journal::check_primary(rq, self.state.header()).await?;
+        if !is_due() {
+            return Ok(());
         }
         let mut guard = self.state.context().block_writes(rq).await?;
         self.refresh_for_write(rq, &mut guard).await?;
         if is_due() {
             // The first request replays the journal.
-            self.acquire(rq, &mut guard, Attempts::IMPATIENT).await?;
+            self.acquire(rq, &mut guard, Attempts::CLAIM).await?;
         }
         Ok(())
     }
@@ -227,7 +232,7 @@ impl ExclusiveLock {
         owner.header.readiness.set(Reason::Blocklisted, false);
         *self.reported.lock() = None;
         self.cache.reset_report();
-        self.acquire(rq, &mut guard, Attempts::PATIENT).await.map(|()| true)
+        self.acquire(rq, &mut guard, Attempts::REQUEST).await.map(|()| true)
     }
 
     /// Refreshes, as far as that is needed.
@@ -266,7 +271,7 @@ impl ExclusiveLock {
         if self.owner().lock.state().allows_writes() {
             return Ok(());
         }
-        self.acquire(rq, context, Attempts::PATIENT).await.inspect_err(|error| self.report(error))?;
+        self.acquire(rq, context, Attempts::REQUEST).await.inspect_err(|error| self.report(error))?;
         self.owner().lock.set_wanted(true);
         *self.reported.lock() = None;
         check_replayed()
@@ -477,7 +482,7 @@ impl ExclusiveLock {
     /// # Errors
     /// As [`ExclusiveLock::release`].
     pub(super) async fn release_on_request(&self, rq: &Request) -> Result<(), Error> {
-        self.release_if(rq, GRACE, |_| !self.owner().keeps_lock()).await
+        self.release_if(rq, GRACE, |_| self.owner().owes_lock()).await
     }
 
     /// Releases a lock that the cluster may still have for this client, unless a write has confirmed the ownership meanwhile. A lock that

@@ -197,6 +197,7 @@ impl Image {
     /// See [`Rbd::begin_inactive`](crate::driver::rbd::Rbd::begin_inactive).
     pub(crate) fn begin_inactive(&self) {
         self.operations.replay().set_inactive(true);
+        self.state.owner().set_established();
         self.node.claim.has_migrated.store(true, Ordering::Release);
         self.node.claim.is_claimed.store(false, Ordering::Release);
     }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::lock::{Cookie, Event, State};
+use super::precedence::Refusal;
 use super::Owner;
 use crate::backend::rados::{Canceller, ReadOp};
 use crate::driver::rbd::error::Error;
@@ -47,8 +48,8 @@ pub(crate) enum Next {
 /// What the attempts of one acquisition have in common.
 #[derive(Debug)]
 pub(crate) struct Attempts {
-    /// How long the request is repeated while the owner refuses.
-    patience: Duration,
+    /// No request waits for the lock: this client wants to keep it.
+    is_claim: bool,
     refused_since: Option<Instant>,
     /// An owner has promised to release the lock.
     is_promised: bool,
@@ -56,10 +57,9 @@ pub(crate) struct Attempts {
 
 impl Attempts {
     /// For a request of the guest.
-    pub(crate) const PATIENT: Self =
-        Self { patience: REFUSAL_TIMEOUT, refused_since: None, is_promised: false };
-    /// The first refusal is final.
-    pub(crate) const IMPATIENT: Self = Self { patience: Duration::ZERO, ..Self::PATIENT };
+    pub(crate) const REQUEST: Self = Self { is_claim: false, refused_since: None, is_promised: false };
+    /// For one writer. The first refusal is final.
+    pub(crate) const CLAIM: Self = Self { is_claim: true, ..Self::REQUEST };
 }
 
 impl Owner {
@@ -94,8 +94,8 @@ impl Owner {
     /// One attempt to acquire the lock: locks it if it is free, requests it from a live owner, or breaks the lock of a dead owner.
     ///
     /// # Errors
-    /// `EBUSY` for a lock that a user has set, `EROFS` if the owner refuses for longer than `attempts` allows, `EACCES` without the
-    /// permission to blocklist a dead owner; the cluster's.
+    /// `EBUSY` for a lock that a user has set, `EROFS` if the owner refuses for longer than `attempts` allows or a newcomer is refused,
+    /// `EACCES` without the permission to blocklist a dead owner, `ECANCELED` if a claim has ended; the cluster's.
     pub(crate) async fn try_acquire(
         &self,
         rq: &Request,
@@ -104,6 +104,12 @@ impl Owner {
         attempts: &mut Attempts,
     ) -> Result<Next, Error> {
         self.check_not_refused()?;
+        if attempts.is_claim && !self.keeps_lock() {
+            return Err(Errno::ECANCELED.into());
+        }
+        if self.is_newcomer() && !self.call_roll(rq).await? {
+            return Ok(Next::Wait(RETRY));
+        }
         let info = self.header.lock_info(rq).await?;
         *self.other_owner.lock() = info.lockers.first().map(describe);
         if info.lockers.is_empty() {
@@ -144,14 +150,12 @@ impl Owner {
                 // The owner releases the lock later. `rbd group snap create` first makes the snapshots of all images of the group.
                 return Ok(Next::Wait(RETRY));
             }
-            if attempts.refused_since.get_or_insert_with(Instant::now).elapsed() < attempts.patience {
+            if !attempts.is_claim
+                && attempts.refused_since.get_or_insert_with(Instant::now).elapsed() < REFUSAL_TIMEOUT
+            {
                 return Ok(Next::Wait(RETRY));
             }
-            let errno = Errno::from_code(code.saturating_neg());
-            if self.keeps_lock() {
-                *self.refused_by.lock() = Some(describe(owner));
-            }
-            return Err(Error::LockRefused { image: self.header.text(), holder: describe(owner), errno });
+            return Err(self.refuse(Refusal::Kept(describe(owner))));
         }
         if reply.was_watching(owner_id) {
             // The owner is alive, or has died so recently that its watch has not expired yet.
@@ -167,22 +171,6 @@ impl Owner {
             });
         }
         self.break_lock(rq, owner, &info).await
-    }
-
-    /// With one writer a refusal is final: what this client's guest knows of the disk is outdated, also when the other VM has ended.
-    ///
-    /// # Errors
-    /// That refusal.
-    pub(crate) fn check_not_refused(&self) -> Result<(), Error> {
-        let holder = self.refused_by.lock().clone().filter(|_| self.settings.config().is_exclusive);
-        holder.map_or(Ok(()), |holder| {
-            Err(Error::LockRefused { image: self.header.text(), holder, errno: Errno::EROFS })
-        })
-    }
-
-    /// Forgets a refusal, as no guest has run on the node.
-    pub(crate) fn forget_refusal(&self) {
-        *self.refused_by.lock() = None;
     }
 
     // DIVERGES: a lock that goes back and forth gives a warning.
@@ -366,6 +354,6 @@ impl Owner {
 }
 
 /// The name and address of a locker, for messages.
-fn describe(locker: &Locker) -> String {
+pub(super) fn describe(locker: &Locker) -> String {
     format!("client.{} at {}", locker.entity.number, locker.address)
 }

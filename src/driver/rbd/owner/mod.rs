@@ -7,8 +7,10 @@
 pub(super) mod acquire;
 pub(super) mod lock;
 pub(super) mod object_map;
+pub(super) mod precedence;
 mod quiesce;
 pub(super) mod requests;
+mod roll_call;
 pub(super) mod snapshot_maps;
 mod turns;
 pub(super) mod watch;
@@ -16,6 +18,7 @@ pub(super) mod watch;
 use std::sync::Arc;
 
 use lock::{Cookie, ManagedLock};
+use precedence::Precedence;
 use requests::Requests;
 use turns::Turns;
 use watch::ImageWatcher;
@@ -37,8 +40,7 @@ pub(super) struct Owner {
     pub(super) jobs: JobQueue,
     /// The client that owned the lock at the last attempt to acquire it, for messages.
     other_owner: Mutex<Option<String>>,
-    /// The client that has refused the lock to this one, which wanted to keep it, too.
-    refused_by: Mutex<Option<String>>,
+    precedence: Mutex<Precedence>,
     turns: Turns,
     pub(super) requests: Arc<Requests>,
 }
@@ -54,13 +56,13 @@ impl Owner {
             watcher: ImageWatcher::default(),
             jobs: JobQueue::default(),
             other_owner: Mutex::default(),
-            refused_by: Mutex::default(),
+            precedence: Mutex::default(),
             turns: Turns::default(),
             requests: Arc::default(),
         }
     }
 
-    /// Whether this client refuses to release the lock, so that the image has one writer.
+    /// Whether this client withholds the lock from later clients, so that the image has one writer.
     pub(super) fn keeps_lock(&self) -> bool {
         self.lock.is_wanted_by_writer() && self.settings.config().is_exclusive
     }

@@ -7,15 +7,20 @@
 //! to write does, and QEMU locks files by it. The target of a migration gets that permission only when it becomes active.
 
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{channel, RecvTimeoutError};
-use std::time::Instant;
+use std::sync::mpsc::channel;
+use std::time::Duration;
 
 use super::wait::{ACTIVATIONS, TIMEOUT};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::image::{ClaimState, Image};
 use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::owner::lock::State as Lock;
+use crate::driver::rbd::owner::precedence::Role;
 use crate::driver::rbd::refusal::Access;
+use crate::host::qemu;
+
+/// How long a hot-plug waits for the claim. The VM stands still meanwhile.
+const HOT_PLUG_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The claim of an image on its lock.
 #[derive(Clone, Copy)]
@@ -36,14 +41,12 @@ impl<'a> Claim<'a> {
         }
         self.0.state.owner().lock.set_has_writer(true);
         if !self.is_due() {
+            self.0.state.owner().set_established();
             return Ok(());
         }
         self.begin();
         if self.state().has_had_writer.load(Ordering::Acquire) {
             self.0.state.owner().jobs.add(Job::Claim);
-            return Ok(());
-        }
-        if self.0.state.owner().lock.state() == Lock::Locked {
             return Ok(());
         }
         self.wait().inspect_err(|_| self.abort())
@@ -64,7 +67,7 @@ impl<'a> Claim<'a> {
             // A node that was refused must not take the lock when it becomes free.
             lock.set_wanted(lock.state() == Lock::Locked);
             if !self.state().has_had_writer.load(Ordering::Acquire) {
-                self.0.state.owner().forget_refusal();
+                self.0.state.owner().arrive(!self.state().has_migrated.load(Ordering::Acquire));
             }
         }
         self.commit(has_writer);
@@ -79,19 +82,43 @@ impl<'a> Claim<'a> {
     pub(super) fn poll(self) {
         if !self.is_due() {
             self.forget();
+            self.0.state.owner().forget_earlier();
+            if self.state().is_committed.load(Ordering::Acquire) {
+                self.0.state.owner().set_established();
+            }
         } else if !self.state().is_claimed.load(Ordering::Acquire) {
             self.begin();
             self.0.state.owner().jobs.add(Job::Claim);
         }
     }
 
+    /// The node's answer to a roll call. Any thread; does not block.
+    pub(super) fn role(self) -> Role {
+        let Image { state, operations, .. } = self.0;
+        let owner = state.owner();
+        if operations.replay().is_inactive() && !state.config().is_exclusive {
+            // Its VM may continue at any time, and must not notice another client's setting.
+            Role::Unknown
+        } else if !self.writes() || owner.is_newcomer() || owner.check_not_refused().is_err() {
+            Role::Reader
+        } else if owner.keeps_lock() {
+            Role::Keeper
+        } else {
+            Role::Writer
+        }
+    }
+
+    fn writes(self) -> bool {
+        let Image { state, operations, .. } = self.0;
+        state.owner().lock.has_writer()
+            && state.access() == Access::Write
+            && !operations.replay().is_inactive()
+    }
+
     /// Whether the node has to own the lock. Warns if it can't.
     fn is_due(self) -> bool {
-        let Image { state, operations, .. } = self.0;
-        let lock = &state.owner().lock;
-        let writes =
-            lock.has_writer() && state.access() == Access::Write && !operations.replay().is_inactive();
-        let has_lock = lock.state() != Lock::Disabled;
+        let (state, writes) = (&self.0.state, self.writes());
+        let has_lock = state.owner().lock.state() != Lock::Disabled;
         state.settings().set_writes_without_lock(writes && !has_lock);
         writes && has_lock && state.config().is_exclusive
     }
@@ -101,24 +128,21 @@ impl<'a> Claim<'a> {
         self.0.state.owner().lock.set_wanted(true);
     }
 
-    /// Has the worker claim the lock, and waits for it: as an open does, also until a dead owner's watch has expired. The target of a migration only waits
-    /// as long as a live owner needs to refuse; then its writes wait, as in any outage.
+    /// Has the worker claim the lock, and waits as long as a live owner needs to refuse. After that the claim continues in the background, and
+    /// the node's writes wait for it, as in any outage.
     ///
     /// # Errors
-    /// Another client keeps the lock, or it can't be broken.
+    /// Another client was there first, or its lock can't be broken.
     fn wait(self) -> Result<(), Error> {
         let (Image { state, lock, .. }, (done, claimed)) = (self.0, channel());
         state.owner().jobs.claim(done);
         let has_migrated = self.state().has_migrated.load(Ordering::Acquire);
-        let result = loop {
-            match if has_migrated { ACTIVATIONS.recv(&claimed) } else { claimed.recv_timeout(TIMEOUT) } {
-                Ok(result) => break result,
-                // The worker could be waiting for a request in flight, which needs this thread to complete.
-                Err(RecvTimeoutError::Timeout)
-                    if !has_migrated && state.requests().oldest(Instant::now()).is_none() => {}
-                Err(_) => return Ok(()),
-            }
+        let result = if has_migrated {
+            ACTIVATIONS.recv(&claimed)
+        } else {
+            claimed.recv_timeout(if qemu::is_vm_running() { HOT_PLUG_TIMEOUT } else { TIMEOUT })
         };
+        let Ok(result) = result else { return Ok(()) };
         match result {
             Err(Error::LockRefused { .. }) => result,
             // The first write tries again.

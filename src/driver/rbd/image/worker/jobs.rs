@@ -101,6 +101,7 @@ impl Worker {
                     let result = image.refresh.block_and_refresh(rq).await;
                     // The main loop may have stopped waiting.
                     drop(refreshed.take().map(|done| done.send(result)));
+                    Claim(image).poll();
                     continue;
                 }
                 Job::Measure => image.usage.measure(rq).await,

@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::claim::Claim;
 use crate::driver::rbd::cluster::run;
 use crate::driver::rbd::format::notify::{Message, Reply, RequestId};
 use crate::driver::rbd::format::operation::Operation;
@@ -64,6 +65,8 @@ fn serve(image: &Image, ticket: &mut Ticket, operation: &Operation) {
         let begun = Instant::now();
         log(&format!("{subject} begins"));
         let outcome = run(async |rq| image.execute(rq, operation, Some(request)).await);
+        // The operation may have changed the image's settings or features.
+        Claim(image).poll();
         result = ticket.finish(outcome.as_ref().map(drop).map_err(ToErrno::errno));
         match outcome {
             Ok(orphan) => {

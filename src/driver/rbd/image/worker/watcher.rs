@@ -7,6 +7,7 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
+use super::claim::Claim;
 use super::maintenance;
 use crate::backend::rados::{Ack, Watcher};
 use crate::driver::rbd::format::notify::{encode_response, Message, Notification};
@@ -79,7 +80,7 @@ impl Watcher for Notifications {
                 if owner.client() == Some(from) || !owner.lock.state().answers_requests() {
                     return;
                 }
-                if owner.keeps_lock() {
+                if !owner.promise_lock(client) {
                     state.stats().event(format_args!("client.{client} requests the lock, and is refused"));
                     return answer(ack, Err(Errno::EROFS));
                 }
@@ -110,6 +111,11 @@ impl Watcher for Notifications {
                 }
             }
             Message::Unquiesce(request) => owner.jobs.unquiesce(request),
+            Message::RollCall => {
+                if let Some(result) = Claim(&image).role().answer() {
+                    answer(ack, result);
+                }
+            }
             Message::AsyncProgress { .. } | Message::AsyncComplete { .. } => {}
         }
     }
