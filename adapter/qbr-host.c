@@ -7,6 +7,7 @@
 #include <link.h>
 
 #include "block/block_int.h"
+#include "block/export.h"
 #include "block/qdict.h"
 #include "qapi/error.h"
 #include "qapi/qapi-visit-block-core.h"
@@ -81,6 +82,19 @@ bool runstate_is_running(void) __attribute__((weak));
 bool qbr_host_vm_is_running(void)
 {
     return runstate_is_running && runstate_is_running();
+}
+
+/* qemu-img and qemu-io lack this function. */
+#pragma weak blk_exp_close_all
+
+void qbr_host_close_nodes_for_exit(void)
+{
+    /* No other program of QEMU has such a handler. */
+    if (blk_exp_close_all && !g_strcmp0(g_get_prgname(), "qemu-nbd")) {
+        job_cancel_sync_all();
+        blk_exp_close_all();
+        bdrv_close_all();
+    }
 }
 
 /* --- Node state ----------------------------------------------------------------------------------------------------------- */

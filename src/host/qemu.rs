@@ -244,6 +244,12 @@ pub fn is_vm_running() -> bool {
     unsafe { raw::qbr_host_vm_is_running() }
 }
 
+/// Closes the nodes that the program would close in an exit handler of its own, after the libraries are destroyed. Only for an exit handler.
+pub fn close_nodes_for_exit() {
+    // SAFETY: the service does what the program's handler would do later, on the same thread.
+    unsafe { raw::qbr_host_close_nodes_for_exit() }
+}
+
 /// Prints an error where QEMU prints its errors.
 pub fn report_error(message: &str) {
     let message = c_message(message);

@@ -33,6 +33,13 @@ pub fn run_parallel(name: &str, count: usize, work: impl Fn() + Sync) {
     });
 }
 
+/// Runs `work` on a new thread, and waits for it. `None` if the thread can't be created, or has panicked.
+pub(super) fn run_on_new<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> Option<T> {
+    std::thread::scope(|scope| {
+        without_signals(|| Builder::new().name(name.to_owned()).spawn_scoped(scope, work)).ok()?.join().ok()
+    })
+}
+
 /// Calls `start` with all signals blocked. A thread that `start` creates inherits the signal mask.
 fn without_signals<T>(start: impl FnOnce() -> T) -> T {
     let mut all = MaybeUninit::<libc::sigset_t>::uninit();

@@ -44,7 +44,7 @@ TOPICS = ("loading", "images", "options", "translators", "uri", "io", "nbd_model
           "rbd_loading", "rbd_names", "rbd_options", "rbd_formats", "rbd_create", "rbd_io", "rbd_model", "rbd_resize", "rbd_snapshots",
           "rbd_clones", "rbd_encryption", "rbd_boot", "rbd_space", "rbd_outside", "rbd_lock", "rbd_migration", "rbd_threads", "rbd_maintenance", "rbd_operator",
           "rbd_busy", "rbd_commands", "rbd_refusals", "rbd_failures", "rbd_cache", "rbd_crash", "rbd_quota", "rbd_accidents", "rbd_settings", "rbd_parents",
-          "rbd_live_migration", "rbd_outages", "rbd_rollout",
+          "rbd_live_migration", "rbd_outages", "rbd_rollout", "rbd_exits",
           "replication_stages", "replication_table", "replication_failover", "replication_documents")
 DRIVERS = ("gluster", "quorum", "rbd", "replication")
 VOLUMES = (("plain", "plain"), ("replica3", "replica3"), ("shard", "shard"))

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use super::pending::{PendingOperations, Slow, Unanswered};
 use super::queue::SubmitQueue;
 use crate::errno::Errno;
+use crate::host::with_thread_locals;
 use crate::sys::rados::{
     rados_blocklist_add, rados_buffer_free, rados_conf_get, rados_conf_parse_argv, rados_conf_read_file,
     rados_conf_set, rados_connect, rados_create, rados_get_instance_id, rados_get_min_compatible_osd,
@@ -110,10 +111,12 @@ impl Cluster {
         /// Large enough for every setting that the driver reads.
         const SIZE: usize = 512;
         let mut value = [0; SIZE];
-        let place: *mut c_char = value.as_mut_ptr().cast();
-        // SAFETY: the cluster is valid (type invariant), and the buffer has SIZE bytes.
-        let ret = unsafe { rados_conf_get(self.raw.as_ptr(), key.as_ptr(), place, SIZE) };
-        look(CStr::from_bytes_until_nul(&value).ok().filter(|_| ret >= 0))
+        let ret = with_thread_locals(|| {
+            let place: *mut c_char = value.as_mut_ptr().cast();
+            // SAFETY: the cluster is valid (type invariant), and the buffer has SIZE bytes.
+            unsafe { rados_conf_get(self.as_raw(), key.as_ptr(), place, SIZE) }
+        });
+        look(CStr::from_bytes_until_nul(&value).ok().filter(|_| ret.is_some_and(|ret| ret >= 0)))
     }
 
     /// The time after which the library gives up an operation that gets no answer; zero if the setting can't be read. The setting may change

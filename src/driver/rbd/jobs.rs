@@ -105,6 +105,8 @@ pub(crate) struct Round {
     pub(crate) claimed: Option<Sender<Result<(), Error>>>,
     /// Close the image, and end the thread.
     pub(crate) close: Option<Closing>,
+    /// Release the lock, and end the threads of an image that stays open, as the process ends.
+    pub(crate) stop: bool,
 }
 
 impl Round {
@@ -120,7 +122,7 @@ impl Round {
 
     /// Whether a client or QEMU's main loop waits for the round.
     fn is_awaited(&self) -> bool {
-        !self.quiesce.is_empty() || self.inactivate.is_some() || self.close.is_some()
+        !self.quiesce.is_empty() || self.inactivate.is_some() || self.close.is_some() || self.stop
     }
 }
 
@@ -207,6 +209,11 @@ impl JobQueue {
     /// Adds [`Round::close`].
     pub(crate) fn close(&self, closing: Closing) {
         self.update(|state| state.next.close = Some(closing));
+    }
+
+    /// Adds [`Round::stop`].
+    pub(crate) fn stop(&self) {
+        self.update(|state| state.next.stop = true);
     }
 
     /// Adds [`Round::quiesce`], or refuses a request beyond [`MAX_QUIESCED`] with `EBUSY`. Any thread; does not block.

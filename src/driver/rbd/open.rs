@@ -149,7 +149,9 @@ fn connect_and_open(
     };
     let image = image.start().map_err(|errno| open_error(options, "starting its threads", errno))?;
     image.set_remove_orphan(remove_orphans);
-    match begin(&image, options, access) {
+    let begun = begin(&image, options, access);
+    image.prepare_exit();
+    match begun {
         Ok(probe) => {
             let origin = Origin { options: options.clone(), connection, key, probe };
             Ok(Rbd::new(image, origin, mode))

@@ -42,6 +42,10 @@ bool qbr_host_vm_is_running(void)
     return vm_is_running;
 }
 
+void qbr_host_close_nodes_for_exit(void)
+{
+}
+
 bool qbr_host_bs_is_draining(BlockDriverState *bs)
 {
     CHECK(qbr_host_in_coroutine());

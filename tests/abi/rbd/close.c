@@ -5,6 +5,7 @@
 #include "rbd.h"
 
 #include <time.h>
+#include <unistd.h>
 
 #include "../host/thread.h"
 
@@ -46,15 +47,37 @@ TEST(rbd_exit_waits_for_a_close_in_the_background)
     BlockDriverState bs = { 0 };
 
     ceph_image(IMAGE, OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
-    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
-    CHECK_INT(rbd_zero(&bs, 0, 512, 0), 0);
     /* It runs after the archive's handler. */
     CHECK_INT(atexit(check_closed), 0);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(rbd_zero(&bs, 0, 512, 0), 0);
     ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
     rbd.close(&bs);
     CHECK_CONTAINS(warning_take(), "in the background");
     outage_ends_after(1);
     exit(0);
+}
+
+static BlockDriverState left_open;
+
+static void check_stopped(void)
+{
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    CHECK_INT(ceph_watches(ceph_header(IMAGE)), 0);
+    rbd.close(&left_open);
+    CHECK_INT(ceph_count(CEPH_SHUTDOWN), 0);
+    CHECK_INT(warnings_reported(), 0);
+    /* Not through further exit handlers: the node would count as leaked. */
+    _exit(0);
+}
+
+TEST(rbd_exit_without_a_close_leaves_no_lock_and_no_watch)
+{
+    ceph_image(IMAGE, OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
+    CHECK_INT(atexit(check_stopped), 0);
+    rbd_open_ok(&left_open, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(rbd_write_at(&left_open, 0, 512, 0), 0);
+    exit(1);
 }
 
 TEST(rbd_close_while_a_watch_is_being_made_again_that_does_not_come_back_warns)

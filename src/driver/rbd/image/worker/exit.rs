@@ -1,50 +1,102 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The exit handler, which waits for images that are being closed in the background.
+//! The end of the process: it leaves no lock and no watch behind, and no thread that uses librados while the exit destroys the library.
 //!
-//! A process that exits before leaves its lock and its watch behind. The next client would wait for the watch to expire, and would need the
-//! permission to blocklist.
+//! After an error QEMU exits without closing its nodes. The next client would wait for the watch to expire, and would need the permission to
+//! blocklist. So the exit handler stops the open images, and waits for those that are being closed in the background.
 
 use std::mem;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError};
+use std::sync::mpsc::{channel, Receiver, RecvTimeoutError, Sender, TryRecvError};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use crate::host::{at_exit, qemu, ExitHandler, Mutex, Registration};
+use super::wait::TIMEOUT;
+use crate::driver::rbd::owner::Owner;
+use crate::host::{at_exit, before_termination, qemu, ExitHandler, Mutex, Registration};
 
-/// How long the exit waits for all images.
-const TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the exit waits for the images that are being closed.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The name of each image, and a channel that disconnects when the image is closed.
-static CLOSING: Mutex<Vec<(String, Receiver<()>)>> = Mutex::new(Vec::new());
-
-/// Has the exit of the process wait until `closed` disconnects.
-pub(super) fn wait_at_exit(image: String, closed: Receiver<()>) {
-    let mut closing = CLOSING.lock();
-    closing.retain(|(_, closed)| closed.try_recv() == Err(TryRecvError::Empty));
-    closing.push((image, closed));
-    at_exit::<Closes>();
+/// An image whose threads run.
+struct Running {
+    name: String,
+    /// `None` once the image is being closed.
+    open: Option<Weak<Owner>>,
+    /// Disconnects when the threads have ended.
+    ended: Receiver<()>,
 }
 
-struct Closes;
+/// `None` once the process has begun to end.
+static RUNNING: Mutex<Option<Vec<Running>>> = Mutex::new(Some(Vec::new()));
+/// Held while the images are stopped: an exit and a signal may come together.
+static STOPPING: Mutex<()> = Mutex::new(());
 
-impl ExitHandler for Closes {
+/// Has the end of the process stop an image, and wait until the result is dropped.
+pub(super) fn add(owner: &Arc<Owner>) -> Sender<()> {
+    let (running, ended) = channel();
+    if let Some(images) = &mut *RUNNING.lock() {
+        images.retain(|image| image.ended.try_recv() == Err(TryRecvError::Empty));
+        images.push(Running { name: owner.header.text(), open: Some(Arc::downgrade(owner)), ended });
+    } else {
+        owner.jobs.stop();
+    }
+    running
+}
+
+/// Registers the exit handler. Exit handlers run in reverse order, so the library has to be up. With `has_early_lock` the signals that
+/// end the process stop the images, too: QEMU handles them only when its start is complete. Main loop.
+pub(super) fn prepare(has_early_lock: bool) {
+    at_exit::<Images>();
+    if has_early_lock {
+        before_termination(|| stop_all(TIMEOUT));
+    }
+}
+
+/// Records that an image is being closed. False if the image is being stopped instead.
+pub(super) fn begin_close(owner: &Arc<Owner>) -> bool {
+    let Some(images) = &mut *RUNNING.lock() else { return false };
+    for image in images {
+        image.open.take_if(|open| open.as_ptr() == Arc::as_ptr(owner));
+    }
+    true
+}
+
+/// Whether the process has begun to end.
+pub(super) fn has_begun() -> bool {
+    RUNNING.lock().is_none()
+}
+
+// DIVERGES: the exit waits a minute at most for a cluster that does not answer.
+// DIVERGES: an exit without a close releases the lock.
+fn stop_all(close_timeout: Duration) {
+    let (_stopping, begun) = (STOPPING.lock(), Instant::now());
+    let images = mem::take(&mut *RUNNING.lock()).unwrap_or_default();
+    for owner in images.iter().filter_map(|image| image.open.as_ref()?.upgrade()) {
+        owner.lock.set_wanted(false);
+        owner.jobs.stop();
+    }
+    for Running { name, open, ended } in images {
+        let timeout = if open.is_some() { TIMEOUT } else { close_timeout };
+        if ended.recv_timeout(timeout.saturating_sub(begun.elapsed())) == Err(RecvTimeoutError::Timeout) {
+            qemu::report_warning(&format!(
+                "rbd image '{name}' is not closed after {} s; the next client may have to break its lock",
+                timeout.as_secs()
+            ));
+        }
+    }
+}
+
+struct Images;
+
+impl ExitHandler for Images {
     fn registration() -> &'static Registration {
         static REGISTRATION: Registration = Registration::new();
         &REGISTRATION
     }
 
-    // DIVERGES: the exit waits a minute at most for a cluster that does not answer.
     fn run() {
-        let (begun, closing) = (Instant::now(), mem::take(&mut *CLOSING.lock()));
-        for (image, closed) in closing {
-            if closed.recv_timeout(TIMEOUT.saturating_sub(begun.elapsed())) == Err(RecvTimeoutError::Timeout)
-            {
-                qemu::report_warning(&format!(
-                    "rbd image '{image}' is not closed after {} s; the next client may have to break its lock",
-                    TIMEOUT.as_secs()
-                ));
-            }
-        }
+        qemu::close_nodes_for_exit();
+        stop_all(CLOSE_TIMEOUT);
     }
 }

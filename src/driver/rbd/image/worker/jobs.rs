@@ -21,6 +21,8 @@ use crate::host::{block_on, unwind, Request};
 
 /// The pause before a release of the lock looks again whether a replay has ended.
 const REPLAY_POLL: Duration = Duration::from_millis(20);
+/// How long writes wait after a stop. The process has ended by then, and no guest has seen an error.
+const STOPPED: Duration = Duration::from_secs(5);
 
 /// Runs the jobs of an image, one after the other.
 pub(super) struct Worker {
@@ -33,31 +35,69 @@ impl Worker {
         Self { image, background: Arc::default() }
     }
 
-    /// The life of the thread. `watch_thread` disconnects when the image's other thread has ended.
-    pub(super) fn run(self, watch_thread: &Receiver<()>) {
-        let mut closing = None;
+    /// The life of the thread. `watch_thread` disconnects when the image's other thread has ended. The exit of the process waits for `running`.
+    pub(super) fn run(self, watch_thread: &Receiver<()>, running: Sender<()>) {
+        let (mut closing, mut running) = (None, Some(running));
         self.image.state.owner().jobs.add_after(Job::Poll, POLL);
         loop {
             let mut round = self.image.state.owner().jobs.take();
+            if round.stop {
+                // A panic has been printed.
+                return drop(block_on(async |rq| self.stop(rq, watch_thread, running).await));
+            }
             closing = closing.or_else(|| round.close.take());
             // A panic has been printed, and any other failure shows at the next write.
             drop(block_on(async |rq| self.run_round(rq, round, closing.is_some()).await));
             if let Some(closing) = closing.take_if(|closing| self.may_end(closing)) {
                 // Without a watch a background job could write with an old snapshot context.
                 let gate = block_on(async |rq| self.image.state.block_background(rq).await);
-                self.image.state.owner().watcher.close();
-                watch_thread.recv().unwrap_or_default();
-                self.image.state.owner().requests.wait_for_threads();
-                self.background.wait();
+                self.end_threads(watch_thread);
                 drop(gate);
                 drop(unwind::catch(|| self.image.remove_queued_orphans()));
-                self.image.objects.sender().space().cancel(&self.image.state.data().pool);
-                self.image.chain.read_ahead().cancel(&self.image.state.header().pool);
+                self.cancel_operations();
                 drop(self);
                 drop(closing);
                 return;
             }
+            if closing.is_some() {
+                // The exit does not wait for a lock that can't be released.
+                running = None;
+            }
         }
+    }
+
+    /// Ends the watch, and waits for the image's other threads.
+    fn end_threads(&self, watch_thread: &Receiver<()>) {
+        self.image.state.owner().watcher.close();
+        watch_thread.recv().unwrap_or_default();
+        self.image.state.owner().requests.wait_for_threads();
+        self.background.wait();
+    }
+
+    /// Cancels the operations that belong to no request.
+    fn cancel_operations(&self) {
+        self.image.objects.sender().space().cancel(&self.image.state.data().pool);
+        self.image.chain.read_ahead().cancel(&self.image.state.header().pool);
+    }
+
+    /// Does what a close does in the cluster, while the guest may still send requests. The connection stays.
+    async fn stop(
+        &self,
+        rq: &Request,
+        watch_thread: &Receiver<()>,
+        running: Option<Sender<()>>,
+    ) -> Result<(), Error> {
+        let Image { state, lock, .. } = &*self.image;
+        state.owner().requests.wait_for_operations();
+        let _gate = state.block_background(rq).await;
+        let mut guard = state.context().block_writes(rq).await?;
+        if lock.write_back(rq, &mut guard).await.is_ok() && lock.unlock(rq, &mut guard).await {
+            state.owner().notify_lock(rq, Message::ReleasedLock).await;
+        }
+        self.end_threads(watch_thread);
+        self.cancel_operations();
+        drop(running);
+        Ok(rq.sleep(STOPPED).await?)
     }
 
     /// A job that fails must not keep the others from running.

@@ -17,6 +17,7 @@ mod wait;
 mod watchdog;
 mod watcher;
 
+use std::mem;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{channel, sync_channel, RecvTimeoutError};
 use std::sync::Arc;
@@ -56,8 +57,8 @@ impl Image {
             drop((ticker, watching));
             drop(ended);
         })?;
-        let worker = Worker::new(Arc::clone(&image));
-        let started = spawn_thread("qbr-rbd-image", move || worker.run(&watch_thread));
+        let (worker, running) = (Worker::new(Arc::clone(&image)), exit::add(image.state.owner()));
+        let started = spawn_thread("qbr-rbd-image", move || worker.run(&watch_thread, running));
         started.inspect_err(|_| image.state.owner().watcher.close())?;
         Ok(image)
     }
@@ -68,6 +69,13 @@ impl Image {
     /// The cluster's.
     pub(crate) fn watch(self: &Arc<Self>) -> Result<(), Errno> {
         self.state.owner().watcher.register(self.state.header(), &Notifications::of(self))
+    }
+
+    /// Has the end of the process release the lock and end the threads, if the image is still open then. Main loop.
+    pub(crate) fn prepare_exit(&self) {
+        // With these the node acquires the lock before a guest has run.
+        let has_early_lock = self.state.config().is_exclusive || self.state.needs_replay();
+        exit::prepare(has_early_lock && self.state.access() == Access::Write);
     }
 
     /// Reads the header again, whether or not a change was notified. Blocks on the network.
@@ -283,6 +291,10 @@ impl Image {
     pub(crate) fn close(self: Arc<Self>, connection: Connection) {
         // This has no timeout, as in the C driver: the process may end the moment after. The worker retries and reports a failure.
         drop(run(async |rq| self.flush(rq).await));
+        if !exit::begin_close(self.state.owner()) {
+            #[expect(clippy::mem_forget, reason = "the exit may have destroyed the library")]
+            return mem::forget((self, connection));
+        }
         let (name, stats, (done, closed)) =
             (self.state.header().text(), self.state.stats().clone(), channel());
         Claim(&self).commit(false);
@@ -294,7 +306,6 @@ impl Image {
             stats.warning(&format!(
                 "rbd image '{name}' is being closed in the background, as its cluster does not answer"
             ));
-            exit::wait_at_exit(name, closed);
         }
     }
 }

@@ -18,6 +18,7 @@ use std::sync::mpsc::{Sender, TryRecvError};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use super::exit;
 use crate::backend::rados::{Canceller, Effect, PoolHandle, Replica, Unanswered};
 use crate::driver::rbd::cluster::connect::text;
 use crate::driver::rbd::cluster::header::Header;
@@ -82,6 +83,9 @@ impl Watchdog {
 
     /// One check. Returns the pause until the next one.
     pub(super) fn tick(&mut self, now: Instant) -> Duration {
+        if exit::has_begun() {
+            return PAUSE;
+        }
         self.image.cache.tick(now);
         let probed = self.image.objects.sender().space().tick(now, self.image.state.data());
         self.image.state.header().ignore("the probe for space", probed);
