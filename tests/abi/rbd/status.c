@@ -46,6 +46,42 @@ TEST(rbd_status_tells_objects_from_holes)
     rbd_close(&bs);
 }
 
+TEST(rbd_status_reports_cached_writes_as_data_without_writing_them_back)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    rbd_node(&bs);
+    CHECK_INT(rbd_flush(&bs), 0);
+    ceph_full(EDQUOT);
+    CHECK_INT(rbd_write_at(&bs, 2 * OBJECT + 512, 512, 0), 0);
+    /* A write-around. */
+    CHECK_INT(rbd_write_at(&bs, 5 * OBJECT, OBJECT, 0), 0);
+    check_status(&bs, 0, OBJECTS * OBJECT, QBR_BLOCK_ZERO, 2 * OBJECT);
+    check_status(&bs, 2 * OBJECT + 512, 512, QBR_BLOCK_DATA, 512);
+    check_status(&bs, 2 * OBJECT, 14 * OBJECT, QBR_BLOCK_DATA, OBJECT);
+    check_status(&bs, 3 * OBJECT, 13 * OBJECT, QBR_BLOCK_ZERO, 2 * OBJECT);
+    check_status(&bs, 5 * OBJECT, 11 * OBJECT, QBR_BLOCK_DATA, OBJECT);
+    check_status(&bs, 6 * OBJECT, 10 * OBJECT, QBR_BLOCK_ZERO, 10 * OBJECT);
+    ceph_full(0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_status_of_a_striped_image_reports_the_set_of_a_cached_write_as_data)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_configure("rbd_cache_max_dirty_age", "1000");
+    ceph_striped_image(IMAGE, OBJECTS * OBJECT, ORDER, 4096, 4);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(rbd_flush(&bs), 0);
+    CHECK_INT(rbd_write_at(&bs, 7 * OBJECT + 4096, 512, 0), 0);
+    check_status(&bs, 0, OBJECTS * OBJECT, QBR_BLOCK_ZERO, 4 * OBJECT);
+    check_status(&bs, 7 * OBJECT, 9 * OBJECT, QBR_BLOCK_DATA, OBJECT);
+    check_status(&bs, 8 * OBJECT, 8 * OBJECT, QBR_BLOCK_ZERO, 8 * OBJECT);
+    rbd_close(&bs);
+}
+
 TEST(rbd_reader_that_may_not_watch_uses_the_object_map)
 {
     BlockDriverState bs = { 0 };

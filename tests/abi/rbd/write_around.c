@@ -69,10 +69,8 @@ TEST(rbd_flush_waits_for_early_writes)
 /* An OSD answers reads while a write waits, and does removals in a full pool. */
 TEST(rbd_what_could_overtake_an_early_write_waits_for_it)
 {
-    static const enum rbd_op ops[] = { R_READ, R_ZERO, R_DISCARD, R_STATUS, R_TRUNCATE };
+    static const enum rbd_op ops[] = { R_READ, R_ZERO, R_DISCARD, R_TRUNCATE };
     QEMUIOVector *qiov = qiov_flat(OBJECT);
-    int64_t pnum, map;
-    BlockDriverState *file;
     unsigned i;
 
     for (i = 0; i < sizeof(ops) / sizeof(ops[0]); i++) {
@@ -83,8 +81,7 @@ TEST(rbd_what_could_overtake_an_early_write_waits_for_it)
         write_held(&bs, 0, 7);
         ceph_log_clear();
         waiting = rbd_start(loop_default(), (struct rbd_request) {
-            .op = ops[i], .bs = &bs, .offset = ops[i] == R_TRUNCATE ? 2 * OBJECT : 0, .bytes = OBJECT, .qiov = qiov,
-            .mode = QBR_WANT_ZERO, .pnum = &pnum, .map = &map, .file = &file });
+            .op = ops[i], .bs = &bs, .offset = ops[i] == R_TRUNCATE ? 2 * OBJECT : 0, .bytes = OBJECT, .qiov = qiov });
         co_wait_parked(waiting->co, 1);
         CHECK_TEXT(ceph_log(), "");
         ceph_release_all();

@@ -358,13 +358,18 @@ impl Image {
             return Ok(BlockStatus { bytes: range.bytes(), zero: true });
         }
         self.state.check_not_removed()?;
-        self.write_back_range(rq, inside).await?;
+        // The cache comes first, as in a read: it may write its bytes back meanwhile.
+        let cached = self.cache.first_cached_set(inside);
+        let stored = ByteRange::between(inside.offset(), cached.map_or(inside.end(), ByteRange::offset));
         let attempt = async || {
-            let find = async || self.chain.block_status(rq, want_zero, inside).await;
+            let find = async || self.chain.block_status(rq, want_zero, stored).await;
             let (status, sources) = self.operations.replay().guard_read(rq, find).await?;
             self.refresh.validate(rq, sources).await.map(|()| status)
         };
-        let status = self.restart(rq, attempt).await?;
+        let status = match cached {
+            Some(cached) if stored.is_empty() => BlockStatus { bytes: cached.bytes(), zero: false },
+            _ => self.restart(rq, attempt).await?,
+        };
         Ok(if status.bytes == inside.bytes() {
             BlockStatus { bytes: range.bytes(), ..status }
         } else {

@@ -10,6 +10,7 @@
 mod objects;
 
 use std::num::NonZeroU64;
+use std::ops::Range;
 
 pub use objects::{ObjectRange, Objects, Piece, Pieces};
 
@@ -196,6 +197,22 @@ impl Layout {
     #[must_use]
     pub fn set_size(self) -> u64 {
         self.object_size().saturating_mul(self.stripe_count())
+    }
+
+    /// The numbers of all objects of the object sets that a range touches.
+    #[must_use]
+    pub fn objects_of_sets(self, range: ByteRange) -> Range<u64> {
+        let first = range.offset().unsigned_abs() / self.set_divisor();
+        let end = range.end().unsigned_abs().div_ceil(self.set_divisor().get());
+        first.saturating_mul(self.stripe_count())..end.saturating_mul(self.stripe_count())
+    }
+
+    /// The range of the image that the object set of an object holds.
+    #[must_use]
+    pub fn set_of(self, object: u64) -> ByteRange {
+        let start = |set: u64| i64::try_from(set.saturating_mul(self.set_size())).unwrap_or(i64::MAX);
+        let set = object / self.count;
+        ByteRange::between(start(set), start(set.saturating_add(1)))
     }
 
     /// [`Self::set_size`] as a divisor.

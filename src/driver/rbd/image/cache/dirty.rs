@@ -15,6 +15,7 @@
 use std::cell::Cell;
 use std::collections::HashMap;
 use std::mem;
+use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,7 +24,7 @@ use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::objects::{BufferPool, Extents};
 use crate::errno::Errno;
 use crate::host::{trim_heap, Completion, Mutex, Promise, ReadShare, Request, Signal};
-use crate::range::as_len;
+use crate::range::{as_len, as_u64};
 
 /// An object with this many waiting bytes is written back without a flush.
 const MANY: usize = 1 << 20;
@@ -257,6 +258,15 @@ impl DirtyObjects {
     /// Whether an object is dirty.
     pub(super) fn has(&self, object: u64) -> bool {
         self.bytes() > 0 && self.state.lock().objects.contains_key(&object)
+    }
+
+    /// The first of these objects that is dirty.
+    pub(super) fn first_of(&self, mut objects: Range<u64>) -> Option<u64> {
+        let dirty = &self.state.lock().objects;
+        if objects.end.saturating_sub(objects.start) <= as_u64(dirty.len()) {
+            return objects.find(|object| dirty.contains_key(object));
+        }
+        dirty.keys().copied().filter(|object| objects.contains(object)).min()
     }
 
     /// Copies a write, unless more than `limit` bytes would be dirty then. An empty cache takes any write. `copy(from, to)` fills `to` with

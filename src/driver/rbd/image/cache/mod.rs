@@ -9,7 +9,7 @@
 //! - *Write-back*: the cache copies the write, and merges it with its neighbours. [`WriteBack`] sends such dirty bytes later.
 //! - *Write-through*: the cache leaves the write to the caller, who waits for the cluster.
 //!
-//! No read, removal or write may overtake acknowledged bytes, so the dispatcher asks the cache before each of them.
+//! No read, block status, removal or write may overtake acknowledged bytes, so the dispatcher asks the cache before each of them.
 
 mod dirty;
 mod overlay;

@@ -331,6 +331,16 @@ impl Cache {
             || self.is_dirty() && ranges().any(|range| self.dirty.has(range.object))
     }
 
+    /// The part of a range that lies in the first object set with acknowledged bytes that may not be durable; `None` without such bytes.
+    pub(crate) fn first_cached_set(&self, range: ByteRange) -> Option<ByteRange> {
+        let layout = self.state.layout();
+        let objects = layout.objects_of_sets(range);
+        // In the order of `is_clean`.
+        let first = self.arounds.first_of(&objects).into_iter().chain(self.dirty.first_of(objects)).min()?;
+        let set = layout.set_of(first);
+        Some(ByteRange::between(set.offset().max(range.offset()), set.end().min(range.end())))
+    }
+
     /// Waits for the write-arounds to the objects of a range; without a range, for all.
     ///
     /// # Errors

@@ -10,6 +10,7 @@
 //! sent while a write-around is in flight.
 
 use std::mem;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::Arc;
 
@@ -145,6 +146,17 @@ impl WriteArounds {
         });
         drop(state);
         is_found
+    }
+
+    /// The first of these objects that has a write in flight.
+    pub(super) fn first_of(&self, objects: &Range<u64>) -> Option<u64> {
+        self.state
+            .lock()
+            .in_flight
+            .iter()
+            .map(|write| write.object)
+            .filter(|object| objects.contains(object))
+            .min()
     }
 
     /// Fails if bytes of these ranges are lost.
