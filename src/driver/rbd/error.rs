@@ -193,7 +193,7 @@ pub enum Error {
     #[error("rbd image '{0}': this client was blocklisted, and nothing was written since. 'rbd lock ls' shows whether another client has taken over. If it was a mistake, remove the entry ('ceph osd blocklist ls' and 'rm'), and continue the VM")]
     Blocklisted(String),
     /// A blocklisting has ended, and another client may have written meanwhile.
-    #[error("rbd image '{image}': this client is no longer blocklisted, but stays down: {reason}, so another client may have written meanwhile. Make sure that the VM runs on no other host; then shut it down and start it again, or reopen the node")]
+    #[error("rbd image '{image}': this client is no longer blocklisted, but stays down for writes: {reason}, so another client may have written meanwhile. Reads work again. To write, make sure that the VM runs on no other host; then shut it down and start it again, or reopen the node")]
     Fenced {
         /// The image.
         image: String,

@@ -50,9 +50,9 @@ static void stays_down(BlockDriverState *bs, uint64_t client, const char *reason
     QEMUIOVector *qiov = qiov_flat(BLOCK);
 
     ceph_unblock(client);
-    ceph_log_clear();
-    CHECK_INT(rbd_read(bs, 3 * OBJECT, qiov), -ESHUTDOWN);
+    check_hole(bs, 3 * OBJECT, BLOCK);
     CHECK_CONTAINS(last_error_reported(), reason);
+    ceph_log_clear();
     /* The cache has these bytes. */
     CHECK_INT(rbd_read(bs, 0, qiov), -ESHUTDOWN);
     CHECK_INT(rbd_flush(bs), -ESHUTDOWN);
@@ -183,4 +183,36 @@ TEST(rbd_reader_continues_when_its_blocklisting_ends)
     CHECK_CONTAINS(warning_take(), "the node only reads");
     rbd_close(&bs);
     qiov_free(qiov);
+}
+
+/* libvirt opens the node of a read-only disk for writing, too. */
+static void reads_again(uint64_t features)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(BLOCK);
+    int64_t pnum, map;
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, features);
+    fill_image();
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    ceph_block(ceph_last_client());
+    ceph_break_watches(ceph_header(IMAGE), ENOTCONN);
+    CHECK_INT(rbd_read(&bs, 0, qiov), -ESHUTDOWN);
+    ceph_unblock(ceph_last_client());
+    check_image(&bs, 0, OBJECTS * OBJECT, 0);
+    CHECK(rbd_run((struct rbd_request) { .op = R_STATUS, .bs = &bs, .bytes = OBJECT, .mode = QBR_WANT_ZERO, .pnum = &pnum, .map = &map }) > 0);
+    CHECK_INT(rbd_flush(&bs), 0);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 4), -ESHUTDOWN);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
+TEST(rbd_writable_node_that_has_only_read_reads_again_when_its_blocklisting_ends)
+{
+    reads_again(CEPH_EXCLUSIVE_LOCK);
+}
+
+TEST(rbd_writable_node_without_a_lock_reads_again_when_its_blocklisting_ends)
+{
+    reads_again(CEPH_LAYERING);
 }

@@ -5,7 +5,7 @@
 //!
 //! Only this client can put its instance id into the exclusive lock, and it acquires no lock while it counts as blocklisted. So if the lock
 //! still names this client, no other client has had it, and what this client has cached is the newest data. Without that proof the node stays
-//! down: the blocklisting may have fenced this host for a VM that runs elsewhere.
+//! down for writes: the blocklisting may have fenced this host for a VM that runs elsewhere. Reading the cluster's data needs no proof.
 //!
 //! Only a request begins the recovery, which for a paused VM is the operator's `cont`; or a write-back for a client that asks for the lock.
 
@@ -17,7 +17,6 @@ use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::owner::lock::{Event, State as Lock};
 use crate::driver::rbd::refusal::Access;
-use crate::errno::ToErrno;
 use crate::host::{RangeLock, Request};
 
 /// The recovery of one image.
@@ -30,23 +29,34 @@ pub(super) struct Recovery {
 }
 
 impl Recovery {
-    /// Makes a blocklisted client usable again, if it can. The caller has no guard.
+    /// Makes a blocklisted client usable again, if it can. The caller has no guard. A request `needs` [`Access::Write`] if it changes the
+    /// image, or reads cached writes.
     ///
     /// # Errors
-    /// [`Error::Blocklisted`] if the entry is still there, or the node stays down; the cluster's.
+    /// [`Error::Blocklisted`] if the entry is still there, or the node stays down for this request; the cluster's.
     // DIVERGES: a client continues when its blocklisting has ended, if the lock is still its own.
     pub(super) async fn run(
         &self,
         rq: &Request,
         state: &ImageState,
         lock: &ExclusiveLock,
+        needs: Access,
     ) -> Result<(), Error> {
-        let (header, _range_guard) = (state.header(), self.running.lock(rq, 0..1).await?);
-        if !header.readiness.has(Reason::Blocklisted) {
-            return Ok(());
+        let is_down = || self.is_down.load(Ordering::Acquire);
+        if !is_down() {
+            self.attempt(rq, state, lock).await?;
         }
-        if self.is_down.load(Ordering::Acquire) {
-            return header.check_not_blocklisted();
+        if is_down() && needs == Access::Write {
+            return state.header().check_not_blocklisted();
+        }
+        Ok(())
+    }
+
+    /// Decides whether the node continues or stays down, unless another request has done so.
+    async fn attempt(&self, rq: &Request, state: &ImageState, lock: &ExclusiveLock) -> Result<(), Error> {
+        let (header, _range_guard) = (state.header(), self.running.lock(rq, 0..1).await?);
+        if !header.readiness.has(Reason::Blocklisted) || self.is_down.load(Ordering::Acquire) {
+            return Ok(());
         }
         // This fails while the entry exists.
         let is_owner = state.owner().find_own_cookie(rq).await?.is_some();
@@ -58,7 +68,8 @@ impl Recovery {
         } else if is_owner && lock.resume(rq).await? {
             "no other client has had its exclusive lock"
         } else {
-            return Err(self.stay_down(state));
+            self.stay_down(state);
+            return Ok(());
         };
         state.stats().warning(&format!(
             "rbd image '{}': this client is no longer blocklisted, and continues: {proof}",
@@ -67,14 +78,12 @@ impl Recovery {
         Ok(())
     }
 
-    fn stay_down(&self, state: &ImageState) -> Error {
+    fn stay_down(&self, state: &ImageState) {
         self.is_down.store(true, Ordering::Release);
         let reason = match state.owner().transition(Event::Free) {
             Lock::Disabled => "the image has no exclusive lock",
             _ => "it does not own the exclusive lock",
         };
-        let error = Error::Fenced { image: state.header().text(), reason };
-        state.stats().error(&error.to_string());
-        error.errno().into()
+        state.stats().error(&Error::Fenced { image: state.header().text(), reason }.to_string());
     }
 }

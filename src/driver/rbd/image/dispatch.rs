@@ -22,6 +22,7 @@ use crate::driver::rbd::format::notify::RequestId;
 use crate::driver::rbd::format::operation::Operation;
 use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::jobs::Job;
+use crate::driver::rbd::refusal::Access;
 use crate::driver::rbd::requests::{Io, Kind, Tracked};
 use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
@@ -38,14 +39,15 @@ const SECTOR: i64 = 512;
 
 impl Image {
     /// Runs `attempt` until it ends without asking for a restart. An attempt has dropped its guard when it returns, so the parents can be
-    /// reopened, and the next attempt can refresh or acquire the lock.
+    /// reopened, and the next attempt can refresh or acquire the lock. `needs` is as in [`Recovery::run`](super::blocklist::Recovery::run).
     async fn restart<T>(
         &self,
         rq: &Request,
+        needs: Access,
         attempt: impl AsyncFn() -> Result<T, Error>,
     ) -> Result<T, Error> {
         if self.state.header().readiness.has(Reason::Blocklisted) {
-            Box::pin(self.recovery.run(rq, &self.state, &self.lock)).await?;
+            Box::pin(self.recovery.run(rq, &self.state, &self.lock, needs)).await?;
         }
         for left in (0..MAX_RESTARTS).rev() {
             let restart = match attempt().await {
@@ -149,7 +151,7 @@ impl Image {
                 }
                 self.refresh.validate(rq, sources).await
             };
-            self.restart(rq, attempt).await?;
+            self.restart(rq, if dirty.is_empty() { Access::Read } else { Access::Write }, attempt).await?;
             self.refresh.validate_snapshot(rq).await?;
         }
         dirty.copy_to(iov);
@@ -195,7 +197,7 @@ impl Image {
                 Admission::WriteThrough => return self.writer.write(rq, &guard, iov, range).await,
             }
         };
-        self.restart(rq, attempt).await
+        self.restart(rq, Access::Write, attempt).await
     }
 
     /// See [`Rbd::write_zeroes`](crate::driver::rbd::Rbd::write_zeroes).
@@ -224,7 +226,7 @@ impl Image {
             check_may_deallocate()?;
             Journaled { rq, objects: &self.objects, context: &guard }.zero_blocks(range, 0).await
         };
-        self.restart(rq, attempt).await
+        self.restart(rq, Access::Write, attempt).await
     }
 
     /// See [`Rbd::discard`](crate::driver::rbd::Rbd::discard).
@@ -239,7 +241,7 @@ impl Image {
             let guard = self.lock.shared(rq, Purpose::Discard).await?;
             Journaled { rq, objects: &self.objects, context: &guard }.discard(range).await
         };
-        self.restart(rq, attempt).await
+        self.restart(rq, Access::Write, attempt).await
     }
 
     /// Takes a shared guard for a write of a range. Grows the image first if the range ends behind its end.
@@ -332,7 +334,7 @@ impl Image {
                 }
                 Ok(())
             };
-            result = result.and(self.restart(rq, attempt).await);
+            result = result.and(self.restart(rq, Access::Write, attempt).await);
         }
         result.inspect_err(|_| WriteBack::report_if_blocklisted(&self.cache))
     }
@@ -368,7 +370,7 @@ impl Image {
         };
         let status = match cached {
             Some(cached) if stored.is_empty() => BlockStatus { bytes: cached.bytes(), zero: false },
-            _ => self.restart(rq, attempt).await?,
+            _ => self.restart(rq, Access::Read, attempt).await?,
         };
         Ok(if status.bytes == inside.bytes() {
             BlockStatus { bytes: range.bytes(), ..status }
@@ -406,7 +408,7 @@ impl Image {
             }
         };
         state.stats().event(format_args!("{operation} begins"));
-        let result = self.restart(rq, attempt).await.and_then(|result| result);
+        let result = self.restart(rq, Access::Write, attempt).await.and_then(|result| result);
         match &result {
             Ok(_) => state.stats().event(format_args!("{operation} is done")),
             Err(error) => state.stats().event(format_args!("{operation} has failed: {error}")),

@@ -23,6 +23,11 @@ impl Overlay {
         Ok(())
     }
 
+    /// Whether the read has no dirty bytes.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Whether the extents cover a whole read of `length` bytes.
     pub(crate) fn covers(&self, length: usize) -> bool {
         if self.0.is_empty() {

@@ -243,9 +243,11 @@ impl ImageState {
         self.owner.watcher.working_handle().is_some()
     }
 
-    /// Whether this client learns without asking that the image was removed or flattened. A writer always does, at its next write.
+    /// Whether this client learns without asking that the image was removed or flattened. A writer does at its next write, unless it was
+    /// blocklisted.
     pub(crate) fn learns_of_changes(&self) -> bool {
-        self.access() == Access::Write || self.is_watched()
+        self.access() == Access::Write && !self.header().readiness.has(Reason::Blocklisted)
+            || self.is_watched()
     }
 
     /// Records that another client has removed the image or the snapshot, and tells the user once.
