@@ -134,6 +134,24 @@ fn connect_and_open(
     mode: Mode,
     stats: &Stats,
 ) -> Result<Rbd, Error> {
+    let open = |connection| open_through(connection, options, key.clone(), encryption, mode, stats);
+    match Connection::existing(options, key.as_ref()).map(open) {
+        // The tickets of the connection may be older than the user's capabilities, or it was blocklisted unnoticed.
+        Some(Err(error)) if error.errno().is_denied() || error.errno().code() == libc::ESHUTDOWN => {}
+        Some(opened) => return opened,
+        None => {}
+    }
+    open(Connection::new(options, key.as_ref())?)
+}
+
+fn open_through(
+    connection: Connection,
+    options: &Options,
+    key: Option<Key>,
+    encryption: &Keys,
+    mode: Mode,
+    stats: &Stats,
+) -> Result<Rbd, Error> {
     let access = mode.access;
     let find_through = |connection: Connection| {
         let image = pool(connection.cluster(), options)
@@ -142,7 +160,7 @@ fn connect_and_open(
         let is_claimed = connection.claim(image.state().header());
         Ok::<_, Error>((connection, image, is_claimed))
     };
-    let (connection, image, _) = match find_through(Connection::new(options, key.as_ref())?)? {
+    let (connection, image, _) = match find_through(connection)? {
         // A shared connection has the image open under another name.
         (.., false) => find_through(Connection::private(options, key.as_ref())?)?,
         found => found,

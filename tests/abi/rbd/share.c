@@ -149,19 +149,31 @@ TEST(rbd_share_nodes_that_were_shut_out_are_reopened_on_a_new_connection)
 }
 
 /* Nobody has noticed before. */
-TEST(rbd_share_connection_that_was_shut_out_makes_one_open_fail)
+TEST(rbd_share_open_replaces_a_connection_that_was_blocklisted)
 {
-    BlockDriverState a = { 0 }, b = { .name = "node" };
-    Error *error = NULL;
+    BlockDriverState a = { 0 }, b = { 0 };
 
     share("1");
     ceph_image("a", OBJECT, ORDER, 0);
     ceph_image("b", OBJECT, ORDER, 0);
     rbd_open_ok(&a, OPTIONS("a"), QBR_O_RDWR);
     ceph_block(ceph_last_client());
-    CHECK_INT(rbd_open(&b, OPTIONS("b"), QBR_O_RDWR, &error), -ESHUTDOWN);
-    error_free(error);
     rbd_open_ok(&b, OPTIONS("b"), QBR_O_RDWR);
+    check_works(&b);
+    close_two(&a, &b);
+}
+
+TEST(rbd_share_open_that_old_tickets_deny_gets_a_new_connection)
+{
+    BlockDriverState a = { 0 }, b = { 0 };
+
+    share("1");
+    ceph_image("a", OBJECT, ORDER, 0);
+    ceph_image("b", OBJECT, ORDER, 0);
+    rbd_open_ok(&a, OPTIONS("a"), QBR_O_RDWR);
+    ceph_fail_some(CEPH_WATCH, 0, 1, EPERM);
+    rbd_open_ok(&b, OPTIONS("b"), QBR_O_RDWR);
+    CHECK_INT(ceph_clients(), 2);
     check_works(&b);
     close_two(&a, &b);
 }

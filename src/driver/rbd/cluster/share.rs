@@ -6,10 +6,15 @@
 //! A connection has threads and sockets of its own, which add up with many disks. Nodes share a connection if they have the same connection
 //! parameters and open different images: the cluster identifies a client by its connection, and two nodes of one image have to be two
 //! clients. A blocklisted connection gets no new nodes.
+//!
+//! A connection keeps the configuration that it has read, and the capabilities of its tickets. So a changed configuration file counts as other
+//! parameters, and an open that an older connection is denied is repeated on a new one.
 
-use std::env;
-use std::ffi::CString;
+use std::ffi::{CString, OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::sync::{Arc, Weak};
+use std::{env, fs};
 
 use super::connect::{connect, Key};
 use super::header::Header;
@@ -23,9 +28,11 @@ use crate::host::Mutex;
 const VARIABLE: &str = "QBR_RBD_SHARE_CONNECTIONS";
 
 /// The parameters that two nodes must have in common to share a connection: where and as which user to connect.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(PartialEq, Eq)]
 struct ConnectParams {
     conf: Option<CString>,
+    /// See [`configuration`].
+    configuration: Vec<Option<Vec<u8>>>,
     user: Option<CString>,
     pairs: Vec<(CString, CString)>,
     mon_host: Option<CString>,
@@ -33,11 +40,22 @@ struct ConnectParams {
     key: Option<Key>,
 }
 
+/// The content of each configuration file that librados may read.
+fn configuration(options: &Options) -> Vec<Option<Vec<u8>>> {
+    let named = options.conf.as_ref().map(|conf| OsStr::from_bytes(conf.to_bytes()).to_owned());
+    let home = env::var_os("HOME").map(|home| Path::new(&home).join(".ceph/ceph.conf").into());
+    let files: Vec<OsString> = match named.or_else(|| env::var_os("CEPH_CONF")) {
+        Some(file) => vec![file],
+        None => ["/etc/ceph/ceph.conf".into(), "ceph.conf".into()].into_iter().chain(home).collect(),
+    };
+    // A pipe must keep its content for librados.
+    files.iter().map(|file| Path::new(file).is_file().then(|| fs::read(file).ok()).flatten()).collect()
+}
+
 /// Pool, namespace and name of an image. A snapshot counts as its image.
 type Name = (CString, CString, CString);
 
 /// A connection, and the images that nodes use through it.
-#[derive(Debug)]
 struct Entry {
     params: ConnectParams,
     cluster: Weak<Cluster>,
@@ -65,41 +83,54 @@ pub(crate) struct Connection {
     image: Arc<()>,
 }
 
-impl Connection {
-    /// Connects, or shares an existing connection. Blocks on the network.
-    ///
-    /// # Errors
-    /// As [`connect`].
-    pub(crate) fn new(options: &Options, key: Option<&Key>) -> Result<Self, Error> {
-        if env::var_os(VARIABLE).is_none_or(|value| value != "1") {
-            return Self::private(options, key);
-        }
-        let image = (options.pool.clone(), options.namespace.clone(), options.image.clone());
-        let params = ConnectParams {
+impl ConnectParams {
+    /// `None` unless sharing is enabled.
+    fn of(options: &Options, key: Option<&Key>) -> Option<Self> {
+        env::var_os(VARIABLE).is_some_and(|value| value == "1").then(|| Self {
             conf: options.conf.clone(),
+            configuration: configuration(options),
             user: options.user.clone(),
             pairs: options.pairs.clone(),
             mon_host: options.mon_host.clone(),
             auth: options.auth.clone(),
             key: key.cloned(),
-        };
+        })
+    }
+}
+
+fn name_of(options: &Options) -> Name {
+    (options.pool.clone(), options.namespace.clone(), options.image.clone())
+}
+
+impl Connection {
+    /// The newest existing connection that the image may share, if there is one.
+    pub(crate) fn existing(options: &Options, key: Option<&Key>) -> Option<Self> {
+        let (params, image) = (ConnectParams::of(options, key)?, name_of(options));
         // Nodes are opened one after the other, in the main loop, so this mutex is not contended.
         let mut shared = SHARED.lock();
         shared.retain(|entry| entry.cluster.strong_count() > 0);
-        for entry in shared.iter_mut().filter(|entry| entry.params == params) {
-            let Some(cluster) = entry.cluster.upgrade().filter(|cluster| !cluster.is_blocklisted()) else {
-                continue;
-            };
+        shared.iter_mut().rev().filter(|entry| entry.params == params).find_map(|entry| {
+            let cluster = entry.cluster.upgrade().filter(|cluster| !cluster.is_blocklisted())?;
             entry.images.retain(|(_, image)| image.strong_count() > 0);
-            if entry.images.iter().all(|(other, _)| *other != image) {
+            entry.images.iter().all(|(other, _)| *other != image).then(|| {
                 let connection = Self::of(&cluster);
-                entry.images.push((image, Arc::downgrade(&connection.image)));
-                return Ok(connection);
-            }
-        }
+                entry.images.push((image.clone(), Arc::downgrade(&connection.image)));
+                connection
+            })
+        })
+    }
+
+    /// Makes a connection that later nodes may share. Blocks on the network.
+    ///
+    /// # Errors
+    /// As [`connect`].
+    pub(crate) fn new(options: &Options, key: Option<&Key>) -> Result<Self, Error> {
+        let params = ConnectParams::of(options, key);
         let connection = Self::private(options, key)?;
-        let images = vec![(image, Arc::downgrade(&connection.image))];
-        shared.push(Entry { params, cluster: Arc::downgrade(&connection.cluster), images });
+        if let Some(params) = params {
+            let images = vec![(name_of(options), Arc::downgrade(&connection.image))];
+            SHARED.lock().push(Entry { params, cluster: Arc::downgrade(&connection.cluster), images });
+        }
         Ok(connection)
     }
 
