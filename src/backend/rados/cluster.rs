@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use super::pending::{PendingOperations, Slow, Unanswered};
+use super::question::Questions;
 use super::queue::SubmitQueue;
 use crate::errno::Errno;
 use crate::host::with_thread_locals;
@@ -34,6 +35,7 @@ pub struct Cluster {
     /// Set when the client connects, if the library limits what is in flight.
     queue: OnceLock<SubmitQueue>,
     pending: PendingOperations,
+    pub(super) questions: Questions,
 }
 
 // SAFETY: librados.h allows a rados_t to be used on any thread.
@@ -58,6 +60,7 @@ impl Cluster {
             blocklisted: AtomicBool::new(false),
             queue: OnceLock::new(),
             pending: PendingOperations::default(),
+            questions: Questions::default(),
         })
     }
 

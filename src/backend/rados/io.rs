@@ -7,11 +7,13 @@ use std::ffi::{c_char, c_int, c_void, CStr};
 use std::future::Future;
 use std::pin::Pin;
 use std::ptr;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use super::cancel::Canceller;
 use super::pending::{Effect, Entry};
 use super::pool::PoolHandle;
+use super::question::Question;
 use super::queue::SubmitQueue;
 use crate::errno::Errno;
 use crate::host::{clock, unwind, Completion, Request, Token};
@@ -184,6 +186,31 @@ impl PoolHandle {
             ended(result);
         };
         self.submit_with_callback(object, canceller, ended, call)
+    }
+
+    /// Submits a read that the client can do without. It is not in the table of pending operations, so no stall is put down to it. `kept` is
+    /// dropped when the read has ended.
+    pub(super) fn submit_question(
+        &self,
+        object: &CStr,
+        kept: impl Send + 'static,
+        call: impl Submit,
+    ) -> Result<Arc<Question>, Errno> {
+        let question = Arc::new(Question::new(self.id(), object));
+        let (context, shared) = (self.context(), Arc::clone(&question));
+        let ended = move |result| {
+            // As in `submit_detached`.
+            drop(context);
+            shared.end(result);
+            drop(kept);
+        };
+        self.submit_with_callback(object, Some(&question.canceller), ended, call)?;
+        Ok(question)
+    }
+
+    /// Ends the reads of the connection that no request waits for any more. Whoever still needs one asks again. Blocks for a moment.
+    pub fn cancel_questions(&self) {
+        Canceller::cancel_all(self, || self.cluster().questions.in_flight());
     }
 
     fn submit_with_callback<F: FnOnce(Result<(), Errno>) + Send + 'static>(

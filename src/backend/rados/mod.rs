@@ -14,6 +14,7 @@ mod op;
 mod payload;
 mod pending;
 mod pool;
+mod question;
 mod queue;
 mod read;
 mod watch;

@@ -7,13 +7,15 @@ use std::ffi::{c_char, c_int, c_void, CStr};
 use std::mem::ManuallyDrop;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::AtomicUsize;
+use std::sync::Arc;
+use std::time::Duration;
 
 use super::cancel::Canceller;
 use super::io::{Operation, Submit};
 use super::pending::Effect;
 use super::pool::PoolHandle;
 use crate::errno::Errno;
-use crate::host::Request;
+use crate::host::{Mutex, Request};
 use crate::iov::Span;
 use crate::sys::rados::{
     rados_aio_ioctx_selfmanaged_snap_create, rados_aio_ioctx_selfmanaged_snap_remove, rados_aio_notify,
@@ -281,7 +283,7 @@ impl Replies {
         self.outputs.last().map_or(&[], |output| output.bytes())
     }
 
-    /// The version of the object that was read.
+    /// The version of the object that was read; 0 from an [impatient](PoolHandle::impatient) handle.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version
@@ -518,13 +520,43 @@ impl PoolHandle {
     /// The server's: `ENOENT` without the object, `EOPNOTSUPP` for a method that the OSD doesn't have.
     pub async fn ask(&self, rq: &Request, object: &CStr, mut op: ReadOp) -> Result<Replies, Errno> {
         let outputs = std::mem::take(&mut op.outputs);
-        let (outputs, operation, result) =
-            self.submit_with(rq, object, outputs, op.into_call()).complete().await;
-        result?;
-        for output in &outputs {
+        let replies = if let Some(patience) = self.patience {
+            // On the heap, which keeps the future of other reads small.
+            Box::pin(self.ask_briefly(rq, object, Replies { outputs, version: 0 }, op, patience)).await?
+        } else {
+            let (outputs, operation, result) =
+                self.submit_with(rq, object, outputs, op.into_call()).complete().await;
+            result?;
+            Replies { outputs, version: operation.version() }
+        };
+        for output in &replies.outputs {
             Errno::check(output.result.into())?;
         }
-        Ok(Replies { outputs, version: operation.version() })
+        Ok(replies)
+    }
+
+    /// See [`PoolHandle::impatient`]. The library writes to the outputs in `replies`.
+    async fn ask_briefly(
+        &self,
+        rq: &Request,
+        object: &CStr,
+        replies: Replies,
+        op: ReadOp,
+        patience: Duration,
+    ) -> Result<Replies, Errno> {
+        let questions = &self.cluster().questions;
+        if questions.is_open(self.id(), object) {
+            return Err(Errno::ETIMEDOUT);
+        }
+        let (replies, (woken, alarm)) = (Arc::new(Mutex::new(Some(replies))), rq.sleep_with_alarm(patience));
+        let question = self.submit_question(object, (Arc::clone(&replies), alarm), op.into_call());
+        let (slept, question) = (woken.await, question?);
+        let Some((_, result)) = question.ended() else {
+            questions.leave(question);
+            return slept.and(Err(Errno::ETIMEDOUT));
+        };
+        let replies = replies.lock().take();
+        result.and(replies.ok_or(Errno::EIO))
     }
 
     /// As [`PoolHandle::ask`], for no request and without the replies; `ended` is as for [`PoolHandle::change_detached`].

@@ -9,6 +9,7 @@
 use std::ffi::{c_int, CStr, CString};
 use std::ptr::{self, NonNull};
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::cluster::Cluster;
 use super::holes::Holes;
@@ -19,13 +20,15 @@ use crate::sys::rados::{
     rados_ioctx_set_namespace, rados_ioctx_snap_set_read, rados_ioctx_t, rados_set_pool_full_try,
 };
 
-/// A handle of a pool.
-#[derive(Debug)]
+/// A handle of a pool. A clone shares the library's handle.
+#[derive(Debug, Clone)]
 pub struct PoolHandle {
     context: Arc<IoContext>,
     namespace: CString,
     /// See [`PoolHandle::never_waiting`].
     never_waits: bool,
+    /// See [`PoolHandle::impatient`].
+    pub(super) patience: Option<Duration>,
     pub(super) holes: Arc<Holes>,
 }
 
@@ -77,6 +80,7 @@ impl PoolHandle {
             context: Arc::new(IoContext { raw, cluster: Arc::clone(cluster) }),
             namespace: CString::default(),
             never_waits: false,
+            patience: None,
         })
     }
 
@@ -146,6 +150,13 @@ impl PoolHandle {
     #[must_use]
     pub fn never_waits(&self) -> bool {
         self.never_waits
+    }
+
+    /// The same handle, on which [`PoolHandle::ask`] fails with `ETIMEDOUT` after `patience`. Until that read is answered, each further one of
+    /// its object fails at once. [`PoolHandle::cancel_questions`] has to be called before the connection ends.
+    #[must_use]
+    pub fn impatient(&self, patience: Duration) -> Self {
+        Self { patience: Some(patience), ..self.clone() }
     }
 
     /// The id of the pool.

@@ -377,7 +377,7 @@ static void wait_until_headers_are_asked(BlockDriverState *bs)
 {
     QEMUIOVector *qiov = qiov_flat(512);
 
-    ceph_fail_object(ceph_header(PARENT), CEPH_READ_OP, 0, CEPH_FOR_EVER, ETIMEDOUT);
+    ceph_fail_object(ceph_header(PARENT), CEPH_READ_OP, 0, CEPH_FOR_EVER, EBADF);
     WAIT_UNTIL(rbd_read(bs, 0, qiov) != 0);
     ceph_pass_objects();
     qiov_free(qiov);
@@ -443,7 +443,7 @@ TEST(rbd_read_from_a_parents_parent_checks_all_headers_at_the_same_time)
     qiov_free(qiov);
 }
 
-/* Also if it fails only after a timeout. */
+/* Also if that is an error. */
 TEST(rbd_reads_from_a_parents_parent_share_the_answer_of_the_headers)
 {
     enum { READS = 6, PARENTS = 2 };
@@ -458,7 +458,7 @@ TEST(rbd_reads_from_a_parents_parent_share_the_answer_of_the_headers)
         qiov[i] = qiov_flat(512);
     }
     wait_until_headers_are_asked(&bs);
-    ceph_fail_object(ceph_header(PARENT), CEPH_READ_OP, 0, CEPH_FOR_EVER, ETIMEDOUT);
+    ceph_fail_object(ceph_header(PARENT), CEPH_READ_OP, 0, CEPH_FOR_EVER, EBADF);
     ceph_mode(CEPH_READ, CEPH_IN_SUBMIT);
     ceph_mode(CEPH_STAT, CEPH_IN_SUBMIT);
     ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
@@ -472,7 +472,7 @@ TEST(rbd_reads_from_a_parents_parent_share_the_answer_of_the_headers)
     ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
     ceph_release_all();
     for (i = 0; i < READS; i++) {
-        CHECK_INT(rbd_finish(reads[i]), -ETIMEDOUT);
+        CHECK_INT(rbd_finish(reads[i]), -EBADF);
         qiov_free(qiov[i]);
     }
     /* The first one had begun before the others had read their data. */
@@ -480,6 +480,67 @@ TEST(rbd_reads_from_a_parents_parent_share_the_answer_of_the_headers)
     ceph_mode(CEPH_READ, CEPH_ON_THREAD);
     ceph_pass_objects();
     check_image(&bs, 0, FILLED * OBJECT, 0);
+    rbd_close(&bs);
+}
+
+/* Reads data and a hole, and copies an object up, while no operation on the header of @image is answered. */
+static void work_while_header_is_away(const char *image)
+{
+    BlockDriverState bs = { 0 };
+    int64_t pnum, map;
+
+    make_chain(CEPH_LAYERING);
+    open_clone(&bs);
+    wait_until_headers_are_asked(&bs);
+    ceph_hold_object(ceph_header(image));
+    check_image(&bs, 0, FILLED * OBJECT, 0);
+    check_hole(&bs, FILLED * OBJECT, OBJECT);
+    CHECK(rbd_run((struct rbd_request) { .op = R_STATUS, .bs = &bs, .offset = (FILLED + 1) * OBJECT, .bytes = OBJECT,
+                                         .mode = QBR_WANT_ZERO, .pnum = &pnum, .map = &map }) & QBR_BLOCK_ZERO);
+    CHECK_INT(rbd_write_at(&bs, OBJECT, 512, 1), 0);
+    check_image(&bs, OBJECT + 512, OBJECT - 512, OBJECT + 512);
+    /* The header was asked once, and the close does not wait for its answer. */
+    CHECK_INT(ceph_held(), 1);
+    rbd_close(&bs);
+}
+
+TEST(rbd_clone_works_while_the_header_of_its_parent_is_away)
+{
+    work_while_header_is_away(PARENT);
+}
+
+TEST(rbd_clone_works_while_the_header_of_its_grandparent_is_away)
+{
+    work_while_header_is_away(GRANDPARENT);
+}
+
+TEST(rbd_clone_notices_a_flatten_of_its_parent_while_the_header_of_the_grandparent_is_away)
+{
+    BlockDriverState bs = { 0 };
+
+    make_chain(CEPH_LAYERING);
+    open_clone(&bs);
+    flatten_parent();
+    remove_grandparents_data();
+    ceph_hold_object(ceph_header(GRANDPARENT));
+    check_image(&bs, 0, FILLED * OBJECT, 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_snapshot_is_read_while_its_header_is_away)
+{
+    BlockDriverState bs = { 0 };
+
+    make_chain(CEPH_LAYERING);
+    rbd_open_ok(&bs, "pool=rbd,image=" GRANDPARENT ",snapshot=t", 0);
+    ceph_hold_object(ceph_header(GRANDPARENT));
+    ceph_close_gate(CEPH_WATCH);
+    CHECK_INT(ceph_break_watches(ceph_header(GRANDPARENT), ENOTCONN), 1);
+    check_image(&bs, 0, FILLED * OBJECT, 0);
+    check_hole(&bs, FILLED * OBJECT, OBJECT);
+    ceph_hold_object("");
+    ceph_release_all();
+    ceph_open_gate(CEPH_WATCH);
     rbd_close(&bs);
 }
 

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::cache::{Cache, WriteBack};
-use super::chain::{Ancestry, Chain, ParentLink, Parents, Revalidation, Sources};
+use super::chain::{if_answered, Ancestry, Chain, ParentLink, Parents, Revalidation, Sources, PATIENCE};
 use super::state::{ExclusiveGuard, ImageState, Purpose, WriteContext};
-use crate::driver::rbd::cluster::lookup::Kind;
+use crate::driver::rbd::cluster::lookup::{Kind, Lookup};
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::features::Features;
@@ -82,7 +82,13 @@ impl Refresh {
     /// Records that another client may have changed the header, the lock and the object map. Any thread; does not block.
     pub(super) fn invalidate(&self) {
         self.announced.fetch_add(1, Ordering::AcqRel);
+        self.doubt_header();
+    }
+
+    /// As [`Refresh::invalidate`], although no change was announced.
+    pub(super) fn doubt_header(&self) {
         self.state.require_refresh();
+        self.revalidation.expire();
         self.lock_changed();
     }
 
@@ -401,7 +407,7 @@ impl Refresh {
     ///
     /// # Errors
     /// `ENOENT` if it was removed; the cluster's.
-    // DIVERGES: reads of a snapshot wait for the header. Only the header tells that the data is still the snapshot's.
+    // DIVERGES: reads of a snapshot check the header. Only the header tells that the data is still the snapshot's.
     pub(super) async fn validate_snapshot(&self, rq: &Request) -> Result<(), Error> {
         if self.state.data().snapshot.is_none() {
             return Ok(());
@@ -409,58 +415,61 @@ impl Refresh {
         if !self.revalidation.is_valid(self.state.learns_of_changes()) {
             Box::pin(self.revalidate_if_due(rq)).await?;
         }
-        // A task with the exclusive guard may be in the middle of a refresh.
-        if self.state.header().readiness.has(Reason::NeedsRefresh)
-            || self.state.context().peek(|_| ()).is_none()
-        {
-            Box::pin(self.block_and_refresh(rq)).await?;
-        }
         Ok(self.state.check_not_removed()?)
     }
 
     /// Makes sure that missing objects are holes.
     async fn confirm_holes(&self, rq: &Request) -> Result<(), Error> {
         if self.state.data().snapshot.is_some() {
-            self.state.require_refresh();
-            self.block_and_refresh(rq).await?;
-            self.state.check_not_removed()?;
-            // The snapshot's object map confirms the next holes.
-            self.chain.load_unlocked_map(rq).await?;
+            if self.revalidation.check(async || self.look_for_removal(rq).await).await? {
+                self.state.check_not_removed()?;
+                // The snapshot's object map confirms the next holes.
+                self.chain.load_unlocked_map(rq).await?;
+            }
         } else if !self.state.learns_of_changes() {
             self.revalidate_if_due(rq).await?;
         }
         Ok(self.state.check_not_removed()?)
     }
 
-    /// After the revalidation deadline: finds out whether the image or the snapshot was removed, and follows a change of its parent.
+    /// Calls [`Refresh::look_for_removal`] after the revalidation deadline.
     async fn revalidate_if_due(&self, rq: &Request) -> Result<(), Error> {
-        let check = async || match self.exists(rq).await {
-            Err(error) if error.errno() != Errno::ENOENT => Err(error),
-            Ok(true) => Ok(()),
-            _ => {
-                self.state.set_removed();
-                Ok(())
+        self.revalidation.check_if_due(rq, async || self.look_for_removal(rq).await).await
+    }
+
+    /// Finds out whether the image or the snapshot was removed, and follows a change of its parent. False if the header has not answered in time.
+    async fn look_for_removal(&self, rq: &Request) -> Result<bool, Error> {
+        match if_answered(self.exists(rq).await) {
+            Err(error) if error.errno() != Errno::ENOENT => {
+                return Err(self.state.header().check_error(error))
             }
-        };
-        self.revalidation.check_if_due(rq, check).await
+            Ok(None) => return Ok(false),
+            Ok(Some(true)) => {}
+            _ => self.state.set_removed(),
+        }
+        Ok(true)
     }
 
     /// Whether the image or the snapshot exists. Refreshes if the header has another parent or overlap.
     async fn exists(&self, rq: &Request) -> Result<bool, Error> {
-        let (header, snapshots) = self.read_header(rq).await?;
+        let (own, data) = (self.state.header(), self.state.data());
+        let pool = own.pool.impatient(PATIENCE);
+        let (lookup, is_read) = (Lookup { rq, pool: &pool }, |id| data.snapshot == Some(id));
+        let (header, snapshots) =
+            lookup.state(&own.kind, &own.object, &data.identity, true, None, is_read).await?;
         if !self.chain.ancestry().has_link(self.state.data(), self.parent_link(&header, &snapshots).as_ref())
         {
             self.state.require_refresh();
-            // `ENOENT` from a parent must not pass for the removal of this image.
-            let parent_error =
-                |error: Error| if error.errno() == Errno::ENOENT { Errno::EAGAIN.into() } else { error };
+            // These errors must not pass for the removal of this image, or for a header that is away.
+            let is_ambiguous = |error: &Error| [Errno::ENOENT, Errno::ETIMEDOUT].contains(&error.errno());
+            let parent_error = |error| if is_ambiguous(&error) { Errno::EAGAIN.into() } else { error };
             self.block_and_refresh(rq).await.map_err(parent_error)?;
         }
         let (None, Kind::Format2(id)) = (self.state.data().snapshot, &self.state.header().kind) else {
             return Ok(self.has_snapshot(&snapshots));
         };
         // An image loses its name before its data is removed.
-        match self.state.header().lookup(rq).is_removed(id.as_str().as_bytes()).await {
+        match lookup.is_removed(id.as_str().as_bytes()).await {
             // A client may be allowed to read this image, and nothing else of the pool.
             Err(error) if error.errno().is_denied() => Ok(true),
             removed => removed.map(|removed| !removed),

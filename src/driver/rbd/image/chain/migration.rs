@@ -87,8 +87,17 @@ impl MigrationTarget {
     /// # Errors
     /// The cluster's.
     pub(super) async fn needs_source(&self, rq: &Request) -> Result<bool, Error> {
-        let (pool, header) = &self.header;
-        let record = Lookup { rq, pool }.migration(header).await?;
+        self.needs_source_by(Lookup { rq, pool: self.header_pool() }).await
+    }
+
+    /// The pool of the target's header.
+    pub(super) fn header_pool(&self) -> &PoolHandle {
+        &self.header.0
+    }
+
+    /// As [`MigrationTarget::needs_source`], with another handle of [`MigrationTarget::header_pool`].
+    pub(super) async fn needs_source_by(&self, lookup: Lookup<'_>) -> Result<bool, Error> {
+        let record = lookup.migration(&self.header.1).await?;
         Ok(record.as_ref().and_then(Migration::source) == Some(&self.source))
     }
 

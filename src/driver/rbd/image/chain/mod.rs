@@ -21,7 +21,7 @@ pub(crate) use caches::ReadAhead;
 pub(crate) use migration::MigrationTarget;
 pub(crate) use parent::{parent_error, Parent, ParentLink, Parents};
 pub(crate) use read::{read_raw, read_start};
-pub(crate) use revalidation::Revalidation;
+pub(crate) use revalidation::{if_answered, Revalidation, PATIENCE};
 pub use status::BlockStatus;
 pub(crate) use walk::{Ancestry, Walk};
 
@@ -330,10 +330,7 @@ impl Chain {
         let Some(parents) = &ancestry.parents else { return Ok(false) };
         // Rare branches are on the heap, which keeps the future of a read small.
         if !outcome.missing.is_empty() {
-            Box::pin(parents.revalidate(rq)).await?;
-            for (depth, object) in &outcome.missing {
-                parents.get(*depth).inspect(|parent| parent.set_absent(*object));
-            }
+            Box::pin(confirm_holes(rq, parents, &outcome.missing)).await?;
         } else if outcome.deepest == 0 {
             return Ok(false);
         } else if outcome.deepest == 1 && self.state.is_watched() && ancestry.migration().is_none() {
@@ -389,7 +386,7 @@ impl Chain {
             }
         }
         if let Some(parents) = ancestry.parents.as_ref().filter(|_| found.zero && parent_lacks_object) {
-            parents.revalidate(rq).await?;
+            parents.revalidate_briefly(rq).await?;
         }
         Ok((found, sources))
     }
@@ -432,4 +429,17 @@ impl Chain {
                 Some(_) => self.unlocked_map.snapshot_lacks(object),
             }
     }
+}
+
+/// Checks that objects which parents lack, each with its depth, are holes. Remembers the holes if that is certain.
+async fn confirm_holes(rq: &Request, parents: &Parents, missing: &[(usize, u64)]) -> Result<(), Error> {
+    let missing = || missing.iter().filter_map(|(depth, object)| Some((parents.get(*depth)?, *object)));
+    if missing().any(|(parent, _)| parent.has_map()) {
+        // The map lists the object, so the parent was probably removed.
+        parents.revalidate(rq).await?;
+    } else if !parents.revalidate_briefly(rq).await? {
+        return Ok(());
+    }
+    missing().for_each(|(parent, object)| parent.set_absent(object));
+    Ok(())
 }

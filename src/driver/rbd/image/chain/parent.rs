@@ -10,6 +10,9 @@
 //! - A remembered hole hides a later flatten, and an OSD may answer a read of a removed snapshot with newer data. So reads of a grandparent
 //!   check the headers again after a deadline.
 //!
+//! A request does without a header that is away, unless it has found an object missing that a map lists. The flatten shows in the headers of
+//! both images, so one that answers is enough.
+//!
 //! The source of a live migration takes the place of its target's parent, and may be an image as it is now. It counts as changed once the
 //! target does not need it any more.
 
@@ -18,10 +21,10 @@ use std::ffi::CString;
 use std::fmt::Display;
 use std::iter;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::migration::MigrationTarget;
-use super::revalidation::Revalidation;
+use super::revalidation::{if_answered, Revalidation, PATIENCE};
 use crate::backend::rados::{Cluster, PoolHandle};
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
@@ -334,9 +337,18 @@ impl Parents {
     /// # Errors
     /// [`Restart::ParentMoved`] if they aren't; the cluster's.
     pub(crate) async fn revalidate(&self, rq: &Request) -> Result<(), Error> {
+        self.revalidate_within(rq, None).await.map(drop)
+    }
+
+    /// As [`Parents::revalidate`], but waits only briefly for each header. Returns whether all headers have answered.
+    pub(super) async fn revalidate_briefly(&self, rq: &Request) -> Result<bool, Error> {
+        self.revalidate_within(rq, Some(PATIENCE)).await
+    }
+
+    async fn revalidate_within(&self, rq: &Request, patience: Option<Duration>) -> Result<bool, Error> {
         self.check_not_outdated()?;
-        self.revalidation.check(async || self.compare_headers(rq).await).await?;
-        self.check_not_outdated()
+        let is_complete = self.revalidation.check(async || self.compare_headers(rq, patience).await).await?;
+        self.check_not_outdated().map(|()| is_complete)
     }
 
     /// Whether [`Parents::revalidate_if_due`] would read the headers now.
@@ -344,24 +356,30 @@ impl Parents {
         !self.revalidation.is_valid(false)
     }
 
-    /// As [`Parents::revalidate`], but only after the deadline.
+    /// As [`Parents::revalidate_briefly`], but only after the deadline.
     pub(super) async fn revalidate_if_due(&self, rq: &Request) -> Result<(), Error> {
         self.check_not_outdated()?;
-        self.revalidation.check_if_due(rq, async || self.compare_headers(rq).await).await?;
+        self.revalidation.check_if_due(rq, async || self.compare_headers(rq, Some(PATIENCE)).await).await?;
         self.check_not_outdated()
     }
 
-    /// Reads the headers, and marks the chain as outdated if one has changed or is gone.
-    async fn compare_headers(&self, rq: &Request) -> Result<(), Error> {
-        let answers = rq.join_all(self.chain.iter(), async |rq, parent| parent.is_unchanged(rq).await).await;
+    /// Reads the headers, and marks the chain as outdated if one has changed or is gone. Returns whether the result is certain, which it may
+    /// not be with a `patience`.
+    async fn compare_headers(&self, rq: &Request, patience: Option<Duration>) -> Result<bool, Error> {
+        let compare = async |rq: &Request, parent: &Arc<Parent>| parent.is_unchanged(rq, patience).await;
+        let mut is_certain = true;
         // The parents of one that has changed may be anything.
-        for is_unchanged in answers {
-            if !is_unchanged? {
-                self.outdated.get_or_init(|| ());
-                break;
+        for is_unchanged in rq.join_all(self.chain.iter(), compare).await {
+            match is_unchanged? {
+                Some(true) => {}
+                Some(false) => {
+                    self.outdated.get_or_init(|| ());
+                    return Ok(true);
+                }
+                None => is_certain = false,
             }
         }
-        Ok(())
+        Ok(is_certain)
     }
 }
 
@@ -455,16 +473,35 @@ impl Parent {
         Ok(Self { target: Some(Arc::new(target)), ..opened? })
     }
 
+    /// Whether the header is as it was at the open, and a source is still needed; `None` if a header has not answered within `patience`.
+    async fn is_unchanged(&self, rq: &Request, patience: Option<Duration>) -> Result<Option<bool>, Error> {
+        let handle = |pool: &PoolHandle| patience.map_or_else(|| pool.clone(), |time| pool.impatient(time));
+        let answer = |result: Result<bool, Error>| {
+            let result = result.map_err(|error| self.header.check_error(error));
+            if patience.is_some() {
+                if_answered(result)
+            } else {
+                result.map(Some)
+            }
+        };
+        let is_needed = match &self.target {
+            Some(target) => {
+                answer(target.needs_source_by(Lookup { rq, pool: &handle(target.header_pool()) }).await)?
+            }
+            None => Some(true),
+        };
+        if is_needed == Some(false) {
+            return Ok(is_needed);
+        }
+        let is_same = answer(self.has_same_header(Lookup { rq, pool: &handle(&self.header.pool) }).await)?;
+        Ok(if is_same == Some(true) { is_needed } else { is_same })
+    }
+
     /// Whether the header is as it was at the open. The count of clones matters, too: a flatten of the last clone lowers it and removes a
     /// snapshot in the trash before it changes the clone's header.
-    async fn is_unchanged(&self, rq: &Request) -> Result<bool, Error> {
-        let (lookup, header) = (self.header.lookup(rq), &self.header.object);
+    async fn has_same_header(&self, lookup: Lookup<'_>) -> Result<bool, Error> {
+        let header = &self.header.object;
         let compare = async {
-            if let Some(target) = &self.target {
-                if !target.needs_source(rq).await? {
-                    return Ok(false);
-                }
-            }
             let ((parent, overlap), has_clones) = match (&self.header.kind, self.data.snapshot) {
                 (Kind::Format1 { .. }, _) => return Ok(true),
                 (_, None) => (lookup.parent(header).await?, false),
@@ -482,7 +519,7 @@ impl Parent {
         };
         match compare.await {
             Err(error) if error.errno() == Errno::ENOENT => Ok(false),
-            compared => compared.map_err(|error| self.header.check_error(error)),
+            compared => compared,
         }
     }
 
@@ -518,6 +555,11 @@ impl Parent {
     /// Remembers a hole that [`Parents::revalidate`] has confirmed.
     pub(super) fn set_absent(&self, object: u64) {
         self.objects.write().unwrap_or_else(PoisonError::into_inner).set(object, ObjectState::Absent);
+    }
+
+    /// Whether the parent has an object map.
+    pub(super) fn has_map(&self) -> bool {
+        self.has_map
     }
 
     /// Looks at the snapshot's object map; `None` without one.

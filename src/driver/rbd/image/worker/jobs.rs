@@ -77,6 +77,7 @@ impl Worker {
     /// Cancels the operations that belong to no request.
     fn cancel_operations(&self) {
         self.image.objects.sender().space().cancel(&self.image.state.data().pool);
+        self.image.state.header().pool.cancel_questions();
         self.image.chain.read_ahead().cancel(&self.image.state.header().pool);
     }
 

@@ -211,8 +211,7 @@ impl Image {
         if self.can_resume() && self.is_header_away() && self.can_resume() {
             return Ok(());
         }
-        self.state.require_refresh();
-        self.refresh.lock_changed();
+        self.refresh.doubt_header();
         let Err(error) = self.wait_for_length() else { return Ok(()) };
         let image = self.state.header().text();
         if !self.node.was_active.load(Ordering::Acquire) {

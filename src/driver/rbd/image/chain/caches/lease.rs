@@ -7,12 +7,15 @@
 //! counts for a short time from the question on. No request waits for that answer: without a lease, reads go to the cluster.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::backend::rados::Canceller;
 use crate::driver::rbd::image::chain::revalidation::deadline;
 use crate::driver::rbd::owner::Owner;
 use crate::host::Mutex;
+
+/// The longest lease.
+const LONGEST: Duration = Duration::from_secs(1);
 
 /// The lease of a node.
 #[derive(Debug, Default)]
@@ -52,7 +55,7 @@ impl Lease {
     fn check(&self, owner: &Owner, tenure: u64, begun: Instant, canceller: &Canceller) {
         let state = Arc::clone(&self.0);
         let ended = move |is_confirmed| {
-            let deadline = deadline(begun, Instant::now());
+            let deadline = deadline(begun, Instant::now(), LONGEST);
             let half = deadline.saturating_duration_since(begun).checked_div(2).unwrap_or_default();
             let renewal = begun.checked_add(half).unwrap_or(begun);
             *state.lock() =
