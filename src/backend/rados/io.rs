@@ -162,7 +162,7 @@ impl PoolHandle {
             self.call(object, completion, call, refused)
         });
         // SAFETY: the operation drops the entry before it releases the completion.
-        let pending = Some(unsafe { self.cluster().pending().add(object, effect, completion) });
+        let pending = Some(unsafe { self.cluster().pending().add(self, object, effect, completion) });
         Operation { landing, completion, queue: self.cluster().queue().cloned().map(Box::new), pending }
     }
 
@@ -177,15 +177,14 @@ impl PoolHandle {
         call: impl Submit,
     ) -> Result<(), Errno> {
         // SAFETY: NULL is allowed.
-        let pending = unsafe { self.cluster().pending().add(object, effect, ptr::null_mut()) };
+        let pending = unsafe { self.cluster().pending().add(self, object, effect, ptr::null_mut()) };
         let context = self.context();
         let ended = move |result| {
-            pending.end(clock::coarse());
             // The caller keeps the connection until `ended` has run, so the connection never ends on a thread of the library.
             drop(context);
             ended(result);
         };
-        self.submit_with_callback(object, canceller, ended, call)
+        self.submit_with_callback(object, Some(pending), canceller, ended, call)
     }
 
     /// Submits a read that the client can do without. It is not in the table of pending operations, so no stall is put down to it. `kept` is
@@ -204,7 +203,7 @@ impl PoolHandle {
             shared.end(result);
             drop(kept);
         };
-        self.submit_with_callback(object, Some(&question.canceller), ended, call)?;
+        self.submit_with_callback(object, None, Some(&question.canceller), ended, call)?;
         Ok(question)
     }
 
@@ -216,16 +215,22 @@ impl PoolHandle {
     fn submit_with_callback<F: FnOnce(Result<(), Errno>) + Send + 'static>(
         &self,
         object: &CStr,
+        pending: Option<Entry>,
         canceller: Option<&Canceller>,
         ended: F,
         call: impl Submit,
     ) -> Result<(), Errno> {
-        let ended = Box::into_raw(Box::new(Callback { canceller: canceller.cloned(), ended }));
+        let ended = Box::into_raw(Box::new(Callback { pending, canceller: canceller.cloned(), ended }));
         // SAFETY: the pointer came from `Box::into_raw` above. This runs only if the library has refused the operation, and so does not
         // call back.
         let take_back = move || unsafe { Box::from_raw(ended) };
         let completion =
             new_completion(ended.cast(), completed_detached::<F>).inspect_err(|_| drop(take_back()))?;
+        // SAFETY: the pointer came from `Box::into_raw` above, and nothing is submitted yet.
+        if let Some(pending) = unsafe { &(*ended).pending } {
+            // SAFETY: only `Callback::release` releases the completion, and drops the entry before.
+            unsafe { pending.set_completion(completion) };
+        }
         if let Some(canceller) = canceller {
             // SAFETY: only `Callback::release` releases the completion, and clears the canceller before.
             unsafe { canceller.set(completion) };
@@ -264,6 +269,7 @@ impl PoolHandle {
 
 /// The argument of [`completed_detached`].
 struct Callback<F> {
+    pending: Option<Entry>,
     canceller: Option<Canceller>,
     ended: F,
 }
@@ -274,6 +280,7 @@ impl<F> Callback<F> {
     /// # Safety
     /// The caller gives up its reference to `completion`.
     unsafe fn release(self, completion: rados_completion_t) -> F {
+        self.pending.into_iter().for_each(|pending| pending.end(clock::coarse()));
         self.canceller.iter().for_each(Canceller::clear);
         // SAFETY: the caller's promise.
         unsafe { rados_aio_release(completion) };

@@ -17,6 +17,7 @@ mod pool;
 mod question;
 mod queue;
 mod read;
+mod space;
 mod watch;
 
 pub use cancel::Canceller;
@@ -27,4 +28,5 @@ pub use payload::Payload;
 pub use pending::{Effect, Slow, Unanswered};
 pub use pool::PoolHandle;
 pub use read::ReadMode;
+pub use space::Space;
 pub use watch::{Ack, Watch, Watcher};

@@ -345,7 +345,7 @@ impl WriteOp {
     }
 
     /// The call that submits the operation.
-    fn into_call(self) -> impl Submit {
+    pub(super) fn into_call(self) -> impl Submit {
         move |io, object, completion| {
             // Capture all of `self`, not only its pointer, so that the operation is released after the call.
             let op = self;
@@ -615,26 +615,6 @@ impl PoolHandle {
             None,
             ended,
             ReadOp::new()?.in_order().assert_exists().into_call(),
-        )
-    }
-
-    /// Asks whether an object exists, by a write that changes nothing. So the library holds the question back while the pool is full. `ended`
-    /// is as for [`PoolHandle::change_detached`].
-    ///
-    /// # Errors
-    /// The library's.
-    pub fn exists_when_writable(
-        &self,
-        object: &CStr,
-        canceller: &Canceller,
-        ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
-    ) -> Result<(), Errno> {
-        self.submit_detached(
-            object,
-            Effect::Read,
-            Some(canceller),
-            ended,
-            WriteOp::new()?.assert_exists().into_call(),
         )
     }
 

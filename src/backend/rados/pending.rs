@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The operations of a client that no server has answered yet, and the last ones that were slow. Only messages and statistics need them.
+//! The operations of a client that no server has answered yet, and the last ones that were slow: for messages and statistics, and
+//! to cancel changes in a full pool.
 
 use std::collections::VecDeque;
 use std::ffi::{CStr, CString};
@@ -9,8 +10,9 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::pool::PoolHandle;
 use crate::host::{clock, InFlight, InFlightEntry, Mutex};
-use crate::sys::rados::{rados_aio_is_complete, rados_completion_t};
+use crate::sys::rados::{rados_aio_cancel, rados_aio_is_complete, rados_completion_t};
 
 /// How many bytes of an object's name are kept.
 const NAME_SIZE: usize = 64;
@@ -37,6 +39,8 @@ pub(super) struct Record {
     /// Ends with a NUL.
     name: [u8; NAME_SIZE],
     effect: Effect,
+    /// The handle of a change that [never waits](PoolHandle::never_waiting).
+    cancellable: Option<PoolHandle>,
     completion: rados_completion_t,
     /// By [`clock::coarse`].
     begun: u64,
@@ -74,6 +78,15 @@ pub(super) struct Entry {
 }
 
 impl Entry {
+    /// Gives the operation its completion.
+    ///
+    /// # Safety
+    /// `completion` stays valid until the entry is dropped.
+    pub(super) unsafe fn set_completion(&self, completion: rados_completion_t) {
+        // INVARIANT: the caller's promise.
+        self.entry.update(|record| record.completion = completion);
+    }
+
     /// Takes an operation out of the table that has ended at this time, by [`clock::coarse`]. Does not allocate.
     pub(super) fn end(self, ended: u64) {
         if ended.saturating_sub(self.begun) >= SLOW {
@@ -154,13 +167,51 @@ impl PendingOperations {
     ///
     /// # Safety
     /// `completion` is NULL, or stays valid until the entry is dropped.
-    pub(super) unsafe fn add(&self, object: &CStr, effect: Effect, completion: rados_completion_t) -> Entry {
+    pub(super) unsafe fn add(
+        &self,
+        pool: &PoolHandle,
+        object: &CStr,
+        effect: Effect,
+        completion: rados_completion_t,
+    ) -> Entry {
+        // An operation without an object goes to a monitor.
+        let is_cancellable = effect == Effect::Change && pool.space().is_some() && !object.is_empty();
+        let cancellable = is_cancellable.then(|| pool.clone());
         let (mut name, object) = ([0; NAME_SIZE], object.to_bytes());
         let object = object.get(..NAME_SIZE - 1).unwrap_or(object);
         name.get_mut(..object.len()).unwrap_or_default().copy_from_slice(object);
         let begun = clock::coarse();
         // INVARIANT: the caller's promise.
-        Entry { entry: InFlight::add(self.clone(), Record { name, effect, completion, begun }), begun }
+        Entry {
+            entry: InFlight::add(self.clone(), Record { name, effect, cancellable, completion, begun }),
+            begun,
+        }
+    }
+
+    /// The handle and the object of a cancellable change that is slow, and whose handle `is_wanted` accepts.
+    pub(super) fn slow_change(
+        &self,
+        is_wanted: impl Fn(&PoolHandle) -> bool,
+    ) -> Option<(PoolHandle, CString)> {
+        let (mut found, now) = (None, clock::coarse());
+        self.0.in_flight.for_each(|record| {
+            if found.is_none() && now.saturating_sub(record.begun) >= SLOW && !record.is_complete() {
+                let pool = record.cancellable.as_ref().filter(|pool| is_wanted(pool));
+                found = pool.map(|pool| (pool.clone(), record.object().to_owned()));
+            }
+        });
+        found
+    }
+
+    /// Has the cancellable changes whose handle `is_wanted` accepts end with `ECANCELED`, on a thread of the library.
+    pub(super) fn cancel(&self, is_wanted: impl Fn(&PoolHandle) -> bool) {
+        self.0.in_flight.for_each(|record| {
+            let is_due = |pool: &&PoolHandle| is_wanted(pool) && !record.completion.is_null();
+            if let Some(pool) = record.cancellable.as_ref().filter(is_due) {
+                // SAFETY: the handle is valid, and so is the completion of a record in the table (type invariant).
+                unsafe { rados_aio_cancel(pool.as_raw(), record.completion) };
+            }
+        });
     }
 
     /// See [`Cluster::take_slow`](super::Cluster::take_slow).

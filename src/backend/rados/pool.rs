@@ -6,13 +6,14 @@
 //! The library reads namespace and snapshots from the handle at each submission, so changing them would race with submissions. A handle
 //! therefore never changes once it is in use; other settings need a new handle.
 
-use std::ffi::{c_int, CStr, CString};
+use std::ffi::{c_int, CStr};
 use std::ptr::{self, NonNull};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::cluster::Cluster;
 use super::holes::Holes;
+use super::space::Space;
 use crate::errno::Errno;
 use crate::sys::rados::{
     rados_ioctx_create, rados_ioctx_create2, rados_ioctx_destroy, rados_ioctx_get_id,
@@ -24,9 +25,11 @@ use crate::sys::rados::{
 #[derive(Debug, Clone)]
 pub struct PoolHandle {
     context: Arc<IoContext>,
-    namespace: CString,
+    namespace: Arc<CStr>,
     /// See [`PoolHandle::never_waiting`].
-    never_waits: bool,
+    space: Option<Arc<Space>>,
+    /// See [`PoolHandle::also_when_full`].
+    has_full_try: bool,
     /// See [`PoolHandle::impatient`].
     pub(super) patience: Option<Duration>,
     pub(super) holes: Arc<Holes>,
@@ -78,8 +81,9 @@ impl PoolHandle {
         Ok(Self {
             holes: Arc::default(),
             context: Arc::new(IoContext { raw, cluster: Arc::clone(cluster) }),
-            namespace: CString::default(),
-            never_waits: false,
+            namespace: Arc::default(),
+            space: None,
+            has_full_try: false,
             patience: None,
         })
     }
@@ -100,8 +104,9 @@ impl PoolHandle {
         let mut handle = Self::open_by_id(&self.context.cluster, id)?;
         // SAFETY: the handle is valid (type invariant) and new, so nothing is submitted with it; the library copies the name.
         unsafe { rados_ioctx_set_namespace(handle.context.raw.as_ptr(), name.as_ptr()) }
-        handle.namespace = name.to_owned();
-        Ok(if self.never_waits { handle.never_waiting() } else { handle })
+        handle.namespace = name.into();
+        handle.space.clone_from(&self.space);
+        Ok(handle)
     }
 
     /// A new handle of this pool and namespace that reads from the snapshot `id`. It can't write.
@@ -132,24 +137,47 @@ impl PoolHandle {
         Ok(handle)
     }
 
-    /// Makes the handle's operations run in a full pool instead of waiting for space. Those that need no space succeed.
+    /// Makes the operations of a new handle run in a full pool instead of waiting for space: `FULL_TRY`. An OSD refuses only those that make an
+    /// object longer, and none for its own last limit. So these operations must bring no data, other than a few bytes of metadata.
     #[must_use]
     pub fn also_when_full(self) -> Self {
-        // SAFETY: the handle is valid (type invariant), and this function owns it, so no submission runs concurrently.
+        // SAFETY: the handle is valid (type invariant), and is new, so no submission runs concurrently.
         unsafe { rados_set_pool_full_try(self.context.raw.as_ptr()) }
-        self
+        Self { has_full_try: true, ..self }
     }
 
-    /// As [`PoolHandle::also_when_full`], also for all handles that are made from this one.
+    /// The same handle, whose changes end with `ECANCELED` about two seconds after they have begun to wait for space. An OSD may have
+    /// executed such a change, or may still do so. Handles that are made from this one inherit that.
     #[must_use]
-    pub fn never_waiting(self) -> Self {
-        Self { never_waits: true, ..self.also_when_full() }
+    pub fn never_waiting(&self, space: &Arc<Space>) -> Self {
+        Self { space: Some(Arc::clone(space)), ..self.clone() }
     }
 
     /// Whether [`PoolHandle::never_waiting`] holds.
     #[must_use]
     pub fn never_waits(&self) -> bool {
-        self.never_waits
+        self.space.is_some()
+    }
+
+    /// Before a change. Any thread; does not block.
+    ///
+    /// # Errors
+    /// `ENOSPC` if the change would be cancelled, as the pool is known to be full.
+    pub fn check_space(&self) -> Result<(), Errno> {
+        if self.space().is_some_and(|space| space.is_full(self)) {
+            return Err(Errno::ENOSPC);
+        }
+        Ok(())
+    }
+
+    /// What cancels the changes of this handle.
+    pub(super) fn space(&self) -> Option<&Space> {
+        self.space.as_deref().filter(|_| !self.has_full_try)
+    }
+
+    /// Undoes [`PoolHandle::never_waiting`].
+    pub(super) fn without_space(self) -> Self {
+        Self { space: None, ..self }
     }
 
     /// The same handle, on which [`PoolHandle::ask`] fails with `ETIMEDOUT` after `patience`. Until that read is answered, each further one of

@@ -328,7 +328,16 @@ fn as_user(user: &str, errno: Errno) -> String {
 /// Drops the result of a best-effort step, whose failure changes nothing for the caller.
 pub(super) fn ignore(_: Result<(), Errno>) {}
 
-/// Whether an error says that the pool is full or over its quota. The operation has changed nothing then.
+/// `ENOSPC` in place of the `ECANCELED` of a change that [never waits](crate::backend::rados::PoolHandle::never_waiting).
+pub(super) fn cancelled_as_full(errno: Errno) -> Errno {
+    if errno.code() == libc::ECANCELED {
+        Errno::ENOSPC
+    } else {
+        errno
+    }
+}
+
+/// Whether an error says that the pool is full or over its quota. A change of metadata has changed nothing then; a change of data may have.
 pub(super) fn is_full(errno: Errno) -> bool {
     [libc::ENOSPC, libc::EDQUOT].contains(&errno.code())
 }

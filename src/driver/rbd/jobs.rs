@@ -48,7 +48,7 @@ pub(crate) enum Job {
     Measure,
     /// Acquire the exclusive lock again after another client has released it.
     Reacquire,
-    /// Follow changes of the client's settings, and add the next three jobs if they are due. No I/O.
+    /// Follow changes of the client's settings, and add the background jobs that are due. No I/O.
     Poll,
     /// In the background: read the pool's overrides of settings.
     ReadPoolSettings,
@@ -60,13 +60,15 @@ pub(crate) enum Job {
     TrimJournal,
     /// In the background: copy up objects for which the parent was read.
     CopyOnRead,
+    /// In the background: take objects out of the object map whose creation a full pool has refused.
+    Unmark,
     /// In the background: remove the snapshots of parents that are in the trash, and have lost their last clone.
     RemoveOrphans,
 }
 
 impl Job {
     /// All jobs, in the order in which the worker runs them.
-    const ALL: [Self; 16] = [
+    const ALL: [Self; 17] = [
         Self::NotifyAcquired,
         Self::Release,
         Self::ReleaseStale,
@@ -82,10 +84,11 @@ impl Job {
         Self::CommitJournal,
         Self::TrimJournal,
         Self::CopyOnRead,
+        Self::Unmark,
         Self::RemoveOrphans,
     ];
 
-    fn bit(self) -> u16 {
+    fn bit(self) -> u32 {
         1 << self as u8
     }
 }
@@ -94,7 +97,7 @@ impl Job {
 #[derive(Debug, Default)]
 pub(crate) struct Round {
     /// One bit for each [`Job`].
-    jobs: u16,
+    jobs: u32,
     /// Block writes for the snapshot of another client, and then send these acknowledgements of Quiesce.
     pub(crate) quiesce: Vec<Ack>,
     /// Release the exclusive lock for a migration. The sender is dropped when that is done, or has to wait.

@@ -536,7 +536,8 @@ TEST(rbd_copy_on_read_in_a_full_pool_leaves_the_map_right)
     write_block(&bs, 0);
     ceph_full(EDQUOT);
     check_image(&bs, OBJECT, BLOCK, OBJECT);
-    wait_for_copy(1);
+    /* The copy is on its way. */
+    WAIT_UNTIL(ceph_map_state(IMAGE, 1) == CEPH_EXISTS);
     rbd_close(&bs);
     CHECK(!has_object(1));
     CHECK_INT(ceph_map_state(IMAGE, 1), CEPH_ABSENT);

@@ -289,6 +289,12 @@ void async_finish_later(struct op *op, int ret)
     enqueue((struct work) { .op = op, .performed = true, .ret = ret });
 }
 
+/* Whether an operation is on an object with data of an image, or with entries of a journal. */
+static bool is_data(const struct op *op)
+{
+    return !strncmp(op->name, "rbd_data.", 9) || !strncmp(op->name, "rb.", 3) || !strncmp(op->name, "journal_data.", 13);
+}
+
 /* What a thread of the library is doing already ends as if it had not been cancelled. */
 int rados_aio_cancel(rados_ioctx_t io, rados_completion_t completion)
 {
@@ -311,9 +317,8 @@ int rados_aio_cancel(rados_ioctx_t io, rados_completion_t completion)
     for (work = queue; work && work->op->completion != completion; work = work->next) {
     }
     if (work) {
-        /* The probe for space is a write that changes nothing. */
-        if (operation_changes(work->op) && !strstr(work->op->name, "_space")) {
-            ceph_violate("a change was cancelled");
+        if (operation_changes(work->op) && !is_data(work->op)) {
+            ceph_violate("a change of metadata was cancelled");
         }
         work->performed = true;
         work->ret = -ECANCELED;
@@ -340,6 +345,11 @@ static void inspect(const struct op *op)
 {
     unsigned i;
 
+    for (i = 0; op->full_try && is_data(op) && i < op->count; i++) {
+        if (op->member[i].kind == WRITE || op->member[i].kind == WRITE_FULL || op->member[i].kind == APPEND) {
+            ceph_violate("data was sent with FULL_TRY, which takes it past an OSD's last limit");
+        }
+    }
     for (i = 0; is_fine && i < op->count; i++) {
         if (!is_fine(op->member[i].input.data, op->member[i].input.length)) {
             ceph_violate("a client sends bytes that it may not send");

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::lookup::{Kind, Lookup};
 use super::readiness::{Readiness, Reason};
-use crate::backend::rados::{Answers, Cluster, PoolHandle, Replies, WriteOp};
+use crate::backend::rados::{Answers, Cluster, PoolHandle, Replies, Space, WriteOp};
 use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::format::calls::Call;
 use crate::driver::rbd::format::features::{Features, OpFeatures};
@@ -37,6 +37,8 @@ pub(crate) struct Header {
     pub(crate) object: CString,
     /// The pool with the header, the object maps, and the image's other metadata.
     pub(crate) pool: Arc<PoolHandle>,
+    /// Which pools of the image are full.
+    pub(crate) space: Arc<Space>,
     /// Whether writes may go out.
     pub(crate) readiness: Readiness,
     /// Those of the node, if this is the image that it has open.
@@ -55,6 +57,7 @@ impl Header {
             kind,
             object,
             pool: Arc::new(pool),
+            space: Arc::default(),
             readiness: Readiness::default(),
             stats: Stats::default(),
         })
@@ -143,16 +146,36 @@ impl Header {
         object: &CStr,
         steps: impl Fn(WriteOp) -> WriteOp,
     ) -> Result<(), Errno> {
-        let send = async |pool: &PoolHandle| {
-            pool.change(rq, object, steps(WriteOp::new()?)).await.and_then(Errno::check)
-        };
-        let changed = match send(&self.pool).await {
-            // A new handle waits for space.
+        match self.send(rq, &self.pool, object, &steps).await {
             Err(errno) if is_full(errno) && !self.pool.never_waits() => {
-                send(&self.pool.in_namespace(self.pool.namespace())?).await
+                self.change_object_with_space(rq, object, steps).await
             }
             changed => changed,
-        };
+        }
+    }
+
+    /// As [`Self::change_object`], for a change that is only of use if data can be written afterwards. It always waits for space, except with
+    /// `abort_on_full`.
+    pub(crate) async fn change_object_with_space(
+        &self,
+        rq: &Request,
+        object: &CStr,
+        steps: impl Fn(WriteOp) -> WriteOp,
+    ) -> Result<(), Errno> {
+        // A new handle waits for space.
+        let waiting =
+            (!self.pool.never_waits()).then(|| self.pool.in_namespace(self.pool.namespace())).transpose()?;
+        self.send(rq, waiting.as_ref().unwrap_or(&self.pool), object, steps).await
+    }
+
+    async fn send(
+        &self,
+        rq: &Request,
+        pool: &PoolHandle,
+        object: &CStr,
+        steps: impl Fn(WriteOp) -> WriteOp,
+    ) -> Result<(), Errno> {
+        let changed = pool.change(rq, object, steps(WriteOp::new()?)).await.and_then(Errno::check);
         changed.map(drop).map_err(|errno| self.check(errno))
     }
 

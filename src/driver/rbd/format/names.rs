@@ -242,12 +242,6 @@ impl DataNames {
         name.strip_prefix(self.prefix.as_slice()).is_some_and(|rest| rest.starts_with(b"."))
     }
 
-    /// The name of an object that never exists. A user who may access the data objects by their prefix may access it, too.
-    #[must_use]
-    pub fn space_probe(&self) -> CString {
-        CString::new([self.prefix.as_slice(), b"_space"].concat()).unwrap_or_default()
-    }
-
     /// The name of the object with that number. Allocates nothing.
     #[must_use]
     pub fn name(&self, object_no: u64) -> ObjectName {

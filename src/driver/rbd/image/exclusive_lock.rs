@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::cache::Cache;
-use super::objects::Objects;
+use super::objects::{Objects, Unmark};
 use super::refresh::Refresh;
 use super::state::{ExclusiveGuard, ImageState, Purpose, SharedGuard, WriteContext};
 use crate::driver::rbd::cluster::readiness::Reason;
@@ -154,6 +154,7 @@ impl ExclusiveLock {
             self.cache.check_not_lost()?;
         }
         self.objects.sender().wait_for_timed_out(rq).await?;
+        Unmark { rq, objects: &self.objects, context: &guard }.refused().await?;
         Ok(Some(guard))
     }
 
@@ -528,6 +529,10 @@ impl ExclusiveLock {
             owner.transition(Event::Release) == State::Locked && owner.header.check_not_blocklisted().is_ok();
         owner.complete_requests_with_key(rq).await;
         let mut timed_out = self.objects.sender().wait_for_timed_out(rq).await;
+        if was_owner {
+            let unmarked = Unmark { rq, objects: &self.objects, context }.refused().await;
+            owner.header.ignore("the correction of the object map", unmarked);
+        }
         if let Some(journal) = &context.journal {
             // The position of an earlier ownership would undo the commits of other clients.
             if was_owner && !self.state.needs_replay() {

@@ -239,7 +239,7 @@ impl Refresh {
             self.cache.truncate(u64::try_from(header.size).unwrap_or(0));
         }
         let op_features = state.header().op_features(rq, header.features).await?;
-        context.update(data, &header, op_features)?;
+        context.update(data, &state.header().space, &header, op_features)?;
         if context.map.as_ref().is_some_and(|map| map.states().len() < state.object_count()) {
             // Another client has grown the image without the lock. The next acquisition replaces the map.
             state.owner().transition(Event::Doubt);

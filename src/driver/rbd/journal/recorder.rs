@@ -15,7 +15,7 @@ use super::queue::Queue;
 use crate::backend::rados::{PoolHandle, WriteOp};
 use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::cluster::window::for_each;
-use crate::driver::rbd::error::{ignore, is_refusal, unless_gone, Error};
+use crate::driver::rbd::error::{cancelled_as_full, ignore, is_refusal, unless_gone, Error};
 use crate::driver::rbd::format::encoding::Time;
 use crate::driver::rbd::format::journal::entry::{self, EntryId, OVERHEAD};
 use crate::driver::rbd::format::journal::event::{Event, WRITE_OVERHEAD};
@@ -215,7 +215,7 @@ impl Journal {
                 if result.is_ok() {
                     state.queue.set_durable(start);
                 }
-                let woken = state.end(result);
+                let woken = state.end(result.map_err(cancelled_as_full));
                 drop(state);
                 drop(woken);
             };
@@ -226,7 +226,7 @@ impl Journal {
                 }
                 self.pool.change_detached(&name, op.append(&append.bytes), ended.clone())
             };
-            if let Err(errno) = WriteOp::new().and_then(submit) {
+            if let Err(errno) = self.pool.check_space().and(WriteOp::new()).and_then(submit) {
                 ended(Err(errno));
             }
             self.state.lock().queue.keep_buffer(append);

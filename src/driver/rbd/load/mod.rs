@@ -72,7 +72,7 @@ pub(super) async fn load(
     let settings =
         Settings::load(rq, &header, overrides).await.map_err(failed("reading the settings of its pool"))?;
     if settings.config().aborts_on_full {
-        header.pool = Arc::new(header.pool.in_namespace(&namespace)?.never_waiting());
+        header.pool = Arc::new(header.pool.never_waiting(&header.space));
     }
     let pool = match identity.data_pool {
         Some(id) => {
@@ -139,7 +139,7 @@ pub(super) async fn load(
         parents.set_crypto(&crypto);
         Ancestry::new(&data, &link, Arc::new(parents))
     });
-    let context = WriteContext::new(&data, &state, op_features)?;
+    let context = WriteContext::new(&data, &header.space, &state, op_features)?;
     Ok(Image::new(
         ImageState::new(Owner::new(header, settings), data, context, size, snapshots, access),
         ancestry,

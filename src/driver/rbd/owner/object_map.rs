@@ -181,16 +181,21 @@ impl LockedMap {
         self.update(owner, rq, &range, State::Exists, None).await
     }
 
-    /// Marks an absent object as existing and unchanged since the newest snapshot, before a copyup creates it for the snapshots, too.
-    pub(crate) async fn pre_update_clean(
+    /// Marks an object as existing, before a copyup creates it. With `is_clean` an absent object is marked as unchanged since the newest
+    /// snapshot. With `waits` this waits for space in a full pool, so that a client that is killed there leaves no false mark.
+    pub(crate) async fn pre_update_copyup(
         &self,
         owner: &Owner,
         rq: &Request,
         object: u64,
+        is_clean: bool,
+        waits: bool,
     ) -> Result<(), Error> {
         let range = object..object.saturating_add(1);
         let _range_guard = self.changing.lock(rq, range.clone()).await?;
-        self.update(owner, rq, &range, State::Clean, Some(State::Absent)).await
+        let (new, current) =
+            if is_clean { (State::Clean, Some(State::Absent)) } else { (State::Exists, None) };
+        self.update_if(owner, rq, &range, (new, current), waits && self.is_absent(object)).await
     }
 
     /// Sets the state of an existing object in memory, for a rebuild. No write of the object is submitted while `is_clean` runs.
@@ -218,7 +223,7 @@ impl LockedMap {
         if !states.resize(count, State::Exists) {
             return Err(Errno::EFBIG.into());
         }
-        if let Err(errno) = self.locked(owner, rq, &object_map::save(&states)).await? {
+        if let Err(errno) = self.locked(owner, rq, &object_map::save(&states), false).await? {
             // The save may still be executed, after later updates.
             return self.invalidate(owner, rq).await.and(Err(errno.into()));
         }
@@ -248,7 +253,7 @@ impl LockedMap {
     }
 
     /// Whether a write of any of these objects may be in flight.
-    fn is_any_in_flight(&self, objects: &Range<u64>) -> bool {
+    pub(crate) fn is_any_in_flight(&self, objects: &Range<u64>) -> bool {
         objects.clone().take(COUNTERS).any(|object| self.counter(object).load(Ordering::Acquire) > 0)
     }
 
@@ -280,6 +285,18 @@ impl LockedMap {
         new: State,
         current: Option<State>,
     ) -> Result<(), Error> {
+        self.update_if(owner, rq, range, (new, current), false).await
+    }
+
+    /// As [`Self::update`]. With `needs_space` the update waits for space in a full pool.
+    async fn update_if(
+        &self,
+        owner: &Owner,
+        rq: &Request,
+        range: &Range<u64>,
+        (new, current): (State, Option<State>),
+        needs_space: bool,
+    ) -> Result<(), Error> {
         let mut start = range.start;
         while start < range.end {
             let end = range.end.min(start.saturating_add(CHUNK));
@@ -287,7 +304,7 @@ impl LockedMap {
             if needed {
                 let _waiting = rq.wait_for(Wait::ObjectMap);
                 let call = object_map::update(start, end, new, current);
-                self.guarded(owner, rq, &call).await?;
+                self.settle(owner, rq, self.locked(owner, rq, &call, needs_space).await?).await?;
                 let mut states = self.states_mut();
                 for object in start..end {
                     if changes(states.state(object), new, current) {
@@ -303,7 +320,12 @@ impl LockedMap {
     /// Updates the map in the cluster; [`Restart::LockLost`] if this client has lost the lock. An update that fails otherwise may still be
     /// applied, so the map is flagged as invalid then.
     pub(crate) async fn guarded(&self, owner: &Owner, rq: &Request, call: &calls::Call) -> Result<(), Error> {
-        match self.locked(owner, rq, call).await? {
+        self.settle(owner, rq, self.locked(owner, rq, call, false).await?).await
+    }
+
+    /// Handles the OSD's answer to an update; see [`Self::guarded`].
+    async fn settle(&self, owner: &Owner, rq: &Request, answer: Result<(), Errno>) -> Result<(), Error> {
+        match answer {
             Ok(()) => Ok(()),
             // The update has changed nothing.
             Err(errno) if is_full(errno) => Err(errno.into()),
@@ -322,9 +344,14 @@ impl LockedMap {
         owner: &Owner,
         rq: &Request,
         call: &calls::Call,
+        needs_space: bool,
     ) -> Result<Result<(), Errno>, Error> {
         let steps = |op| while_locked(op).exec(call.class, call.method, &call.input);
-        match owner.header.change_object(rq, &self.object, steps).await {
+        let answer = match needs_space {
+            true => owner.header.change_object_with_space(rq, &self.object, steps).await,
+            false => owner.header.change_object(rq, &self.object, steps).await,
+        };
+        match answer {
             Err(errno) if errno == Errno::EBUSY => {
                 owner.lose_lock();
                 Err(Restart::LockLost.into())

@@ -11,9 +11,8 @@ use std::iter;
 use std::sync::Arc;
 
 use super::copyup::Miss;
-use super::discard::Discard;
 use super::request::Objects;
-use crate::driver::rbd::error::{is_full, Error};
+use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::state::{Purpose, WhenFull};
 use crate::driver::rbd::jobs::{Job, RETRY};
@@ -118,14 +117,9 @@ impl CopyOnRead {
             generation: copyup.generation(),
             is_guess: context.valid_map().is_none(),
             purpose: Purpose::Discard,
-            when_full: WhenFull::Try,
+            when_full: WhenFull::Fail,
             parent_data,
         };
-        match copyup.change(rq, context, &whole, None, miss).await {
-            Err(Error::Errno(errno)) if is_full(errno) => {
-                Discard { rq, objects, context }.correct_map(iter::once(object)).await
-            }
-            result => result,
-        }
+        copyup.change(rq, context, &whole, None, miss).await
     }
 }

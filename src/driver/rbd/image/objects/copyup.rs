@@ -151,21 +151,22 @@ impl Copyup {
         if change.is_none() && content.is_zero() {
             return Ok(());
         }
-        // The map is updated as late as possible. If this client dies before the object exists, `rbd flatten` of Ceph 16 trusts the map, and
+        let creating = context.pool(miss.when_full.with_data());
+        creating.check_space()?;
+        // The map is updated as late as possible, and only if there is space. If this client dies before the object exists, `rbd flatten` of Ceph 16 trusts the map, and
         // loses the parent's data.
         let is_clean =
             change.is_none() && context.has_snapshots() && context.features.contains(Features::FAST_DIFF);
-        match &context.map {
-            Some(map) if is_clean && map.states().state(object) != Some(State::Pending) => {
-                map.pre_update_clean(self.state.owner(), rq, object).await?;
-            }
-            _ => self.pre_update(rq, context, object).await?,
+        if let Some(map) = context.map.as_ref().filter(|_| context.needs_pre_update(object)) {
+            let is_clean = is_clean && map.states().state(object) != Some(State::Pending);
+            map.pre_update_copyup(self.state.owner(), rq, object, is_clean, miss.when_full == WhenFull::Wait)
+                .await?;
         }
         let is_changed = if context.has_snapshots() && !content.is_zero() {
             self.create_for_snapshots(rq, context, miss.when_full, object, content).await?;
             false
         } else {
-            self.create(rq, context, pool, *range, content, change).await?
+            self.create(rq, context, creating, *range, content, change).await?
         };
         if !is_changed && change.is_some() && !change_existing().await? {
             return Err(Errno::EIO.into());
@@ -284,11 +285,8 @@ impl Copyup {
             snapshot_maps::before_copyup(self.state.header(), rq, &snapshots, object, fast_diff).await?;
         }
         let plain = &self.state.data().pool;
-        let full_try = match when_full {
-            WhenFull::Wait => None,
-            WhenFull::Try => Some(plain.in_namespace(plain.namespace())?.also_when_full()),
-        };
-        self.create(rq, context, full_try.as_ref().unwrap_or(plain), self.whole(object), content, None)
+        let failing = (when_full != WhenFull::Wait).then(|| plain.never_waiting(&self.state.header().space));
+        self.create(rq, context, failing.as_ref().unwrap_or(plain), self.whole(object), content, None)
             .await?;
         self.set_copied(object);
         Ok(())

@@ -159,6 +159,7 @@ impl DeepCopy {
         }
         // A source that is being removed lacks objects.
         source.revalidate(rq).await?;
+        context.pool(WhenFull::Wait).check_space()?;
         self.update_maps(rq, context, target.source(), &versions, object).await?;
         let is_cut_off =
             object >= self.state.object_count() && versions.last().is_some_and(|head| head.exists);
@@ -398,10 +399,8 @@ impl DeepCopy {
         let (owner, fast_diff) = (self.state.owner(), context.features.contains(Features::FAST_DIFF));
         let is_in_head =
             object < self.state.object_count() && versions.last().is_some_and(|head| head.exists);
-        match context.map.as_ref().filter(|_| is_in_head) {
-            Some(map) if fast_diff && !differs => map.pre_update_clean(owner, rq, object).await?,
-            Some(map) => map.pre_update(owner, rq, object..object.saturating_add(1)).await?,
-            None => {}
+        if let Some(map) = context.map.as_ref().filter(|_| is_in_head) {
+            map.pre_update_copyup(owner, rq, object, fast_diff && !differs, true).await?;
         }
         snapshot_maps::before_copyup(&owner.header, rq, &snapshots, object, fast_diff).await
     }

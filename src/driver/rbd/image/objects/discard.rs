@@ -4,14 +4,12 @@
 //! Freeing ranges of objects: for discards, for writes of zeroes, and for a shrink. Source: RBD format document, section 16.
 
 use super::change::{changes, Change, Condition, Mutation, WHOLE_OBJECT};
-use super::copyup::one;
 use super::request::{runs, Objects, Options, WhenMissing};
+use super::unmark::Unmark;
 use crate::driver::rbd::cluster::window::{for_each, WINDOW};
 use crate::driver::rbd::error::{is_full, Error};
-use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::state::{Purpose, WhenFull, WriteContext};
-use crate::driver::rbd::owner::snapshot_maps;
 use crate::errno::Errno;
 use crate::host::Request;
 
@@ -85,7 +83,11 @@ impl Discard<'_> {
         if is_refused(&result) && purpose == Purpose::Discard {
             // A missing object has no space to free, so a discard need not hide its parent.
             let result = attempt(WhenFull::Try, WhenMissing::Skip, Change::Zero, Change::Zero).await;
-            return result.and(self.correct_map(ranges().map(|range| range.object)).await);
+            let Self { rq, objects, context } = self;
+            for range in ranges().filter(|range| objects.chain().has_parent_data(range.object)) {
+                Unmark { rq, objects, context }.if_missing(range.object).await?;
+            }
+            return result;
         }
         // Zeroes have to hide the parent, and at last wait for space as a write does.
         for when_full in [WhenFull::Try, WhenFull::Wait] {
@@ -132,46 +134,6 @@ impl Discard<'_> {
         for run in runs(objects().filter(may_exist)) {
             let remove = async |_| remove_all(&mut run.clone().filter(may_exist)).await;
             map.remove(state.owner(), rq, run.clone(), remove).await?;
-        }
-        Ok(())
-    }
-
-    /// Takes objects out of the object map again that a full pool has refused to create. `rbd flatten` of Ceph 16 trusts the map, and would
-    /// lose their parent data.
-    pub(super) async fn correct_map(self, objects: impl Iterator<Item = u64>) -> Result<(), Error> {
-        for object in objects.filter(|object| self.objects.chain().has_parent_data(*object)) {
-            self.post_update_if_missing(object).await?;
-        }
-        Ok(())
-    }
-
-    /// Marks an object as absent in the object map if it is missing, and no write can still create it.
-    pub(super) async fn post_update_if_missing(self, object: u64) -> Result<(), Error> {
-        let (rq, state) = (self.rq, self.objects.state());
-        let Some(map) = self.context.map.as_ref().filter(|map| !map.is_absent(object)) else { return Ok(()) };
-        let check = async |is_being_written: bool| {
-            let is_missing = !is_being_written && state.data().exists(rq, object).await == Ok(false);
-            if !is_missing || state.timed_out().has(object) {
-                return Err(Errno::EEXIST.into());
-            }
-            if self.objects.chain().has_parent_data(object) {
-                self.correct_snapshot_maps(object).await?;
-            }
-            Ok(())
-        };
-        if map.remove(state.owner(), rq, one(object), check).await.is_err() {
-            map.pre_update(state.owner(), rq, one(object)).await?;
-        }
-        Ok(())
-    }
-
-    /// Undoes [`snapshot_maps::before_copyup`] for an object whose copyup was refused, in the opposite order.
-    async fn correct_snapshot_maps(self, object: u64) -> Result<(), Error> {
-        let (rq, state) = (self.rq, self.objects.state());
-        for id in self.objects.copyup().snapshots_with_parent_data(object) {
-            if !state.data().at_snapshot(id)?.exists(rq, object).await? {
-                snapshot_maps::set(state.header(), rq, id, object, State::Absent).await?;
-            }
         }
         Ok(())
     }

@@ -10,6 +10,7 @@
 //! - [`Journaled`] appends a write or a discard to the journal, if the image has one.
 //! - [`Discard`] chooses between removing, truncating and zeroing.
 //! - [`CopyOnRead`](copy_on_read::CopyOnRead) copies up what a guest has read.
+//! - [`Unmark`] takes missing objects out of the object map again.
 //! - [`Objects`] runs the steps of every change: deep copy, object map, operation, copyup.
 //! - [`Copyup`](copyup::Copyup) gives an object its parent's data.
 //! - [`DeepCopy`](deep_copy::DeepCopy) gives an object of a migration's target the source's data, with all snapshots.
@@ -32,8 +33,8 @@ mod request;
 mod rmw;
 mod scheduler;
 mod sender;
-mod space;
 mod sparsify;
+mod unmark;
 mod write;
 
 pub(super) use buffer_pool::BufferPool;
@@ -44,4 +45,5 @@ pub(super) use journaled::{Journaled, Stored};
 pub(super) use needs::Needs;
 pub(super) use request::Objects;
 pub(super) use sparsify::sparsify;
+pub(super) use unmark::Unmark;
 pub(super) use write::Writer;

@@ -132,6 +132,7 @@ impl Objects {
         changes: &impl Changes,
     ) -> Result<(), Error> {
         let steps = Steps { objects: self, context, options, changes };
+        context.pool(options.when_full).check_space()?;
         // Rare branches are on the heap, which keeps the future of a write small.
         if context.is_migrating {
             Box::pin(self.copyup.deep_copy_all(rq, context, changes.objects())).await?;

@@ -7,29 +7,28 @@
 //! or a snapshot is made, this client sends a read to each such object that is ordered with writes. An OSD executes the operations of one client
 //! on one object in order, so after its answer no older change is on its way.
 
+use std::collections::BTreeSet;
 use std::ffi::CStr;
 use std::ops::Range;
 use std::sync::Arc;
 
 use super::change::{Change, Condition, Mutation, WHOLE_OBJECT};
 use super::hints::Hints;
-use super::space::Space;
 use crate::backend::rados::{AllocHint, Operation, Payload, PoolHandle};
 use crate::driver::rbd::cluster::window::for_each;
-use crate::driver::rbd::error::Error;
+use crate::driver::rbd::error::{cancelled_as_full, is_full, Error};
 use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::image::chain::ReadAhead;
 use crate::driver::rbd::image::state::{ImageState, TimedOut, WhenFull, WriteContext};
 use crate::driver::rbd::restart::Changed;
 use crate::errno::Errno;
-use crate::host::Request;
+use crate::host::{Mutex, Request};
 
 /// The only code that changes data objects.
 #[derive(Debug)]
 pub(crate) struct Sender {
     state: Arc<ImageState>,
     hints: Hints,
-    space: Space,
     listeners: Arc<Listeners>,
 }
 
@@ -38,6 +37,29 @@ pub(crate) struct Sender {
 struct Listeners {
     timed_out: Arc<TimedOut>,
     read_ahead: Arc<ReadAhead>,
+    refused: Refused,
+}
+
+/// The objects whose change a full pool has refused, and that the object map may list although they are missing.
+#[derive(Debug, Default)]
+pub(crate) struct Refused(Mutex<BTreeSet<u64>>);
+
+impl Refused {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+
+    pub(super) fn objects(&self) -> BTreeSet<u64> {
+        self.0.lock().clone()
+    }
+
+    pub(super) fn insert(&self, object: u64) {
+        self.0.lock().insert(object);
+    }
+
+    pub(super) fn remove(&self, object: u64) {
+        self.0.lock().remove(&object);
+    }
 }
 
 impl Listeners {
@@ -49,28 +71,32 @@ impl Listeners {
         result: Result<(), Errno>,
     ) -> Result<(), Errno> {
         // In this order: no fetch may begin between the two.
-        let result = self.timed_out.record(object, result);
+        let result = self.timed_out.record(object, result).map_err(cancelled_as_full);
         self.read_ahead.invalidate(object, footprint);
+        if result.is_err_and(is_full) {
+            self.refused.insert(object);
+        }
         result
     }
 }
 
 impl Sender {
     pub(super) fn new(state: Arc<ImageState>, read_ahead: Arc<ReadAhead>) -> Self {
-        let listeners = Arc::new(Listeners { timed_out: Arc::clone(state.timed_out()), read_ahead });
-        Self { hints: Hints::new(state.object_count()), space: Space::default(), state, listeners }
+        let listeners = Arc::new(Listeners {
+            timed_out: Arc::clone(state.timed_out()),
+            read_ahead,
+            refused: Refused::default(),
+        });
+        Self { hints: Hints::new(state.object_count()), state, listeners }
     }
 
-    pub(crate) fn space(&self) -> &Space {
-        &self.space
+    pub(crate) fn refused(&self) -> &Refused {
+        &self.listeners.refused
     }
 
-    /// With `abort_on_full`: refuses an operation that brings data to a full pool.
-    fn check_space(&self, mutation: &Mutation<'_>) -> Result<(), Errno> {
-        if self.state.data().pool.never_waits() && mutation.has_data() {
-            return self.space.check();
-        }
-        Ok(())
+    /// Refuses an operation that a full pool would cancel.
+    fn check_space(&self, pool: &PoolHandle, object: u64) -> Result<(), Errno> {
+        pool.check_space().inspect_err(|_| self.listeners.refused.insert(object))
     }
 
     fn hint(&self, mutation: &Mutation<'_>) -> Option<AllocHint> {
@@ -110,7 +136,7 @@ impl Sender {
         pool: &PoolHandle,
         mutation: Mutation<'_>,
     ) -> Result<Operation, Error> {
-        self.check_space(&mutation)?;
+        self.check_space(pool, mutation.range.object)?;
         let (range, allowed) = (mutation.range, mutation.allowed_states());
         let is_whole = range.length == self.state.layout().object_size();
         let hint = self.hint(&mutation);
@@ -174,7 +200,8 @@ impl Sender {
         payload: Option<Arc<Payload>>,
         ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
     ) -> Result<bool, Errno> {
-        self.check_space(&mutation)?;
+        let pool = context.pool(WhenFull::Wait);
+        self.check_space(pool, mutation.range.object)?;
         let (object, footprint, listeners) =
             (mutation.range.object, mutation.footprint(), Arc::clone(&self.listeners));
         let (allowed, hint) = (mutation.allowed_states(), self.hint(&mutation));
@@ -186,7 +213,6 @@ impl Sender {
             drop(in_flight);
             ended(result);
         };
-        let pool = context.pool(WhenFull::Wait);
         let submitted = if let Some(payload) = payload {
             self.submit(context, object, allowed, |name| {
                 pool.write_detached(name, payload, offset, hint, ended)
@@ -204,6 +230,7 @@ impl Sender {
     /// # Errors
     /// The cluster's.
     pub(crate) fn roll_back(&self, pool: &PoolHandle, object: u64, snapshot: u64) -> Result<(), Errno> {
+        pool.check_space()?;
         let name = self.state.data().identity.names.name(object);
         self.listeners.ended(object, || WHOLE_OBJECT, pool.roll_back(name.as_c_str(), snapshot))
     }

@@ -10,6 +10,7 @@ use std::iter;
 
 use super::change::{Change, Condition, Mutation};
 use super::discard::Discard;
+use super::unmark::Unmark;
 use crate::backend::rados::ReadMode;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::object_map::State;
@@ -48,7 +49,7 @@ pub(crate) async fn sparsify(discard: Discard<'_>, object: u64, block: u64) -> R
     }
     let (data, newest) = (objects.state().data(), context.snap_context.ids().first());
     match (data.version(rq, object).await?, newest) {
-        (None, _) if remove_empty => discard.post_update_if_missing(object).await,
+        (None, _) if remove_empty => Unmark { rq, objects, context }.if_missing(object).await.map(drop),
         // `rbd object-map check` goes by versions, and not by content.
         (version, Some(id)) if is_clean && version != data.at_snapshot(*id)?.version(rq, object).await? => {
             objects.pre_update(rq, context, iter::once(object)).await

@@ -10,7 +10,7 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-use crate::backend::rados::PoolHandle;
+use crate::backend::rados::{PoolHandle, Space};
 use crate::driver::rbd::data::DataObjects;
 use crate::driver::rbd::format::calls::SnapContext;
 use crate::driver::rbd::format::features::{Features, Flags, OpFeatures};
@@ -26,8 +26,7 @@ use crate::host::{ReadGuard, ReadShare, Request, RwLock, WriteGuard};
 /// a read can get them without a guard.
 #[derive(Debug)]
 pub(crate) struct WriteContext {
-    writer: PoolHandle,
-    full_try: PoolHandle,
+    writers: Writers,
     pub(crate) snap_context: SnapContext,
     pub(crate) features: Features,
     pub(crate) op_features: OpFeatures,
@@ -50,11 +49,14 @@ impl WriteContext {
     ///
     /// # Errors
     /// The library's.
-    pub(crate) fn new(data: &DataObjects, header: &State, op_features: OpFeatures) -> Result<Self, Errno> {
-        let (writer, full_try) = writers(data, &header.snap_context)?;
+    pub(crate) fn new(
+        data: &DataObjects,
+        space: &Arc<Space>,
+        header: &State,
+        op_features: OpFeatures,
+    ) -> Result<Self, Errno> {
         Ok(Self {
-            writer,
-            full_try,
+            writers: Writers::new(data, space, &header.snap_context)?,
             snap_context: header.snap_context.clone(),
             features: header.features,
             op_features,
@@ -74,11 +76,12 @@ impl WriteContext {
     pub(crate) fn update(
         &mut self,
         data: &DataObjects,
+        space: &Arc<Space>,
         header: &State,
         op_features: OpFeatures,
     ) -> Result<(), Errno> {
         if header.snap_context != self.snap_context {
-            (self.writer, self.full_try) = writers(data, &header.snap_context)?;
+            self.writers = Writers::new(data, space, &header.snap_context)?;
             self.snap_context.clone_from(&header.snap_context);
         }
         (self.features, self.op_features, self.flags) = (header.features, op_features, header.flags);
@@ -109,8 +112,9 @@ impl WriteContext {
     /// The handle that writes with the snapshot context.
     pub(crate) fn pool(&self, when_full: WhenFull) -> &PoolHandle {
         match when_full {
-            WhenFull::Wait => &self.writer,
-            WhenFull::Try => &self.full_try,
+            WhenFull::Wait => &self.writers.waiting,
+            WhenFull::Try => &self.writers.trying,
+            WhenFull::Fail => &self.writers.failing,
         }
     }
 
@@ -135,22 +139,45 @@ impl WriteContext {
     }
 }
 
-/// The handles that write with a snapshot context: one that waits for space in a full pool, and one that doesn't.
-fn writers(data: &DataObjects, snapshots: &SnapContext) -> Result<(PoolHandle, PoolHandle), Errno> {
-    let writer = || match data.snapshot {
-        Some(id) => data.pool.at_snapshot(id),
-        None => data.pool.with_snapshots(snapshots.seq(), snapshots.ids()),
-    };
-    Ok((writer()?, writer()?.also_when_full()))
+/// The handles that write with a snapshot context, one for each [`WhenFull`].
+#[derive(Debug)]
+struct Writers {
+    waiting: PoolHandle,
+    trying: PoolHandle,
+    failing: PoolHandle,
+}
+
+impl Writers {
+    fn new(data: &DataObjects, space: &Arc<Space>, snapshots: &SnapContext) -> Result<Self, Errno> {
+        let writer = || match data.snapshot {
+            Some(id) => data.pool.at_snapshot(id),
+            None => data.pool.with_snapshots(snapshots.seq(), snapshots.ids()),
+        };
+        let waiting = writer()?;
+        Ok(Self { failing: waiting.never_waiting(space), trying: writer()?.also_when_full(), waiting })
+    }
 }
 
 /// What an operation does in a full pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WhenFull {
-    /// It waits for space.
+    /// It waits for space; with `abort_on_full` it fails.
     Wait,
-    /// It succeeds if it needs no space, and fails otherwise: librados' `FULL_TRY`.
+    /// It succeeds if it needs no space, and fails otherwise: librados' `FULL_TRY`. Never for an operation that brings data.
     Try,
+    /// It fails, at the latest after about two seconds.
+    Fail,
+}
+
+impl WhenFull {
+    /// The choice for an operation that brings data.
+    pub(crate) fn with_data(self) -> Self {
+        if self == Self::Try {
+            Self::Fail
+        } else {
+            self
+        }
+    }
 }
 
 /// Why a request changes objects.

@@ -115,6 +115,15 @@ impl ImageState {
         Some((self.try_shared()?, gate))
     }
 
+    /// As [`ImageState::try_shared_in_background`], for a job that changes only the object map: the journal may be waiting for its replay.
+    pub(crate) fn try_map_in_background(&self) -> Option<(SharedGuard<'_>, ReadGuard<'_, ()>)> {
+        let (gate, guard) = (self.background.try_read()?, self.context.try_shared()?);
+        self.header()
+            .readiness
+            .is_ready_but_for_any([Reason::NeedsReplay].into_iter())
+            .then_some((guard, gate))
+    }
+
     /// Waits until no background job has a guard, and keeps these jobs from taking one. Unlike a request they need no event loop to finish.
     ///
     /// # Errors

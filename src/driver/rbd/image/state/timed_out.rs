@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The data objects with a change that has timed out, and that an OSD may still execute. No I/O.
+//! The data objects with a change that has timed out or was cancelled, and that an OSD may still execute. No I/O.
 
 use std::collections::BTreeSet;
 
@@ -16,9 +16,9 @@ const MAX_TIMED_OUT: usize = 65_536;
 pub(crate) struct TimedOut(Mutex<BTreeSet<u64>>);
 
 impl TimedOut {
-    /// Remembers the object if `result` is a timeout, and returns `result`.
+    /// Remembers the object if `result` is a timeout or a cancellation, and returns `result`.
     pub(crate) fn record(&self, object: u64, result: Result<(), Errno>) -> Result<(), Errno> {
-        if result.is_err_and(|errno| errno.code() == libc::ETIMEDOUT) {
+        if result.is_err_and(|errno| [libc::ETIMEDOUT, libc::ECANCELED].contains(&errno.code())) {
             let mut objects = self.0.lock();
             if objects.len() < MAX_TIMED_OUT {
                 objects.insert(object);

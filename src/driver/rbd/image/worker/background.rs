@@ -9,6 +9,7 @@ use std::mem;
 use std::sync::Arc;
 
 use crate::driver::rbd::error::Error;
+use crate::driver::rbd::image::objects::Unmark;
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::{Job, RETRY};
 use crate::host::{block_on, spawn_thread, Condvar, Mutex, Request};
@@ -30,7 +31,7 @@ impl Background {
         match job {
             Job::CopyOnRead => image.state.owner().jobs.add_after(job, RETRY),
             // The next poll adds it again.
-            Job::StoreTimestamps => {}
+            Job::StoreTimestamps | Job::Unmark => {}
             _ => run(rq, image, job).await,
         }
     }
@@ -94,6 +95,10 @@ async fn try_run(rq: &Request, image: &Image, job: Job) -> Result<(), Error> {
             journal.trim(rq).await?;
         }
         Job::CopyOnRead => image.writer.copy_on_read().run(rq).await,
+        Job::Unmark => {
+            let Some((guard, _)) = &state.try_map_in_background() else { return Ok(()) };
+            Unmark { rq, objects: &image.objects, context: guard }.refused().await?;
+        }
         Job::RemoveOrphans => image.remove_queued_orphans(),
         // The worker runs the other jobs.
         _ => {}

@@ -76,7 +76,6 @@ impl Worker {
 
     /// Cancels the operations that belong to no request.
     fn cancel_operations(&self) {
-        self.image.objects.sender().space().cancel(&self.image.state.data().pool);
         self.image.state.header().pool.cancel_questions();
         self.image.chain.read_ahead().cancel(&self.image.state.header().pool);
     }
@@ -156,6 +155,7 @@ impl Worker {
                 | Job::CommitJournal
                 | Job::TrimJournal
                 | Job::CopyOnRead
+                | Job::Unmark
                 | Job::RemoveOrphans => {
                     self.background.start(rq, image, job).await;
                     continue;
@@ -194,6 +194,9 @@ impl Worker {
         }
         if state.requests().timestamps().poll(&state.config(), Instant::now()) {
             queue.add(Job::StoreTimestamps);
+        }
+        if !self.image.objects.sender().refused().is_empty() {
+            queue.add(Job::Unmark);
         }
         if state
             .try_shared()

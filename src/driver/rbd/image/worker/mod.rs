@@ -26,14 +26,14 @@ use std::time::{Duration, Instant};
 use super::Image;
 use crate::driver::rbd::cluster::run;
 use crate::driver::rbd::cluster::share::Connection;
-use crate::driver::rbd::error::Error;
+use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::jobs::{Closing, RETRY};
 use crate::driver::rbd::journal;
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::refusal::Access;
 use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::Bs;
-use crate::host::{spawn_thread, Ticker};
+use crate::host::{spawn_thread, Request, Ticker};
 use claim::Claim;
 use jobs::Worker;
 use wait::{ACTIVATIONS, INACTIVATIONS, TIMEOUT};
@@ -285,11 +285,36 @@ impl Image {
         }
     }
 
+    /// Flushes, and waits for space also with `abort_on_full`: nobody could repeat the flush of a close, or hears that it has failed.
+    async fn flush_when_there_is_space(&self, rq: &Request) -> Result<(), Error> {
+        let mut is_reported = false;
+        loop {
+            match self.flush(rq).await {
+                Err(error)
+                    if is_full(error.errno())
+                        && self.cache.is_dirty()
+                        && self.state.config().aborts_on_full => {}
+                flushed => return flushed,
+            }
+            if !mem::replace(&mut is_reported, true) {
+                self.state.stats().warning(&format!(
+                    "rbd image '{}' is closed when its pool has space for {} bytes of acknowledged writes",
+                    self.state.header().text(),
+                    self.cache.bytes()
+                ));
+            }
+            rq.sleep(RETRY).await?;
+            while self.state.header().space.is_any_full() {
+                rq.sleep(RETRY).await?;
+            }
+        }
+    }
+
     /// Releases the lock, and ends the watch, and the connection unless it is shared. Once all acknowledged writes are durable this blocks for
     /// [`TIMEOUT`] at most: the main loop must go on while the cluster is away. The exit of the process waits for the rest.
     pub(crate) fn close(self: Arc<Self>, connection: Connection) {
         // This has no timeout, as in the C driver: the process may end the moment after. The worker retries and reports a failure.
-        drop(run(async |rq| self.flush(rq).await));
+        drop(run(async |rq| self.flush_when_there_is_space(rq).await));
         if !exit::begin_close(self.state.owner()) {
             #[expect(clippy::mem_forget, reason = "the exit may have destroyed the library")]
             return mem::forget((self, connection));

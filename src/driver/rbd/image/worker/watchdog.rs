@@ -87,8 +87,8 @@ impl Watchdog {
             return PAUSE;
         }
         self.image.cache.tick(now);
-        let probed = self.image.objects.sender().space().tick(now, self.image.state.data());
-        self.image.state.header().ignore("the probe for space", probed);
+        let header = self.image.state.header();
+        header.ignore("the probe for space", header.space.tick(header.pool.cluster(), now));
         let threshold = self.image.state.config().stall_threshold;
         let part = |divisor| threshold.checked_div(divisor).unwrap_or_default();
         self.image.state.stats().set(Gauge::DirtyBytes, as_u64(self.image.cache.bytes()));
