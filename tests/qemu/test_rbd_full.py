@@ -1,0 +1,129 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""A full pool with `abort_on_full`: a refused write leaves no trace, no data passes a limit of the cluster, and no command hides a loss."""
+
+import contextlib
+
+from lib.harness import cases, check, check_equal, test, wait_for
+from lib.model import compare
+from lib.nbd import WRITE, Client, StatusClient
+from lib.qmp import Daemon
+from lib.rbd import MIB, Served, exported, make, node, objects, some_bytes, spec, url
+from lib.rbd_lock import DEFAULT
+from test_rbd_quota import make_full, more_space, wait_for_osds
+
+OBJECT = MIB
+MAP = """
+import struct
+header = pool.read("rbd_object_map." + sys.argv[2], 1 << 20)
+print(header[4 + struct.unpack_from("<I", header)[0]])
+"""
+
+
+def aborting_pool(t, name):
+    ceph = t.clusters.fragile(())
+    ceph.pool(name)
+    ceph.rbd("config", "pool", "set", name, "rbd_default_map_options", "abort_on_full")
+    return ceph
+
+
+@contextlib.contextmanager
+def full(ceph, pool):
+    make_full(ceph, pool)
+    try:
+        yield
+    finally:
+        more_space(ceph, pool)
+        wait_for_osds(ceph)
+
+
+def first_marks(t, ceph, pool):
+    """The byte of the object map with the states of the first four objects."""
+    return int(ceph.in_pool(pool, MAP, ceph.rbd_json("info", spec(t, pool=pool))["id"]))
+
+
+def refused_copyup_leaves_no_mark(t, is_killed):
+    pool, content = f"full-marks-{is_killed}", some_bytes(4 * OBJECT)
+    ceph, parent = aborting_pool(t, pool), spec(t, "parent")
+    ceph.load(parent, content, "--object-size", f"{OBJECT}B")
+    ceph.rbd("snap", "create", "--no-progress", f"{parent}@s")
+    ceph.rbd("clone", "--rbd-default-clone-format", "2", "--rbd-default-features", "61", f"{parent}@s", spec(t, pool=pool))
+    with Daemon(t.cell, t.work) as daemon:
+        daemon.add(node(t, pool=pool, ceph=ceph, cache={"direct": True}))
+        with Client(t.work, daemon.export("r"), "r") as client:
+            client.write(0, content[:4096])
+            before = first_marks(t, ceph, pool)
+            with full(ceph, pool):
+                for number in (1, 2):
+                    client.submit(WRITE, number * OBJECT, data=b"x" * 4096)
+                    check_equal(client.receive()[1], 28)
+                if is_killed:
+                    wait_for(lambda: first_marks(t, ceph, pool) == before, 30, "the correction of the map", 0.5)
+                    daemon.kill()
+                else:
+                    check(daemon.quit() == 0, daemon.output())
+                check_equal(first_marks(t, ceph, pool), before)
+    compare(content, exported(t, pool=pool, ceph=ceph), "the clone")
+
+
+cases("rbd_full", [("a refused copyup leaves no mark after a quit", refused_copyup_leaves_no_mark, False),
+                   ("a refused copyup leaves no mark in a VM that is killed later", refused_copyup_leaves_no_mark, True)], alone=True)
+
+
+@test(alone=True)
+def convert_without_flushes_waits_at_its_end_for_space(t):
+    pool, content = "full-convert", some_bytes(2 * MIB)
+    ceph = aborting_pool(t, pool)
+    make(t, "a", 2 * MIB, "--data-pool", pool, ceph=ceph)
+    target = url(t, ceph=ceph, rbd_cache_writethrough_until_flush="false", rbd_default_map_options="abort_on_full")
+    with open(t.path("source"), "wb") as file:
+        file.write(content)
+    with open(t.path("log"), "w+", encoding="utf-8") as log:
+        with full(ceph, pool):
+            convert = t.cell.start("qemu-img", "convert", "-n", "-f", "raw", "-O", "raw", "source", target, cwd=t.work, stderr=log)
+            wait_for(lambda: log.seek(0) or "has space for" in log.read() or convert.poll() is not None, 60, "the close")
+            check(convert.poll() is None, f"status {convert.poll()}")
+        check_equal(convert.wait(60), 0)
+    compare(content, exported(t, ceph=ceph), "the image")
+
+
+@test(alone=True)
+def no_data_passes_the_last_limit_of_an_osd(t):
+    pool = "full-failsafe"
+    ceph = aborting_pool(t, pool)
+    make(t, "a", 64 * OBJECT, "--object-size", f"{OBJECT}B", pool=pool, ceph=ceph, wanted=DEFAULT)
+    with Daemon(t.cell, t.work) as daemon, contextlib.ExitStack() as outage:
+        daemon.add(node(t, pool=pool, ceph=ceph, cache={"direct": True}))
+        with Client(t.work, daemon.export("r"), "r") as client:
+            client.write(0, b"x" * 4096)
+            # The monitor would mark the pool as full.
+            outage.callback(ceph.command, "injectfull", 0, type="none")
+            ceph.command("injectfull", 0, type="failsafe", count=-1)
+            ceph.stop_mon()
+            outage.callback(ceph.cont_mon)
+            for number in range(1, 9):
+                client.submit(WRITE, number * OBJECT, data=b"x" * OBJECT)
+            check(not client.has_reply(5), "a write was answered")
+            daemon.kill()
+    check_equal(objects(t, pool=pool, ceph=ceph), 1)
+
+
+@test(alone=True)
+def cached_writes_are_exported_and_mirrored_from_a_full_pool(t):
+    pool, block = "full-status", some_bytes(4096)
+    ceph = aborting_pool(t, pool)
+    make(t, "a", 8 * OBJECT, "--object-size", f"{OBJECT}B", pool=pool, ceph=ceph, wanted=DEFAULT)
+    make(t, "copy", 8 * OBJECT, ceph=ceph)
+    with Served(t, pool=pool, ceph=ceph) as client:
+        daemon = client.daemon
+        client.write(0, block)
+        client.flush()
+        daemon.add(node(t, "copy", "copy", ceph=ceph, discard="unmap"))
+        with full(ceph, pool):
+            client.write(3 * OBJECT, block)
+            with StatusClient(t.work, f"nbd{daemon.tag}", "r") as status:
+                check_equal([(length, not flags) for length, flags in status.status(0, 8 * OBJECT)],
+                            [(OBJECT, True), (2 * OBJECT, False), (OBJECT, True), (4 * OBJECT, False)])
+            daemon.raw("blockdev-mirror", {"job-id": "j", "device": "r", "target": "copy", "sync": "full"})
+            daemon.wait_event("BLOCK_JOB_READY")
+            compare(block, exported(t, "copy", ceph=ceph)[3 * OBJECT:][:4096], "the copy")
+        daemon.raw("block-job-cancel", {"device": "j", "force": True})
