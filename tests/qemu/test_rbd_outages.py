@@ -31,6 +31,7 @@ from test_rbd_journal import JOURNALED
 from test_rbd_quota import make_full, more_space, wait_for_osds
 
 HEADERS, DATA, PARENTS, JOURNALS = POOLS = "headers", "objects", "parents", "journals"
+CHAIN = "template", "volume", "disk"
 SIZE, LARGER = MIB, 4 * MIB
 # Seconds. An outage outlasts the waits of a migration's source and target together; it ends earlier if no VM waits for it.
 OUTAGE = 10
@@ -518,3 +519,44 @@ cases("rbd_outages", [
     ("the disks of a migration wait together for the header's pool", downtime_of_many_disks),
     ("a source without exclusive-lock writes after cont while the header's pool is away", source_writes_again),
 ], alone=True, only_in="qemu-10.0")
+
+
+# --- a chain of three images, each header in a pool of its own ---
+
+def chain_without_a_header(t, away, features):
+    """Whatever the C driver does during the outage, ours does, too."""
+    ceph, content = t.clusters.fragile((*CHAIN, DATA)), some_bytes(4 * MIB) + bytes(4 * MIB)
+    template, volume = (f"{pool}/{t.image(pool)}" for pool in CHAIN[:2])
+    options = ("--data-pool", DATA, "--rbd-default-features", str(sum(BITS[name] for name in features)), "--rbd-default-clone-format", "2")
+    ceph.load(template, content, "--object-size", "1M", *options)
+    ceph.rbd("snap", "create", "--no-progress", f"{template}@s")
+    ceph.rbd("clone", *options, f"{template}@s", volume)
+    ceph.rbd("snap", "create", "--no-progress", f"{volume}@s")
+
+    def write(guest):
+        guest.write(2 * MIB, content[2 * MIB:][:BLOCK])
+        guest.flush()
+
+    steps = {"a read of the template's data": lambda guest: compare(content[MIB:][:BLOCK], guest.read(MIB, BLOCK), "the data"),
+             "a read of a hole": lambda guest: compare(bytes(BLOCK), guest.read(6 * MIB, BLOCK), "the hole"), "a copyup": write}
+    with ThreadPoolExecutor(2 * len(steps)) as threads, contextlib.ExitStack() as guests, contextlib.ExitStack() as outage:
+        disks = {}
+        for number, key in enumerate(itertools.product(("ours", "C"), steps)):
+            ceph.rbd("clone", *options, f"{volume}@s", f"{CHAIN[2]}/{t.image(str(number))}")
+            disks[key] = guests.enter_context(Served(t, str(number), pool=CHAIN[2], ceph=ceph, cell=c_cell(t) if key[0] == "C" else t.cell))
+            disks[key].write(0, content[:BLOCK])
+            disks[key].flush()
+        pool_away(away)(SimpleNamespace(ceph=ceph), outage.callback)
+        work = {key: threads.submit(steps[key[1]], guest) for key, guest in disks.items()}
+        wait(work.values(), OUTAGE)
+        waiting = {driver: [step for step in steps if not work[driver, step].done()] for driver in ("ours", "C")}
+        outage.close()
+        for job in work.values():
+            job.result()
+    t.note(f"waited: {waiting}")
+    check(set(waiting["ours"]) <= set(waiting["C"]), waiting)
+
+
+cases("rbd_outages", [(f"the header of the {pool} of a chain is away, {kind}", chain_without_a_header, pool, features)
+                      for pool in CHAIN for kind, features in (("with the default features", DEFAULT), ("with layering alone", ("layering",)))],
+      alone=True, only_in="debian13")
