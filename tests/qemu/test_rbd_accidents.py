@@ -11,9 +11,10 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 from lib.harness import Skip, cases, check, check_equal, test, wait_for
 from lib.model import compare
-from lib.nbd import NbdError
-from lib.qmp import QmpError
-from lib.rbd import BITS, MIB, POOL, Served, c_cell, exported, info, make, node, plain, some_bytes, spec, url
+from lib.nbd import READ as NBD_READ
+from lib.nbd import Client, NbdError
+from lib.qmp import Daemon, QmpError
+from lib.rbd import BITS, MIB, POOL, Served, c_cell, exported, features, info, make, node, plain, some_bytes, spec, url
 from lib.rbd_lock import DEFAULT, check_map
 from lib.rbd_operator import BLOCK, PASSPHRASE, WITH_KEY, librbd
 from lib.virtio import BUFFER, FLUSH, READ, WRITE, Disk, QueueGuest, Request, pausing_options
@@ -356,6 +357,28 @@ def vm_continues_after_a_blocklisting(t, wanted, cache):
 
 cases("rbd_accidents", [(f"blocklisted vm continues with all its writes, {kind}, cache={name}", vm_continues_after_a_blocklisting, wanted, cache)
                         for kind, wanted in (("plain", DEFAULT), ("journaled", (*DEFAULT, "journaling"))) for name, cache in CACHES.items()])
+
+
+def reads_work_after_a_blocklisting(t, wanted, is_read_only):
+    """libvirt opens the rbd node of a read-only disk with auto-read-only, and so for writing."""
+    ceph, content = plain(t), some_bytes(SIZE)
+    ceph.load(spec(t), content, *features(wanted))
+    with Daemon(t.cell, t.work) as daemon:
+        daemon.add(node(t, **{"auto-read-only": True, "cache": {"direct": True}}))
+        daemon.add({"driver": "raw", "node-name": "f", "file": "r", "read-only": is_read_only})
+        with Client(t.work, daemon.export("f", writable=not is_read_only), "f") as client:
+            (watcher,) = ceph.rbd_json("status", spec(t))["watchers"]
+            ceph.blocklist("add", watcher["address"])
+            wait_for_osds(ceph)
+            client.submit(NBD_READ, 0, BLOCK)
+            check(client.receive()[1] != 0, "a blocklisted client has read")
+            ceph.blocklist("rm", watcher["address"])
+            wait_for_osds(ceph)
+            compare(content, client.read_all(), "the disk")
+
+
+cases("rbd_accidents", [("a read-only disk reads again after a blocklisting", reads_work_after_a_blocklisting, DEFAULT, True),
+                        ("a writable disk without exclusive-lock reads again after a blocklisting", reads_work_after_a_blocklisting, ("layering",), False)])
 
 
 def vm_stays_down(t, take_over):
