@@ -97,6 +97,23 @@ void qbr_host_close_nodes_for_exit(void)
     }
 }
 
+/* glibc allows exit() in a handler: it runs the remaining handlers, and uses the last status. */
+static void exit_with_failure(int status, void *unused)
+{
+    if (status == EXIT_SUCCESS) {
+        exit(EXIT_FAILURE);
+    }
+}
+
+void qbr_host_fail_exit_status(void)
+{
+    static bool is_registered;
+
+    if (!qatomic_xchg(&is_registered, true)) {
+        on_exit(exit_with_failure, NULL);
+    }
+}
+
 /* --- Node state ----------------------------------------------------------------------------------------------------------- */
 
 void **qbr_host_bs_state(BlockDriverState *bs)

@@ -34,7 +34,7 @@ typedef struct QemuOpts QemuOpts;
 typedef struct ReplicationState ReplicationState;
 
 /* Raised whenever a declaration below changes; an adapter and an archive with different numbers do not register. */
-#define QBR_HOST_VERSION 28u
+#define QBR_HOST_VERSION 29u
 
 /* Modules and built-in drivers alike keep these services to themselves. */
 #ifndef QBR_HOST_API
@@ -70,6 +70,8 @@ QBR_HOST_API bool qbr_host_vm_is_running(void);
  * of a module are destroyed.
  */
 QBR_HOST_API void qbr_host_close_nodes_for_exit(void);
+/* Turns a later exit with status 0 into one with status 1. Any thread, also in an exit handler. */
+QBR_HOST_API void qbr_host_fail_exit_status(void);
 
 /* --- Node state ----------------------------------------------------------------------------------------------------------- */
 

@@ -36,6 +36,7 @@ absent! {
     qbr_host_next_turn(callback: QbrTurnFn, opaque: *mut c_void);
     qbr_host_vm_is_running() -> bool;
     qbr_host_close_nodes_for_exit();
+    qbr_host_fail_exit_status();
     qbr_host_bs_state(bs: *mut BlockDriverState) -> *mut *mut c_void;
     qbr_host_reopen_state(state: *mut BDRVReopenState) -> *mut *mut c_void;
     qbr_host_reopen_bs(state: *mut BDRVReopenState) -> *mut BlockDriverState;

@@ -250,6 +250,12 @@ pub fn close_nodes_for_exit() {
     unsafe { raw::qbr_host_close_nodes_for_exit() }
 }
 
+/// Turns a later exit of the process with status 0 into one with status 1. Any thread.
+pub fn fail_exit_status() {
+    // SAFETY: the service has no precondition.
+    unsafe { raw::qbr_host_fail_exit_status() }
+}
+
 /// Prints an error where QEMU prints its errors.
 pub fn report_error(message: &str) {
     let message = c_message(message);

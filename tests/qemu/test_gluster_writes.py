@@ -9,7 +9,7 @@ import threading
 import time
 
 from lib.gluster import Gluster
-from lib.harness import Skip, check, test, wait_for
+from lib.harness import Skip, check, check_equal, test, wait_for
 from lib.model import compare
 from lib.nbd import READ, Client, NbdError
 from lib.qmp import Daemon, QmpError
@@ -196,5 +196,6 @@ def flush_after_a_reopen_that_has_lost_writes_fails(t):
             try:
                 client.flush()
             except NbdError:
+                check_equal(daemon.quit(), 1)
                 return
             check(False, "the flush succeeds")

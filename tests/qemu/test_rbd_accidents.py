@@ -314,7 +314,7 @@ def vm_that_is_paused_at_a_quota_quits_at_once(t):
         make_full(ceph, pool)
         try:
             check_equal(vm.pauses()["nospace"], True)
-            check(vm.quit() == 0 and "in the background" not in vm.output(), vm.output())
+            check(vm.quit() == 1 and "in the background" not in vm.output(), vm.output())
         finally:
             more_space(ceph, pool)
 

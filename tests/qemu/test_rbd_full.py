@@ -60,7 +60,7 @@ def refused_copyup_leaves_no_mark(t, is_killed):
                     wait_for(lambda: first_marks(t, ceph, pool) == before, 30, "the correction of the map", 0.5)
                     daemon.kill()
                 else:
-                    check(daemon.quit() == 0, daemon.output())
+                    check(daemon.quit() == 1 and "without its last writes" in daemon.output(), daemon.output())
                 check_equal(first_marks(t, ceph, pool), before)
     compare(content, exported(t, pool=pool, ceph=ceph), "the clone")
 
@@ -84,6 +84,22 @@ def convert_without_flushes_waits_at_its_end_for_space(t):
             check(convert.poll() is None, f"status {convert.poll()}")
         check_equal(convert.wait(60), 0)
     compare(content, exported(t, ceph=ceph), "the image")
+
+
+@test(alone=True)
+def command_whose_last_metadata_is_refused_ends_with_status_1(t):
+    """qcow2 writes its tables when it is closed, and no program of QEMU passes the result of a close on."""
+    pool = "full-metadata"
+    ceph = aborting_pool(t, pool)
+    make(t, "a", 8 * MIB, pool=pool, ceph=ceph)
+    t.img("create", "-q", "-f", "qcow2", t.path("tables"), "4M")
+    t.img("convert", "-n", "-f", "raw", "-O", "raw", t.path("tables"), url(t, pool=pool, ceph=ceph))
+    with Daemon(t.cell, t.work) as daemon:
+        daemon.add({"driver": "qcow2", "node-name": "q", "file": node(t, pool=pool, ceph=ceph, cache={"direct": True})})
+        with Client(t.work, daemon.export("q"), "q") as client:
+            client.write(0, b"x" * 4096)
+            with full(ceph, pool):
+                check(daemon.quit(60) == 1 and "without its last writes" in daemon.output(), daemon.output())
 
 
 @test(alone=True)

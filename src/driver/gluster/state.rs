@@ -41,7 +41,7 @@ const NO_MORE_REQUESTS: &str = "; the node takes no more requests";
 /// Reports that acknowledged writes may be lost.
 fn report_loss(stats: &Stats, name: &str, options: &Options, work: &str, errno: Errno, consequence: &str) {
     stats.set_state("writes lost");
-    stats.error(&format!(
+    stats.loss(&format!(
         "gluster node '{name}': {work} '{}' failed: {errno}. Data written since the last successful flush may be \
          lost{consequence}",
         options.path.to_string_lossy(),

@@ -4,6 +4,7 @@
 //! A node that QEMU has open: an image, the options and connection with which it was opened, and the node's access mode.
 
 use std::ffi::CString;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
 
 use super::cluster::connect::text;
@@ -26,7 +27,7 @@ use crate::range::ByteRange;
 /// A name with this many bytes doesn't fit in QEMU's table of snapshots.
 const NAME_SIZE: usize = 128;
 
-/// The options and the connection with which an image was opened.
+/// What all nodes of an image share, beginning with the options and the connection of its open.
 #[derive(Debug)]
 pub(super) struct Origin {
     pub(super) options: Options,
@@ -35,6 +36,8 @@ pub(super) struct Origin {
     pub(super) key: Option<Key>,
     /// The encryption that the image's first bytes showed when it was opened.
     pub(super) probe: Option<Probe>,
+    /// Whether the last write failed because of `abort_on_full`.
+    pub(super) is_last_write_refused: AtomicBool,
 }
 
 /// An open node. All requests share it, on whatever thread. A reopen makes another node of the same image.
@@ -94,6 +97,13 @@ impl Rbd {
     /// Closes the node, and the image if no other node has it. Main loop; blocks for some seconds at most.
     pub fn close(self) {
         if let Some(origin) = Arc::into_inner(self.origin) {
+            // A format driver writes its metadata when it is closed, and nobody repeats a write that fails then.
+            if origin.is_last_write_refused.into_inner() {
+                let (state, name) = (self.image.state(), self.image.state().header().text());
+                state.stats().loss(&format!(
+                    "rbd image '{name}' is closed without its last writes, as its pool is full"
+                ));
+            }
             self.image.close(origin.connection);
         }
     }
@@ -104,6 +114,17 @@ impl Rbd {
             Access::Write => Ok(()),
             Access::Read => Err(Errno::EROFS.into()),
         }
+    }
+
+    /// Passes the result of a write on, and records whether a full pool has refused the write.
+    fn end_write(&self, result: Result<(), Error>) -> Result<(), Error> {
+        let result = result.map_err(|error| self.image.refused(error));
+        let is_refused = matches!(result, Err(Error::Full(_)));
+        // The load keeps the cache line shared among the threads of a busy disk.
+        if self.origin.is_last_write_refused.load(Ordering::Relaxed) != is_refused {
+            self.origin.is_last_write_refused.store(is_refused, Ordering::Relaxed);
+        }
+        result
     }
 
     /// The length in bytes.
@@ -183,10 +204,7 @@ impl Rbd {
         is_durable: bool,
     ) -> Result<(), Error> {
         self.check_writable()?;
-        self.image
-            .write(rq, node, iov, self.in_image(range), is_durable)
-            .await
-            .map_err(|error| self.image.refused(error))
+        self.end_write(self.image.write(rq, node, iov, self.in_image(range), is_durable).await)
     }
 
     /// Makes everything that was acknowledged durable.
@@ -213,7 +231,7 @@ impl Rbd {
         if self.is_decrypted() {
             return Err(Errno::ENOTSUP.into());
         }
-        self.image.write_zeroes(rq, node, range, may_unmap).await.map_err(|error| self.image.refused(error))
+        self.end_write(self.image.write_zeroes(rq, node, range, may_unmap).await)
     }
 
     /// Frees the whole blocks within a range. The content of the range is unspecified afterwards.

@@ -171,7 +171,13 @@ fn open_through(
     image.prepare_exit();
     match begun {
         Ok(probe) => {
-            let origin = Origin { options: options.clone(), connection, key, probe };
+            let origin = Origin {
+                options: options.clone(),
+                connection,
+                key,
+                probe,
+                is_last_write_refused: false.into(),
+            };
             Ok(Rbd::new(image, origin, mode))
         }
         Err(error) => {

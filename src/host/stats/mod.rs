@@ -242,6 +242,14 @@ impl Stats {
         qemu::report_error(message);
     }
 
+    /// As [`Stats::error`], for data that is lost or may be lost. The process then does not end with status 0: a close can't fail, and
+    /// `qemu-img` ignores the result of its last flush.
+    // DIVERGES: a loss of data changes the exit status.
+    pub fn loss(&self, message: &str) {
+        self.error(message);
+        qemu::fail_exit_status();
+    }
+
     /// Prints a warning, and records it.
     pub fn warning(&self, message: &str) {
         self.event(message);

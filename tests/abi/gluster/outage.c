@@ -128,6 +128,7 @@ TEST(a_request_that_finds_the_connection_lost_counts_as_a_failed_fsync)
         check_goes_on(&other);
         check_has_ended(&writer);
         CHECK_CONTAINS(last_error_reported(), "may be lost");
+        CHECK(exit_status_is_failed);
         messages_forget();
     }
 }

@@ -199,6 +199,8 @@ const char *info_wait(unsigned index);
 
 /* What qbr_host_vm_is_running() answers. */
 extern bool vm_is_running;
+/* Whether qbr_host_fail_exit_status() was called. */
+extern _Atomic bool exit_status_is_failed;
 
 /* --- Guest memory (qiov.c) ------------------------------------------------------------------------------------------------ */
 

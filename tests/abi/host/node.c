@@ -46,6 +46,13 @@ void qbr_host_close_nodes_for_exit(void)
 {
 }
 
+_Atomic bool exit_status_is_failed;
+
+void qbr_host_fail_exit_status(void)
+{
+    exit_status_is_failed = true;
+}
+
 bool qbr_host_bs_is_draining(BlockDriverState *bs)
 {
     CHECK(qbr_host_in_coroutine());

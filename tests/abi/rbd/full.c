@@ -41,6 +41,21 @@ TEST(rbd_write_at_a_quota_fails_with_enospc_and_says_so_once)
     write_when_there_is_space(&bs, OBJECT, 2);
     CHECK_INT(ceph_flags(IMAGE), 0);
     rbd_close(&bs);
+    CHECK(!exit_status_is_failed);
+}
+
+TEST(rbd_close_after_a_refused_write_fails_the_exit_status)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
+    open_aborting(&bs, QBR_O_NOCACHE);
+    ceph_full(EDQUOT);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 2), -ENOSPC);
+    CHECK(!exit_status_is_failed);
+    rbd_close(&bs);
+    CHECK_CONTAINS(last_error_reported(), "is closed without its last writes");
+    CHECK(exit_status_is_failed);
 }
 
 TEST(rbd_overwrites_fail_each_time_that_the_pool_is_full)

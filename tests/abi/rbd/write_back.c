@@ -733,6 +733,7 @@ TEST(rbd_close_writes_an_object_that_was_in_flight_when_another_one_failed)
     CHECK(!pthread_join(thread, NULL));
     CHECK(object_has(0, 2));
     CHECK_CONTAINS(last_error_reported(), "4096 bytes of acknowledged writes are lost");
+    CHECK(exit_status_is_failed);
 }
 
 TEST(rbd_large_write_of_scattered_memory_is_cached)

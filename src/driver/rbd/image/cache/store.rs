@@ -391,7 +391,7 @@ impl Cache {
         let Some(loss) = self.arounds.loss() else { return Ok(()) };
         let errno = self.state.header().check(loss.errno);
         if loss.is_new {
-            self.state.stats().error(&format!(
+            self.state.stats().loss(&format!(
                 "rbd image '{}': {} bytes of acknowledged writes are lost, as the cluster has refused them: {errno}",
                 self.state.header().text(),
                 loss.bytes
@@ -418,7 +418,12 @@ impl Cache {
 
     /// Gives up what can't be written before the image is closed. No write-back is in flight.
     pub(crate) async fn abandon(&self, rq: &Request) {
-        self.report("are lost, as the image is closed and they can't be written");
+        let (name, bytes) = (self.state.header().text(), self.bytes());
+        if bytes > 0 {
+            self.state.stats().loss(&format!(
+                "rbd image '{name}': {bytes} bytes of acknowledged writes are lost, as the image is closed and they can't be written"
+            ));
+        }
         // Only a lack of memory fails the wait, and the connection must outlive the operations.
         while self.wait_for_write_arounds(rq, None).await.is_err() {
             std::thread::yield_now();
