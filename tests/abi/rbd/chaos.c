@@ -1223,7 +1223,7 @@ static void check_all(void)
 static void change_blocks(void)
 {
     begin_step();
-    ceph_monitor_setting("rbd_readahead_max_bytes", "16384");
+    ceph_monitor_setting("rbd_readahead_max_bytes", "24576");
     usleep(1200000);
     compare_with_cluster();
 }

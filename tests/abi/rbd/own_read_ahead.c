@@ -17,7 +17,7 @@
 
 static void make_image(void)
 {
-    ceph_configure("rbd_readahead_max_bytes", "32768");
+    ceph_configure("rbd_readahead_max_bytes", "49152");
     ceph_configure("rbd_cache_max_dirty_age", "1000");
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, LOCKED);
     fill_image();
@@ -134,7 +134,7 @@ TEST(rbd_sequential_reads_of_own_data_run_ahead_only_into_objects_that_exist)
     BlockDriverState bs = { 0 };
     QEMUIOVector *qiov = qiov_bytes(3 * OBJECT, 0);
 
-    ceph_configure("rbd_readahead_max_bytes", "32768");
+    ceph_configure("rbd_readahead_max_bytes", "49152");
     mapped_node(&bs);
     CHECK_INT(rbd_write(&bs, 0, qiov), 0);
     for (int64_t offset = 0; !reads(1); offset = (offset + PAGE) % OBJECT) {
@@ -143,9 +143,9 @@ TEST(rbd_sequential_reads_of_own_data_run_ahead_only_into_objects_that_exist)
     for (int64_t offset = OBJECT; offset < 3 * OBJECT; offset += PAGE) {
         check_image(&bs, offset, PAGE, offset);
     }
+    CHECK(fetches(2) <= 3);
     WAIT_UNTIL(is_served(&bs, 3 * OBJECT - PAGE, 3 * OBJECT - PAGE));
     rbd_close(&bs);
-    CHECK(fetches(2) <= 3);
     CHECK_INT(reads(3), 0);
     qiov_free(qiov);
 }
@@ -321,7 +321,7 @@ TEST(rbd_copyup_replaces_what_was_read_ahead_between_its_operations)
     QEMUIOVector *qiov = qiov_bytes(512, NEW);
     struct rbd_request *write;
 
-    ceph_configure("rbd_readahead_max_bytes", "32768");
+    ceph_configure("rbd_readahead_max_bytes", "49152");
     ceph_image("parent", OBJECTS * OBJECT, ORDER, CEPH_LAYERING);
     fill_objects("parent", 0, OBJECTS, 0);
     ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, LOCKED);
@@ -597,8 +597,8 @@ TEST(rbd_random_reads_of_own_data_soon_fetch_nothing)
     uint64_t page = 1 << 10;
 
     open_large(&bs);
-    for (unsigned i = 0; i < 300; i++) {
-        if (i == 100) {
+    for (unsigned i = 0; i < 400; i++) {
+        if (i == 200) {
             ceph_log_clear();
         }
         page = (page + 162013) % (1 << 18);
@@ -607,6 +607,38 @@ TEST(rbd_random_reads_of_own_data_soon_fetch_nothing)
     CHECK_INT(bytes_read(), 200 * PAGE);
     /* The last check may have begun before. */
     CHECK(ceph_log_count("assert_locked") <= 1);
+    rbd_close(&bs);
+}
+
+TEST(rbd_reads_with_pauses_send_no_check_of_the_lock)
+{
+    BlockDriverState bs = { 0 };
+
+    open_large(&bs);
+    for (int64_t offset = 4 << 20; offset < 5 << 20; offset += 128 << 10) {
+        check_hole(&bs, offset + PAGE, 128 << 10);
+        usleep(50000);
+    }
+    CHECK_INT(ceph_log_count("assert_locked"), 0);
+    CHECK_INT(bytes_read(), 1 << 20);
+    rbd_close(&bs);
+}
+
+/* As a database: 32 sequential pages, and then 32 random ones. */
+TEST(rbd_no_setting_lifts_the_bound_on_what_is_fetched_in_vain)
+{
+    const uint64_t rounds = 20, wanted = rounds * 64 * 2 * PAGE;
+    BlockDriverState bs = { 0 };
+    uint64_t page = 0;
+
+    ceph_pool_setting("rbd_readahead_max_bytes", "4M");
+    open_large(&bs);
+    for (uint64_t i = 0; i < rounds * 64; i++) {
+        page = (page + 81007) % ((1 << 17) - 512);
+        check_hole(&bs, (4 << 20) + 1 + (i % 64 < 32 ? i / 64 * 32 + i % 64 : page) * 2 * PAGE, 2 * PAGE - 1);
+    }
+    CHECK(bytes_read() > wanted);
+    CHECK(bytes_read() <= (32 << 20) + wanted + wanted / 4);
     rbd_close(&bs);
 }
 
@@ -623,10 +655,10 @@ TEST(rbd_guest_that_reads_what_it_has_just_written_fetches_each_block_about_once
     rbd_close(&bs);
 }
 
-/* Reads that touch only both ends of each block count as a stream, and would fetch 48 times their bytes. */
+/* Reads that touch only both ends of each block count as a stream, and would fetch 32 times their bytes. */
 TEST(rbd_read_ahead_stays_within_a_limit_of_bytes_and_a_window)
 {
-    const int64_t block = 384 << 10, limit = 2 << 20;
+    const int64_t block = 256 << 10, limit = 2 << 20;
     BlockDriverState bs = { 0 };
     double began = test_now();
 

@@ -6,11 +6,10 @@
 
 /* An object has two such blocks, and a shorter one. */
 #define BLOCK 24576
-#define MAX_BYTES 32768
 
 static void open_clone(BlockDriverState *bs)
 {
-    ceph_configure("rbd_readahead_max_bytes", "32768");
+    ceph_configure("rbd_readahead_max_bytes", "49152");
     template_open_clone(bs);
 }
 
@@ -35,11 +34,11 @@ TEST(rbd_reads_of_one_block_of_a_parent_take_one_operation)
 TEST(rbd_read_across_blocks_and_objects_of_a_parent_has_their_bytes)
 {
     BlockDriverState bs = { 0 };
-    QEMUIOVector *qiov = qiov_new((const size_t[]) { 3, BLOCK, 1000, MAX_BYTES - BLOCK - 1003, 0 });
+    QEMUIOVector *qiov = qiov_new((const size_t[]) { 3, BLOCK - 4096, 1000, 4096 - 1003, 0 });
 
     open_clone(&bs);
     CHECK_INT(rbd_read(&bs, 2 * BLOCK - 7, qiov), 0);
-    check_bytes(qiov, 0, MAX_BYTES, 2 * BLOCK - 7);
+    check_bytes(qiov, 0, BLOCK, 2 * BLOCK - 7);
     CHECK_INT(template_reads(0) + template_reads(1), 3);
     rbd_close(&bs);
     qiov_free(qiov);
@@ -50,9 +49,9 @@ TEST(rbd_long_read_of_a_parent_reads_nothing_ahead)
     BlockDriverState bs = { 0 };
 
     open_clone(&bs);
-    check_image(&bs, 100, MAX_BYTES + 1, 100);
+    check_image(&bs, 100, BLOCK + 1, 100);
     CHECK_INT(template_reads(0), 1);
-    CHECK_INT(ceph_log_count(" 100+32769 "), 1);
+    CHECK_INT(ceph_log_count(" 100+24577 "), 1);
     rbd_close(&bs);
 }
 
@@ -154,7 +153,7 @@ TEST(rbd_end_of_a_parents_object_within_a_block_reads_as_zeroes)
     BlockDriverState bs = { 0 };
     QEMUIOVector *qiov = qiov_bytes(BLOCK + 100, 5);
 
-    ceph_configure("rbd_readahead_max_bytes", "32768");
+    ceph_configure("rbd_readahead_max_bytes", "49152");
     ceph_image(IMAGE, OBJECT, ORDER, CEPH_LAYERING);
     ceph_image(TEMPLATE, OBJECT, ORDER, CEPH_LAYERING);
     ceph_fill(ceph_data(TEMPLATE, 0), 0, 1000, 0);
@@ -171,7 +170,7 @@ TEST(rbd_snapshot_is_read_ahead_and_the_image_is_not)
 {
     BlockDriverState bs = { 0 }, snapshot = { .name = "snapshot" };
 
-    ceph_configure("rbd_readahead_max_bytes", "32768");
+    ceph_configure("rbd_readahead_max_bytes", "49152");
     rbd_node(&bs);
     fill_image();
     ceph_snapshot(IMAGE, "one");

@@ -37,8 +37,8 @@ pub(crate) struct Config {
     pub(crate) compression_hint: Option<Compression>,
     /// How data is read.
     pub(crate) read_policy: ReadPolicy,
-    /// The longest read that reads ahead, in bytes; 0 for none.
-    pub(crate) read_ahead_bytes: u64,
+    /// The size of a block of the read-ahead, and of the longest read that it serves: a multiple of 4 KiB up to 4 MiB; 0 for no read-ahead.
+    pub(crate) read_ahead_block: u64,
     /// Whether the owner of the exclusive lock reads the image's own data ahead, and not only snapshots.
     pub(crate) reads_own_data_ahead: bool,
     /// The socket of the host's parent cache, if that is switched on.
@@ -137,7 +137,7 @@ impl Config {
             enable_alloc_hint: resolver.get(c"rbd_enable_alloc_hint", boolean, true),
             compression_hint: resolver.get(c"rbd_compression_hint", one_of(&COMPRESSION_HINTS), None),
             read_policy: ReadPolicy::new(resolver, circumstances.has_replica_reads),
-            read_ahead_bytes: resolver.get(c"rbd_readahead_max_bytes", size, 512 << 10),
+            read_ahead_block: read_ahead_block(resolver.get(c"rbd_readahead_max_bytes", size, 512 << 10)),
             reads_own_data_ahead: is_cache_allowed,
             parent_cache: parent_cache(resolver),
             atime_update_interval: Duration::from_secs(resolver.get(c"rbd_atime_update_interval", uint, 60)),
@@ -276,4 +276,11 @@ fn discard_granularity(resolver: &mut Resolver<'_>) -> u64 {
     } else {
         0
     }
+}
+
+/// Half of `rbd_readahead_max_bytes`, in whole pages. With the setting's default, smaller blocks cost a boot more operations than they save
+/// bytes, and larger ones more bytes than they save operations.
+fn read_ahead_block(max_bytes: u64) -> u64 {
+    const PAGE: u64 = 4 << 10;
+    max_bytes.div_ceil(2).min(4 << 20).next_multiple_of(PAGE)
 }

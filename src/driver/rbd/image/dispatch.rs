@@ -151,7 +151,9 @@ impl Image {
                 }
                 self.refresh.validate(rq, sources).await
             };
-            self.restart(rq, if dirty.is_empty() { Access::Read } else { Access::Write }, attempt).await?;
+            let needs = if dirty.is_empty() { Access::Read } else { Access::Write };
+            let _reading = chain.read_ahead().begin_read();
+            self.restart(rq, needs, attempt).await?;
             self.refresh.validate_snapshot(rq).await?;
         }
         dirty.copy_to(iov);

@@ -187,7 +187,7 @@ impl Worker {
     fn poll(&self) {
         let (state, queue) = (&self.image.state, &self.image.state.owner().jobs);
         queue.add_after(Job::Poll, POLL);
-        self.image.chain.read_ahead().free_if_idle();
+        self.image.chain.read_ahead().free_unused();
         Claim(&self.image).poll();
         if state.settings().poll() {
             queue.add(Job::ReadPoolSettings);

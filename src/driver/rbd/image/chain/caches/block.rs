@@ -5,12 +5,13 @@
 
 use std::sync::OnceLock;
 
+use super::memory::Reservation;
 use crate::backend::rados::Canceller;
 use crate::errno::Errno;
 use crate::host::{Buffer, Mutex, Request, Signal};
 
 /// A block, shared by the table, the fetch and the requests that read it.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Block {
     /// The buffer, and how many bytes the object has there. Unset while the fetch is in flight.
     result: OnceLock<Result<(Buffer, usize), Errno>>,
@@ -18,9 +19,20 @@ pub(super) struct Block {
     waiting: Mutex<Vec<Signal>>,
     /// Cancels the fetch.
     pub(super) canceller: Canceller,
+    reservation: Reservation,
 }
 
 impl Block {
+    /// A block whose fetch is about to begin.
+    pub(super) fn new(reservation: Reservation) -> Self {
+        Self {
+            result: OnceLock::new(),
+            waiting: Mutex::default(),
+            canceller: Canceller::default(),
+            reservation,
+        }
+    }
+
     /// Ends the fetch, and wakes the requests that wait. Any thread.
     pub(super) fn complete(&self, result: Result<(Buffer, usize), Errno>) {
         self.result.get_or_init(|| result);
@@ -55,7 +67,7 @@ impl Block {
     }
 
     /// The memory, for another block.
-    pub(super) fn into_buffer(self) -> Option<Buffer> {
-        self.result.into_inner()?.ok().map(|(buffer, _)| buffer)
+    pub(super) fn into_buffer(self) -> Option<(Buffer, Reservation)> {
+        Some((self.result.into_inner()?.ok()?.0, self.reservation))
     }
 }

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::pace::Pace;
 use crate::backend::rados::Canceller;
 use crate::driver::rbd::image::chain::revalidation::deadline;
 use crate::driver::rbd::owner::Owner;
@@ -39,12 +40,13 @@ struct Check {
 }
 
 impl Lease {
-    /// Whether the cluster has lately confirmed the lock, during this tenure. Starts the next check if it is due. Does not wait.
+    /// Whether the cluster has lately confirmed the lock, during this tenure. Starts the next check if it is due, and
+    /// the `pace` of the reads pays for it. Does not wait.
     // DIVERGES: a client that is cut off reads its blocks until the deadline. Only a round trip for each read would prevent that.
-    pub(super) fn is_valid(&self, owner: &Owner, tenure: u64) -> bool {
+    pub(super) fn is_valid(&self, owner: &Owner, tenure: u64, pace: &Pace) -> bool {
         let mut state = self.0.lock();
         let (now, last) = (Instant::now(), state.last.filter(|last| last.tenure == tenure));
-        if state.checking.is_none() && last.is_none_or(|last| now >= last.renewal) {
+        if state.checking.is_none() && last.is_none_or(|last| now >= last.renewal) && pace.pay() {
             let canceller = state.checking.insert(Canceller::default()).clone();
             drop(state);
             self.check(owner, tenure, now, &canceller);

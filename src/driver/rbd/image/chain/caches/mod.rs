@@ -10,6 +10,8 @@
 mod block;
 mod daemon;
 mod lease;
+mod memory;
+mod pace;
 mod parent_cache;
 mod read_ahead;
 mod source;

@@ -15,27 +15,21 @@
 
 use std::iter;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard};
 
 use super::block::Block;
 use super::lease::Lease;
+use super::pace::Pace;
 use super::source::{Object, Source};
 use super::table::{Found, Grid, Key, Table};
 use crate::backend::rados::{Canceller, PoolHandle};
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::errno::Errno;
 use crate::host::stats::Count;
-use crate::host::{Buffer, Mutex, Request};
+use crate::host::{clock, Buffer, Mutex, Request};
 use crate::iov::{ReadMemory, Span};
 use crate::range::{as_len, Exact};
-
-/// Blocks begin at multiples of this many bytes.
-const PAGE: u64 = 4 << 10;
-/// The most bytes of a block.
-const MAX_BLOCK: u64 = 4 << 20;
-/// After so many calls of [`ReadAhead::free_if_idle`] without a read the blocks are freed.
-const IDLE_CALLS: u32 = 5;
 
 /// The read-ahead of a node.
 #[derive(Debug, Default)]
@@ -44,8 +38,7 @@ pub(crate) struct ReadAhead {
     lease: Lease,
     /// Whether the table may have blocks of the image's own data, which spares other writes the mutex. Changed under the mutex.
     has_own_data: AtomicBool,
-    /// Calls of [`ReadAhead::free_if_idle`] since the last read.
-    idle_calls: AtomicU32,
+    pace: Pace,
 }
 
 /// The part of a read that lies in one block.
@@ -56,6 +49,15 @@ struct Piece {
     block: Arc<Block>,
     /// Whether this read has started the fetch.
     is_own_fetch: bool,
+}
+
+/// See [`ReadAhead::begin_read`].
+pub(crate) struct Reading<'a>(&'a Pace);
+
+impl Drop for Reading<'_> {
+    fn drop(&mut self) {
+        self.0.end(clock::coarse());
+    }
 }
 
 impl ReadAhead {
@@ -79,6 +81,12 @@ impl ReadAhead {
         }
     }
 
+    /// Records the pace of a read of the guest, which lasts until the result is dropped.
+    pub(crate) fn begin_read(&self) -> Reading<'_> {
+        self.pace.begin(clock::coarse());
+        Reading(&self.pace)
+    }
+
     /// Reads a range of an object through its blocks. Returns the number of bytes, or `-ENOENT`; `None` if the caller has to ask the cluster.
     pub(super) async fn read(
         &self,
@@ -87,10 +95,9 @@ impl ReadAhead {
         range: &ObjectRange,
         to: Span<'_>,
     ) -> Option<i64> {
-        if range.length > source.config.read_ahead_bytes {
+        if range.length > source.config.read_ahead_block {
             return None;
         }
-        self.idle_calls.store(0, Ordering::Relaxed);
         let (pieces, ahead) = self.start(source, range)?;
         let (mut at, mut end) = (0_usize, 0);
         for piece in &pieces {
@@ -116,26 +123,33 @@ impl ReadAhead {
         }
         source.state.requests().refund_read(&source.config.qos, range.length);
         source.state.stats().add(Count::ReadAheadHitBytes, range.length);
-        self.run_ahead(source, pieces.last()?.key, ahead);
+        let (last, mut table) = (pieces.last()?.key, self.table.lock());
+        for Piece { key, range, block, .. } in pieces {
+            // The table can only reuse memory that no request has.
+            drop(block);
+            table.consume(key, range.end.minus(range.start));
+        }
+        drop(table);
+        self.run_ahead(source, last, ahead);
         i64::try_from(end).ok()
     }
 
     /// Records a read, and starts the fetches that it needs. Returns its pieces, and how many blocks are to be fetched ahead of it. `None` if
-    /// a block is missing and not worth a fetch, or there is no lease.
+    /// a block is stale, or is missing and not within the budget, or there is no lease.
     fn start(&self, source: Source<'_>, range: &ObjectRange) -> Option<(Vec<Piece>, u64)> {
         let (object, end) = (source.object(range.object)?, range.offset.plus(range.length));
         let parts = || grid(source).parts(object, range.offset..end);
-        let (mut table, mut is_served, mut ahead) = (self.table(source), true, 0);
+        let (mut table, mut cost, mut ahead) = (self.table(source), Some(0_u64), 0);
         for (key, range) in parts() {
-            let advice = table.record(key, || previous(source, key), &range)?;
-            is_served &= advice.is_served;
-            ahead = advice.ahead;
+            let advice = table.record(key, || previous(source, key), &range);
+            cost = cost.zip(advice).map(|(cost, advice)| cost.plus(advice.cost));
+            ahead = advice.map_or(0, |advice| advice.ahead);
         }
+        let is_served = table.can_afford(cost?);
         drop(table);
         // The lease comes last, so random reads cause no checks.
-        if !is_served
-            || source.tenure.is_some_and(|tenure| !self.lease.is_valid(source.state.owner(), tenure))
-        {
+        let is_leased = |tenure| self.lease.is_valid(source.state.owner(), tenure, &self.pace);
+        if !is_served || !source.tenure.is_none_or(is_leased) {
             return None;
         }
         let pieces = parts().map(|(key, range)| {
@@ -163,7 +177,10 @@ impl ReadAhead {
         }
         // Under the mutex: a change that times out from here on finds the block.
         let may_change = matches!(key.object, Object::Own(number) if source.state.timed_out().has(number));
-        if may_change || !source.state.requests().admit_fetch(&source.config.qos, key.size) {
+        if may_change
+            || !table.can_afford(key.size)
+            || !source.state.requests().admit_fetch(&source.config.qos, key.size)
+        {
             return None;
         }
         let (block, buffer) = table.add(key)?;
@@ -172,19 +189,15 @@ impl ReadAhead {
         Some((block, true))
     }
 
-    /// Frees the blocks if nothing was read for some calls. The worker calls this each second.
-    pub(crate) fn free_if_idle(&self) {
-        if self.idle_calls.load(Ordering::Relaxed) > IDLE_CALLS {
-            return;
-        }
+    /// Frees the blocks that nobody has read for some calls. The worker calls this each second.
+    pub(crate) fn free_unused(&self) {
         let mut table = self.table.lock();
-        if table.in_flight().next().is_none() && self.idle_calls.fetch_add(1, Ordering::Relaxed) == IDLE_CALLS
-        {
-            let old = table.take_blocks();
+        let freed = table.age();
+        if table.is_empty() {
             self.has_own_data.store(false, Ordering::SeqCst);
-            drop(table);
-            drop(old);
         }
+        drop(table);
+        drop(freed);
     }
 
     /// Cancels all operations, and blocks until they have ended: the connection of `pool` must outlive its operations. No read may be in flight.
@@ -198,11 +211,9 @@ impl ReadAhead {
     }
 }
 
-/// How objects are cut into blocks. Blocks have three quarters of `rbd_readahead_max_bytes`: with its default, smaller ones cost a boot more
-/// operations than they save bytes, and larger ones more bytes than they save operations.
+/// How objects are cut into blocks.
 fn grid(source: Source<'_>) -> Grid {
-    let pages = (source.config.read_ahead_bytes / 4).saturating_mul(3).clamp(PAGE, MAX_BLOCK) / PAGE;
-    Grid { block_size: pages.saturating_mul(PAGE), object_size: source.data.layout().object_size() }
+    Grid { block_size: source.config.read_ahead_block, object_size: source.data.layout().object_size() }
 }
 
 /// The block that a stream reads before `key`. With striping each object of a set has a stream of its own.

@@ -77,7 +77,7 @@ impl<'a> Source<'a> {
 
     /// Whether a cache may serve a read of `length` bytes.
     pub(crate) fn is_cached(&self, length: u64) -> bool {
-        let is_short = length <= self.config.read_ahead_bytes;
+        let is_short = length <= self.config.read_ahead_block;
         match self.data.snapshot {
             Some(_) => is_short || self.parent.is_some() && self.config.parent_cache.is_some(),
             None => is_short && self.tenure.is_some(),

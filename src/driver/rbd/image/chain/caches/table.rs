@@ -1,14 +1,15 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The blocks that were read last, and the rules for which ones are worth a fetch. No I/O.
+//! The blocks that were read last, and the rule for which ones may be fetched. No I/O.
 //!
-//! A fetch pays if the guest reads the block again. The table keeps a *credit* in bytes: the first read of a block costs the bytes that are
-//! fetched for nothing, and each further read earns its bytes and the operation that it saves. Without credit nothing is fetched. The table
-//! lists the blocks all the same, so the credit comes back when the guest's reads get close to one another again. A *stream*, which reads
-//! block after block, needs no credit and earns none.
+//! **The read-ahead fetches in vain at most [`ALLOWANCE`] plus a quarter of what the guest has read.** The table keeps the *budget* that is left
+//! of that. A fetch takes the size of its block from the budget, and a read from the block gives its bytes back. A read near an earlier one
+//! also adds its quarter. Random reads add nothing, so they soon fetch nothing.
 //!
-//! A write makes the pages of a block *stale* that it touches. Reads of stale pages go to the cluster, earn no credit, and end a stream. A block
+//! A read fetches its own blocks. A *stream*, which reads block after block, also fetches the next ones.
+//!
+//! A write makes the pages of a block *stale* that it touches. Reads of stale pages go to the cluster, add nothing, and end a stream. A block
 //! is only fetched again when all its pages are stale. So a guest that reads what it has just written causes few fetches.
 
 use std::collections::{HashMap, VecDeque};
@@ -18,20 +19,21 @@ use std::sync::Arc;
 use std::{iter, mem};
 
 use super::block::Block;
+use super::memory::{Memory, Reservation};
 use super::source::Object;
 use crate::host::Buffer;
 use crate::range::Exact;
 
-/// The most bytes of all blocks.
-const CAPACITY: u64 = 32 << 20;
-/// The most credit: how many bytes may be fetched for nothing when the guest turns to random reads.
-const MAX_CREDIT: i64 = 16 << 20;
-/// The least credit: how much has to be earned until blocks are fetched again.
-const MIN_CREDIT: i64 = -(1 << 20);
-/// From so many blocks in a row on, reads are a stream.
+/// The first and the largest budget, in bytes. A boot of Debian needs two thirds of it.
+const ALLOWANCE: u64 = 32 << 20;
+/// The most blocks that the table lists, with or without their bytes.
+const MAX_ENTRIES: usize = 256;
+/// A block is freed when so many calls of [`Table::age`] have passed without a read of it.
+const MAX_AGE: u8 = 5;
+/// From so many consecutive blocks on, reads are a stream.
 const STREAM: u64 = 3;
-/// The most blocks that are fetched ahead of a stream.
-const MAX_AHEAD: u64 = 8;
+/// The most blocks, and the most bytes, that are fetched ahead of a stream.
+const MAX_AHEAD: (u64, u64) = (12, 8 << 20);
 /// The least bytes of a page: an encrypted sector lies within one.
 const MIN_PAGE: u64 = 4 << 10;
 
@@ -100,8 +102,8 @@ impl Grid {
 /// What [`Table::record`] advises.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Advice {
-    /// Whether the block has the bytes, or is worth a fetch.
-    pub(super) is_served: bool,
+    /// How many bytes have to be fetched to serve the read.
+    pub(super) cost: u64,
     /// How many of the next blocks are worth a fetch.
     pub(super) ahead: u64,
 }
@@ -119,8 +121,12 @@ pub(super) enum Found {
 
 #[derive(Debug, Default)]
 struct Entry {
-    /// `None` if the block was not fetched.
+    /// `None` if the block was not fetched, or is used up.
     block: Option<Arc<Block>>,
+    /// How many bytes of the fetch no read has given back to the budget.
+    unused: u64,
+    /// Calls of [`Table::age`] since the last use.
+    age: u8,
     /// The length of the run of blocks that ends with this one; 0 until the guest reads it.
     run: u64,
     is_read_to_its_end: bool,
@@ -145,29 +151,33 @@ pub(super) struct Table {
     entries: HashMap<Key, Entry>,
     /// The keys of `entries`, the oldest first.
     order: VecDeque<Key>,
-    /// The sum of their sizes.
-    bytes: u64,
-    credit: i64,
-    /// The memory of the block that was evicted last, and its size.
-    spare: Option<(u64, Buffer)>,
+    /// How many bytes may still be fetched in vain.
+    budget: u64,
+    memory: &'static Memory,
+    /// The memory of the block that was freed last. A new mapping costs a page fault for each page.
+    spare: Option<(Buffer, Reservation)>,
     /// The tenure and the grid of all blocks of the image's own data that are not wholly stale.
     own: Option<(u64, Grid)>,
 }
 
 impl Default for Table {
     fn default() -> Self {
-        Self {
-            entries: HashMap::new(),
-            order: VecDeque::new(),
-            bytes: 0,
-            credit: MAX_CREDIT,
-            spare: None,
-            own: None,
-        }
+        Self::new(Memory::of_process())
     }
 }
 
 impl Table {
+    fn new(memory: &'static Memory) -> Self {
+        Self {
+            entries: HashMap::new(),
+            order: VecDeque::new(),
+            budget: ALLOWANCE,
+            memory,
+            spare: None,
+            own: None,
+        }
+    }
+
     /// Has blocks of the image's own data belong to this tenure and this grid from now on, and drops all others.
     pub(super) fn enter(&mut self, tenure: u64, grid: Grid) {
         if self.own.replace((tenure, grid)) == Some((tenure, grid)) {
@@ -188,7 +198,8 @@ impl Table {
         }
     }
 
-    /// Records that the guest reads `range` of a block. `previous` gives the block before it. `None` if the table has no room.
+    /// Records that the guest reads `range` of a block. `previous` gives the block before it. `None` if the range is stale, or the table has
+    /// no room.
     pub(super) fn record(
         &mut self,
         key: Key,
@@ -200,24 +211,41 @@ impl Table {
         let entry = self.entry(key)?;
         if entry.stale & key.pages(range) != 0 {
             entry.run = 1;
-            return Some(Advice { is_served: false, ahead: 0 });
+            return None;
         }
-        let (is_first_read, has_block) = (entry.run == 0, entry.block.is_some());
-        if is_first_read {
+        let is_near = entry.run > 0 || run_before > 0;
+        if entry.run == 0 {
             entry.run = run_before.saturating_add(1);
         }
         entry.is_read_to_its_end |= range.end == key.size;
-        let ahead = entry.run.saturating_add(1).saturating_sub(STREAM);
-        if ahead == 0 {
-            let (size, length) = (signed(key.size), signed(range.end.minus(range.start)));
-            // An operation is worth a quarter of a block. The sixteenth lets reads of whole blocks lose their credit, too.
-            let change =
-                if is_first_read { (size / 16).saturating_add(size).saturating_neg() } else { size / 4 };
-            self.credit =
-                self.credit.saturating_add(change).saturating_add(length).clamp(MIN_CREDIT, MAX_CREDIT);
+        entry.age = 0;
+        let most = MAX_AHEAD.1.checked_div(key.size).unwrap_or(0).min(MAX_AHEAD.0);
+        let ahead = entry.run.saturating_add(1).saturating_sub(STREAM).min(most);
+        let cost = if entry.block.is_some() { 0 } else { key.size };
+        if is_near {
+            self.give(range.end.minus(range.start) / 4);
         }
-        let most = (CAPACITY / 4).checked_div(key.size).unwrap_or(0).min(MAX_AHEAD);
-        Some(Advice { is_served: has_block || ahead > 0 || self.credit > 0, ahead: ahead.min(most) })
+        Some(Advice { cost, ahead })
+    }
+
+    /// Whether so many bytes may be fetched.
+    pub(super) fn can_afford(&self, bytes: u64) -> bool {
+        bytes <= self.budget
+    }
+
+    /// Records that a read has got `bytes` from a block. A block that the guest has used up is freed.
+    pub(super) fn consume(&mut self, key: Key, bytes: u64) {
+        let Some(entry) = self.entries.get_mut(&key) else { return };
+        let used = bytes.min(entry.unused);
+        entry.unused = entry.unused.minus(used);
+        if entry.unused == 0 && entry.is_read_to_its_end && !entry.is_in_flight() {
+            recycle(&mut self.spare, entry.block.take());
+        }
+        self.give(used);
+    }
+
+    fn give(&mut self, bytes: u64) {
+        self.budget = self.budget.saturating_add(bytes).min(ALLOWANCE);
     }
 
     /// Looks for a range of a block.
@@ -229,21 +257,47 @@ impl Table {
         }
     }
 
-    /// Adds a block whose fetch the caller has to start, into the buffer. `None` without room or memory.
+    /// Adds a block whose fetch the caller has to start, into the buffer. `None` without budget, room or memory.
     pub(super) fn add(&mut self, key: Key) -> Option<(Arc<Block>, Buffer)> {
+        let budget = self.budget.checked_sub(key.size)?;
         self.entry(key)?;
-        let buffer = match self.spare.take() {
-            Some((size, buffer)) if size == key.size => buffer,
-            _ => Buffer::with_length(usize::try_from(key.size).ok()?).ok()?,
-        };
-        let entry = self.entry(key)?;
-        entry.stale = 0;
-        Some((Arc::clone(entry.block.insert(Arc::default())), buffer))
+        let (buffer, reservation) = self.allocate(key.size)?;
+        let entry = self.entries.get_mut(&key)?;
+        (entry.stale, entry.unused, entry.age, self.budget) = (0, key.size, 0, budget);
+        Some((Arc::clone(entry.block.insert(Arc::new(Block::new(reservation)))), buffer))
     }
 
-    /// Empties the table, and returns the old one. The credit stays: a guest that reads a block now and then must not fetch each time.
-    pub(super) fn take_blocks(&mut self) -> Self {
-        mem::replace(self, Self { credit: self.credit, ..Self::default() })
+    /// Memory for a block. At the limit of the process this frees the oldest blocks of this node that the guest has begun to read.
+    fn allocate(&mut self, size: u64) -> Option<(Buffer, Reservation)> {
+        loop {
+            if let Some(spare) = self.spare.take().filter(|(_, reservation)| reservation.bytes() == size) {
+                return Some(spare);
+            }
+            if let Some(reservation) = self.memory.reserve(size) {
+                return Some((Buffer::with_length(usize::try_from(size).ok()?).ok()?, reservation));
+            }
+            let is_read = |entry: &Entry| entry.block.is_some() && entry.run > 0 && !entry.is_in_flight();
+            let oldest = self.order.iter().find(|key| self.entries.get(key).is_some_and(is_read))?;
+            recycle(&mut self.spare, self.entries.get_mut(oldest)?.block.take());
+        }
+    }
+
+    /// Forgets the blocks that nobody has used for some calls. Returns their memory, for the caller to drop without the table's mutex.
+    pub(super) fn age(&mut self) -> impl Sized {
+        let mut freed = Vec::new();
+        self.entries.retain(|_, entry| {
+            entry.age = entry.age.saturating_add(1);
+            let is_kept = entry.age <= MAX_AGE || entry.is_in_flight();
+            freed.extend(entry.block.take_if(|_| !is_kept));
+            is_kept
+        });
+        self.order.retain(|key| self.entries.contains_key(key));
+        (freed, self.spare.take())
+    }
+
+    /// Whether the table lists no block.
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
     }
 
     /// The blocks whose fetches are in flight.
@@ -253,16 +307,15 @@ impl Table {
 
     fn entry(&mut self, key: Key) -> Option<&mut Entry> {
         if !self.entries.contains_key(&key) {
-            while self.bytes.plus(key.size) > CAPACITY {
+            if self.entries.len() >= MAX_ENTRIES {
                 self.evict()?;
             }
             self.entries.try_reserve(1).and(self.order.try_reserve(1)).ok()?;
             self.order.push_back(key);
-            self.bytes = self.bytes.plus(key.size);
         }
         let entry = self.entries.entry(key).or_default();
         if entry.is_spent(key) {
-            self.spare = spare(key, mem::take(entry));
+            recycle(&mut self.spare, mem::take(entry).block);
         }
         Some(entry)
     }
@@ -271,24 +324,23 @@ impl Table {
     fn evict(&mut self) -> Option<()> {
         let is_at_rest = |key| self.entries.get(key).is_none_or(|entry| !entry.is_in_flight());
         let key = self.order.remove(self.order.iter().position(is_at_rest)?)?;
-        self.bytes = self.bytes.minus(key.size);
-        self.spare = spare(key, self.entries.remove(&key)?);
+        recycle(&mut self.spare, self.entries.remove(&key)?.block);
         Some(())
     }
 }
 
-/// The memory of an entry and its size, unless a request still reads it.
-fn spare(key: Key, entry: Entry) -> Option<(u64, Buffer)> {
-    Some((key.size, Arc::into_inner(entry.block?)?.into_buffer()?))
-}
-
-fn signed(bytes: u64) -> i64 {
-    i64::try_from(bytes).unwrap_or(i64::MAX)
+/// Keeps the memory of a block as the spare, unless a request still reads it.
+fn recycle(spare: &mut Option<(Buffer, Reservation)>, block: Option<Arc<Block>>) {
+    if let Some(memory) = block.and_then(Arc::into_inner).and_then(Block::into_buffer) {
+        *spare = Some(memory);
+    }
 }
 
 #[cfg(test)]
 #[expect(clippy::arithmetic_side_effects, reason = "an overflow fails the test")]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
 
     const SIZE: u64 = 256 << 10;
@@ -297,49 +349,166 @@ mod tests {
         Key { object: Object::Own(0), offset: index * SIZE, size: SIZE }
     }
 
-    fn read(table: &mut Table, index: u64, range: Range<u64>) -> Advice {
-        table.record(key(index), || index.checked_sub(1).map(key), &range).unwrap()
+    /// A table with a limit of memory that it shares with no other test.
+    fn table() -> Table {
+        Table::new(Box::leak(Box::new(Memory::new())))
+    }
+
+    /// Reads a range of one large object as `ReadAhead` does, with fetches that end at once. Returns the bytes that the cluster has sent.
+    fn read(table: &mut Table, block_size: u64, range: Range<u64>) -> u64 {
+        let (grid, object) = (Grid { block_size, object_size: 1 << 40 }, Object::Own(0));
+        let parts: Vec<_> = grid.parts(object, range.clone()).collect();
+        let previous = |key: &Key| Some(grid.block_at(object, key.offset.checked_sub(1)?));
+        let advice: Option<Vec<_>> =
+            parts.iter().map(|(key, part)| table.record(*key, || previous(key), part)).collect();
+        let Some(advice) = advice.filter(|all| table.can_afford(all.iter().map(|advice| advice.cost).sum()))
+        else {
+            return range.end - range.start;
+        };
+        let mut sent = 0;
+        let mut fetch = |table: &mut Table, key: Key| {
+            matches!(table.find(key, &(0..0)), Found::Block(_))
+                || table
+                    .add(key)
+                    .map(|(block, buffer)| (block.complete(Ok((buffer, 0))), sent += key.size))
+                    .is_some()
+        };
+        if !parts.iter().all(|(key, _)| fetch(table, *key)) {
+            return sent + range.end - range.start;
+        }
+        parts.iter().for_each(|(key, part)| table.consume(*key, part.end - part.start));
+        let last = parts.last().unwrap().0;
+        for number in 1..=advice.last().unwrap().ahead {
+            fetch(table, grid.block_at(object, last.offset + number * block_size));
+        }
+        sent
+    }
+
+    /// A table whose budget random reads have spent.
+    fn spent() -> Table {
+        let mut table = table();
+        (0..1000).for_each(|n| _ = read(&mut table, SIZE, 2 * n * SIZE..2 * n * SIZE + 4096));
+        table
+    }
+
+    /// What a guest does next.
+    #[derive(Debug, Clone)]
+    enum Step {
+        /// `count` reads from `start` on, with a gap behind each. All are in 64ths of a block.
+        Reads {
+            start: u64,
+            length: u64,
+            gap: u64,
+            count: u64,
+        },
+        Write(u64),
+        Pause,
+    }
+
+    fn step() -> impl Strategy<Value = Step> {
+        let gap = prop_oneof![Just(0), 0..200_u64];
+        let reads = (0..30_000_u64, 1..=64_u64, gap, 1..100_u64);
+        prop_oneof![
+            8 => reads.prop_map(|(start, length, gap, count)| Step::Reads { start, length, gap, count }),
+            1 => (0..30_000_u64).prop_map(Step::Write),
+            1 => Just(Step::Pause),
+        ]
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
+        #[test]
+        fn cluster_never_sends_more_than_the_rule_allows(
+            pages in prop_oneof![1..=1024_u64, Just(64), Just(1024)],
+            steps in prop::collection::vec(step(), 1..60),
+        ) {
+            let (block_size, unit, mut table) = (pages * 4096, pages * 64, table());
+            let (mut sent, mut wanted) = (0, 0);
+            table.enter(1, Grid { block_size, object_size: 1 << 40 });
+            for step in steps {
+                match step {
+                    Step::Reads { start, length, gap, count } => {
+                        for at in (0..count).map(|number| (start + number * (length + gap)) * unit) {
+                            sent += read(&mut table, block_size, at..at + length * unit);
+                            wanted += length * unit;
+                            prop_assert!(sent <= ALLOWANCE + wanted + wanted / 4, "{sent} for {wanted}");
+                        }
+                    }
+                    Step::Write(at) => table.invalidate(0, &(at * unit..at * unit + 100 * block_size)),
+                    Step::Pause => (0..=MAX_AGE).for_each(|_| drop(table.age())),
+                }
+            }
+        }
     }
 
     #[test]
-    fn scattered_reads_lose_their_credit() {
-        let mut table = Table::default();
-        let fetched =
-            (0..10_000).filter(|n| read(&mut table, n * 7919 % 32_768, 4096..8192).is_served).count();
-        assert!((48..=64).contains(&fetched), "{fetched}");
+    fn random_reads_fetch_nothing_after_the_allowance() {
+        let mut table = spent();
+        assert!((2000..3000).all(|n| read(&mut table, SIZE, 2 * n * SIZE..2 * n * SIZE + 4096) == 4096));
     }
 
     #[test]
-    fn reads_close_to_one_another_earn_the_credit_back() {
-        let mut table = Table::default();
-        (0..1000).for_each(|n| _ = read(&mut table, 2 * n, 0..4096));
-        let refused = (0..64).filter(|n| !read(&mut table, 5000, n * 4096..(n + 1) * 4096).is_served).count();
-        assert!((2..=20).contains(&refused), "{refused}");
+    fn stream_is_read_ahead_again_after_random_reads() {
+        let (mut table, start) = (spent(), 5000 * SIZE);
+        (0..128).for_each(|n| _ = read(&mut table, SIZE, start + n * SIZE / 2..start + (n + 1) * SIZE / 2));
+        assert!(matches!(table.find(key(5000 + 63 + MAX_AHEAD.0), &(0..1)), Found::Block(_)));
     }
 
     #[test]
-    fn stream_is_read_ahead_further_and_further_without_credit() {
-        let mut table = Table::default();
-        (0..1000).for_each(|n| _ = read(&mut table, 2 * n, 0..4096));
-        let ahead: Vec<u64> = (5000..5012).map(|n| read(&mut table, n, 0..SIZE).ahead).collect();
-        assert_eq!(ahead, [0, 0, 1, 2, 3, 4, 5, 6, 7, 8, 8, 8]);
+    fn stream_is_read_ahead_further_and_further() {
+        let mut table = table();
+        let advise = |n: u64| table.record(key(n), || n.checked_sub(1).map(key), &(0..SIZE)).unwrap().ahead;
+        assert_eq!(
+            Vec::from_iter((0..16).map(advise)),
+            [0, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 12, 12]
+        );
     }
 
     #[test]
     fn reads_that_skip_bytes_are_no_stream() {
-        let mut table = Table::default();
-        assert!((0..100).all(|n| read(&mut table, n, 0..4096).ahead == 0));
+        let mut table = table();
+        assert!((1..100).all(|n| table.record(key(n), || Some(key(n - 1)), &(0..4096)).unwrap().ahead == 0));
     }
 
     #[test]
-    fn blocks_in_flight_are_not_evicted() {
-        let mut table = Table::default();
-        let blocks: Vec<_> = (0..CAPACITY / SIZE).map(|n| table.add(key(n)).unwrap()).collect();
-        assert!(table.add(key(1000)).is_none());
-        blocks[5].0.complete(Err(crate::errno::Errno::EIO));
-        assert!(table.add(key(1000)).is_some());
-        assert!(matches!(table.find(key(5), &(0..1)), Found::Nothing));
+    fn block_that_the_guest_has_used_up_is_freed() {
+        let mut table = table();
+        read(&mut table, SIZE, 0..SIZE - 1);
         assert!(matches!(table.find(key(0), &(0..1)), Found::Block(_)));
+        read(&mut table, SIZE, SIZE - 1..SIZE);
+        assert!(matches!(table.find(key(0), &(0..1)), Found::Nothing));
+    }
+
+    #[test]
+    fn unused_block_is_freed_while_the_guest_reads_another_one() {
+        let mut table = table();
+        read(&mut table, SIZE, 0..512);
+        for _ in 0..=MAX_AGE {
+            read(&mut table, SIZE, 2 * SIZE..2 * SIZE + 512);
+            drop(table.age());
+        }
+        assert!(matches!([0, 2].map(|n| table.find(key(n), &(0..1))), [Found::Nothing, Found::Block(_)]));
+    }
+
+    #[test]
+    fn nodes_share_one_limit_of_memory_and_keep_the_blocks_in_flight() {
+        let (mut one, fits) = (table(), ALLOWANCE / SIZE);
+        let (mut other, mut third) = (Table::new(one.memory), Table::new(one.memory));
+        let _fetches: Vec<_> =
+            (0..fits).flat_map(|n| [one.add(key(n)).unwrap(), other.add(key(n)).unwrap()]).collect();
+        assert!(third.add(key(0)).is_none());
+        one.give(SIZE);
+        assert!(one.add(key(1000)).is_none());
+    }
+
+    #[test]
+    fn node_at_the_limit_of_memory_frees_its_oldest_block_that_was_read() {
+        let mut table = table();
+        (0..2).for_each(|n| _ = read(&mut table, SIZE, 2 * n * SIZE..2 * n * SIZE + 512));
+        let _others: Vec<_> = iter::from_fn(|| table.memory.reserve(SIZE)).collect();
+        assert_eq!(read(&mut table, SIZE, 4 * SIZE..4 * SIZE + 512), SIZE);
+        assert!(matches!([0, 2].map(|n| table.find(key(n), &(0..1))), [Found::Nothing, Found::Block(_)]));
     }
 
     const GRID: Grid = Grid { block_size: SIZE, object_size: 4 << 20 };
@@ -356,7 +525,7 @@ mod tests {
 
     #[test]
     fn block_is_fetched_again_when_all_of_it_is_stale_and_its_fetch_has_ended() {
-        let mut table = Table::default();
+        let mut table = table();
         table.enter(1, GRID);
         let (block, buffer) = table.add(key(1)).unwrap();
         table.invalidate(0, &(SIZE - 1..SIZE + 1));
@@ -371,7 +540,7 @@ mod tests {
     #[test]
     fn blocks_of_another_tenure_or_grid_are_stale() {
         for (tenure, grid) in [(3, GRID), (2, Grid { block_size: 4096, ..GRID })] {
-            let mut table = Table::default();
+            let mut table = table();
             table.enter(2, GRID);
             let _fetch = table.add(key(0)).unwrap();
             table.enter(2, GRID);
@@ -379,13 +548,5 @@ mod tests {
             table.enter(tenure, grid);
             assert!(matches!(table.find(key(0), &(0..1)), Found::Stale));
         }
-    }
-
-    #[test]
-    fn idle_table_keeps_its_credit() {
-        let mut table = Table::default();
-        (0..1000).for_each(|n| _ = read(&mut table, 2 * n, 0..4096));
-        table.take_blocks();
-        assert!(!read(&mut table, 5000, 0..4096).is_served);
     }
 }

@@ -1,0 +1,54 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! The one limit on the memory of all blocks that a process has read ahead.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// In bytes.
+const LIMIT: u64 = 64 << 20;
+
+static OF_PROCESS: Memory = Memory::new();
+
+/// How many bytes are reserved.
+#[derive(Debug)]
+pub(super) struct Memory(AtomicU64);
+
+/// A part of the limit, until this is dropped.
+#[derive(Debug)]
+pub(super) struct Reservation {
+    memory: &'static Memory,
+    bytes: u64,
+}
+
+impl Memory {
+    pub(super) const fn new() -> Self {
+        Self(AtomicU64::new(0))
+    }
+
+    /// The memory that all nodes share.
+    pub(super) fn of_process() -> &'static Self {
+        &OF_PROCESS
+    }
+
+    /// `None` at the limit.
+    pub(super) fn reserve(&'static self, bytes: u64) -> Option<Reservation> {
+        let add = |used: u64| used.checked_add(bytes).filter(|used| *used <= LIMIT);
+        self.0
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
+            .ok()
+            .map(|_| Reservation { memory: self, bytes })
+    }
+}
+
+impl Reservation {
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.memory.0.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
