@@ -48,6 +48,8 @@ pub(crate) enum Job {
     Measure,
     /// Acquire the exclusive lock again after another client has released it.
     Reacquire,
+    /// Acquire the exclusive lock for the read-ahead, if it is free.
+    AcquireFree,
     /// Follow changes of the client's settings, and add the background jobs that are due. No I/O.
     Poll,
     /// In the background: read the pool's overrides of settings.
@@ -68,7 +70,7 @@ pub(crate) enum Job {
 
 impl Job {
     /// All jobs, in the order in which the worker runs them.
-    const ALL: [Self; 17] = [
+    const ALL: [Self; 18] = [
         Self::NotifyAcquired,
         Self::Release,
         Self::ReleaseStale,
@@ -78,6 +80,7 @@ impl Job {
         Self::Refresh,
         Self::Measure,
         Self::Reacquire,
+        Self::AcquireFree,
         Self::Poll,
         Self::ReadPoolSettings,
         Self::StoreTimestamps,

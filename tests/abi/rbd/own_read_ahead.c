@@ -150,7 +150,7 @@ TEST(rbd_sequential_reads_of_own_data_run_ahead_only_into_objects_that_exist)
     qiov_free(qiov);
 }
 
-TEST(rbd_node_without_the_lock_reads_nothing_ahead_and_does_not_acquire_it)
+TEST(rbd_node_without_a_writer_reads_nothing_ahead_and_does_not_acquire_the_lock)
 {
     BlockDriverState bs = { 0 };
 
@@ -388,6 +388,131 @@ TEST(rbd_object_is_not_read_ahead_while_a_write_that_has_timed_out_may_arrive)
     ceph_do_delayed();
     check_image(&bs, OBJECT + BLOCK, 512, NEW);
     read_ahead(&bs, 2);
+    rbd_close(&bs);
+}
+
+/* --- The lock for reads ------------------------------------------------------------------------------------------------------ */
+
+/* Opens a node as for a guest that may write to it. Returns the number of its client. */
+static uint64_t open_for_guest(BlockDriverState *bs)
+{
+    rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR | QBR_O_NOCACHE);
+    rbd.set_perm(bs, QBR_PERM_WRITE, 0);
+    return ceph_last_client();
+}
+
+/* Closing a node waits for its worker, so the log is complete afterwards. */
+static void check_closes_without_having_locked(BlockDriverState *bs)
+{
+    check_reads_nothing_ahead(bs, 1);
+    rbd.close(bs);
+    CHECK_INT(ceph_log_count(" lock ["), 0);
+}
+
+TEST(rbd_guest_that_has_not_written_acquires_a_free_lock_and_reads_ahead)
+{
+    BlockDriverState bs = { 0 };
+    uint64_t client;
+
+    make_image();
+    client = open_for_guest(&bs);
+    read_ahead(&bs, 1);
+    CHECK_INT(ceph_lock_holder(IMAGE), client);
+    /* The rbd command would ask an owner for ever that does not answer. */
+    CHECK_INT(order_run(order_snap_create("s", 0, 0)), 0);
+    rbd_close(&bs);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+}
+
+TEST(rbd_large_reads_acquire_no_lock)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    open_for_guest(&bs);
+    for (unsigned i = 0; i < 10; i++) {
+        check_image(&bs, 0, OBJECT, 0);
+    }
+    rbd_close(&bs);
+    CHECK_INT(ceph_log_count(" lock ["), 0);
+}
+
+TEST(rbd_reads_of_an_inactive_node_acquire_no_lock)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    open_for_guest(&bs);
+    CHECK_INT(rbd.inactivate(&bs), 0);
+    check_closes_without_having_locked(&bs);
+}
+
+TEST(rbd_reads_ask_no_owner_for_the_lock_and_query_it_once)
+{
+    BlockDriverState bs = { 0 }, other = { .name = "other" };
+
+    make_image();
+    open_for_guest(&bs);
+    open_owner(&other, QBR_O_NOCACHE);
+    while (!ceph_log_count("get_info")) {
+        check_reads_nothing_ahead(&bs, 1);
+    }
+    check_reads_nothing_ahead(&bs, 1);
+    check_closes_without_having_locked(&bs);
+    CHECK_INT(ceph_log_count("get_info"), 1);
+    CHECK_INT(ceph_log_count(" unlock ["), 0);
+    rbd_close(&other);
+}
+
+TEST(rbd_reads_do_not_wait_for_the_lock)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    open_for_guest(&bs);
+    ceph_hold_object(ceph_header(IMAGE));
+    while (!ceph_held()) {
+        check_reads_nothing_ahead(&bs, 1);
+    }
+    check_reads_nothing_ahead(&bs, 1);
+    ceph_hold_object("");
+    ceph_release_all();
+    read_ahead(&bs, 1);
+    rbd_close(&bs);
+}
+
+TEST(rbd_guest_that_has_only_read_hands_the_lock_over_and_takes_it_back_only_for_more_reads)
+{
+    BlockDriverState bs = { 0 }, other = { .name = "other" };
+    uint64_t client;
+
+    make_image();
+    client = open_for_guest(&bs);
+    read_ahead(&bs, 1);
+    open_owner(&other, QBR_O_NOCACHE);
+    CHECK_INT(write_new(&other, OBJECT + BLOCK, 512), 0);
+    check_image(&bs, OBJECT + BLOCK, 512, NEW);
+    rbd.close(&other);
+    /* Three times as long as a writer would leave the lock to others. */
+    usleep(600000);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    read_ahead(&bs, 2);
+    CHECK_INT(ceph_lock_holder(IMAGE), client);
+    rbd_close(&bs);
+}
+
+TEST(rbd_guest_that_has_written_under_the_lock_of_its_reads_takes_it_back)
+{
+    BlockDriverState bs = { 0 }, other = { .name = "other" };
+    uint64_t client;
+
+    make_image();
+    client = open_for_guest(&bs);
+    read_ahead(&bs, 1);
+    CHECK_INT(write_object(&bs, LAST), 0);
+    open_owner(&other, QBR_O_NOCACHE);
+    rbd.close(&other);
+    WAIT_UNTIL(ceph_lock_holder(IMAGE) == client);
     rbd_close(&bs);
 }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::sync::Arc;
 
 use super::cache::{Admission, WriteBack};
-use super::chain::{read_start, BlockStatus};
+use super::chain::{read_start, BlockStatus, Reading};
 use super::objects::Journaled;
 use super::operations::{Progress, Task};
 use super::state::{Purpose, SharedGuard};
@@ -109,6 +109,9 @@ impl Image {
         if requests.timestamps().record(io.kind, &config) {
             self.state.owner().jobs.add(Job::Poll);
         }
+        if io.kind != Kind::Read {
+            self.state.owner().lock.record_change();
+        }
         (requests.track(io), config)
     }
 
@@ -152,12 +155,33 @@ impl Image {
                 self.refresh.validate(rq, sources).await
             };
             let needs = if dirty.is_empty() { Access::Read } else { Access::Write };
-            let _reading = chain.read_ahead().begin_read();
+            let reading = chain.read_ahead().begin_read();
+            if self.state.header().readiness.has(Reason::NotLocked) {
+                self.lock_for_read_ahead(range, &config, &reading);
+            }
             self.restart(rq, needs, attempt).await?;
             self.refresh.validate_snapshot(rq).await?;
         }
         dirty.copy_to(iov);
         Ok(())
+    }
+
+    /// Has the worker acquire a free lock, if the read-ahead could have served a read with it. Does not wait.
+    // DIVERGES: quick small reads of a writable disk acquire a free lock. A boot makes most of its reads before its first write.
+    fn lock_for_read_ahead(&self, range: ByteRange, config: &Config, reading: &Reading<'_>) {
+        let (state, owner) = (&self.state, self.state.owner());
+        let would_help =
+            config.reads_own_data_ahead && range.bytes().unsigned_abs() <= config.read_ahead_block;
+        // With `exclusive` the claim decides when the lock is acquired.
+        let may_own = || {
+            !config.is_exclusive
+                && state.access() == Access::Write
+                && state.header().readiness.is_ready_but_for(Reason::NotLocked)
+                && !self.operations.replay().is_inactive()
+        };
+        if would_help && may_own() && owner.lock.want_for_reads(|| reading.pay()) {
+            owner.jobs.add(Job::AcquireFree);
+        }
     }
 
     /// See [`Rbd::write`](crate::driver::rbd::Rbd::write).

@@ -23,7 +23,7 @@ use crate::driver::rbd::format::notify::Message;
 use crate::driver::rbd::jobs::{Job, RETRY};
 use crate::driver::rbd::journal::{self, JournalHeader};
 use crate::driver::rbd::owner::acquire::{Attempts, Next};
-use crate::driver::rbd::owner::lock::{Event, State};
+use crate::driver::rbd::owner::lock::{Event, State, GRACE};
 use crate::driver::rbd::owner::object_map::LockedMap;
 use crate::driver::rbd::owner::Owner;
 use crate::driver::rbd::refusal::{self, Access};
@@ -38,8 +38,6 @@ use crate::host::{Mutex, Request};
 const MAIN_LOOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an acquisition waits for a watch before it checks why there is none.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a client that has requested the lock has to acquire it, before this client competes again.
-const GRACE: Duration = Duration::from_millis(200);
 
 /// The exclusive lock of an open image.
 #[derive(Debug)]
@@ -415,7 +413,16 @@ impl ExclusiveLock {
         let owner = self.owner();
         // Further clients may be waiting for the lock.
         owner.watcher.wait_for_lock_notification(rq, owner.watcher.lock_notifications(), GRACE).await?;
-        if !owner.lock.should_reacquire() {
+        self.acquire_free(rq).await
+    }
+
+    /// Acquires the lock if it is free, and this client wants it. Asks no owner, and breaks no lock. For the worker; blocks.
+    ///
+    /// # Errors
+    /// The cluster's.
+    pub(super) async fn acquire_free(&self, rq: &Request) -> Result<(), Error> {
+        let owner = self.owner();
+        if !owner.lock.is_missed() {
             return Ok(());
         }
         let mut guard = self.state.context().block_writes(rq).await?;
@@ -424,7 +431,7 @@ impl ExclusiveLock {
         // A new lock would pass for the proof that no other client has had it.
         owner.header.check_not_blocklisted()?;
         owner.check_not_refused()?;
-        if !owner.lock.should_reacquire() || !owner.header.lock_info(rq).await?.lockers.is_empty() {
+        if !owner.lock.is_missed() || !owner.header.lock_info(rq).await?.lockers.is_empty() {
             return Ok(());
         }
         guard.map = None;

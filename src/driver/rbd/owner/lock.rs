@@ -18,6 +18,10 @@
 //! | any but `Disabled`, `Unlocked` | it is unknown whether the cluster lists this client as the owner | `Unknown` |
 //! | `Locked` | another client says that it has the lock | `Claimed` |
 
+use std::mem;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
 use crate::driver::rbd::cluster::readiness::{Readiness, Reason};
 use crate::host::Mutex;
 
@@ -119,30 +123,39 @@ impl State {
     }
 }
 
+/// How long a client that has requested the lock has to acquire it, before this client competes again.
+pub(crate) const GRACE: Duration = Duration::from_millis(200);
+
 /// The lock of an open image.
 #[derive(Debug, Default)]
-pub(crate) struct ManagedLock(Mutex<Inner>);
+pub(crate) struct ManagedLock {
+    inner: Mutex<Inner>,
+    /// Only the read-ahead wants the lock. Then this client does not reacquire it. Set under the mutex.
+    is_for_reads: AtomicBool,
+}
 
 /// The state behind the mutex.
 #[derive(Debug, Default)]
 struct Inner {
     state: State,
-    /// This client has acquired the lock to change the image, and has released it at another client's request. This client reacquires the
-    /// lock after the other client's release: an image whose lock is free looks unused.
+    /// This client has acquired the lock, and has only released it at another client's request. This client reacquires the lock after the
+    /// other client's release: an image whose lock is free looks unused.
     is_wanted: bool,
     /// QEMU has given a device, an export or a job the permission to write to the node.
     has_writer: bool,
+    /// From when on the lock may be free. `None` once the read-ahead has tried it, until a client releases it.
+    free_from: Option<Instant>,
 }
 
 impl ManagedLock {
     /// The current state.
     pub(crate) fn state(&self) -> State {
-        self.0.lock().state
+        self.inner.lock().state
     }
 
     /// Applies an event to the state, and updates `readiness` to match. Returns the states before and after.
     pub(crate) fn transition(&self, event: Event, readiness: &Readiness) -> (State, State) {
-        let mut inner = self.0.lock();
+        let mut inner = self.inner.lock();
         let before = inner.state;
         inner.state = before.after(event);
         // Under the mutex, so that `readiness` matches the latest state.
@@ -152,41 +165,78 @@ impl ManagedLock {
 
     /// Sets whether this client reacquires the lock after releasing it to another client.
     pub(crate) fn set_wanted(&self, is_wanted: bool) {
-        self.0.lock().is_wanted = is_wanted;
+        let mut inner = self.inner.lock();
+        inner.is_wanted = is_wanted;
+        self.is_for_reads.store(false, Ordering::Relaxed);
+    }
+
+    /// Has the read-ahead want the lock, if the node has a writer, the lock may be free, and `is_worth_it`. True if the caller has to try it.
+    pub(crate) fn want_for_reads(&self, is_worth_it: impl FnOnce() -> bool) -> bool {
+        let mut inner = self.inner.lock();
+        let may_be_free =
+            inner.state == State::Unlocked && inner.free_from.is_some_and(|from| from <= Instant::now());
+        if !(inner.has_writer && may_be_free && is_worth_it()) {
+            return false;
+        }
+        inner.free_from = None;
+        if !mem::replace(&mut inner.is_wanted, true) {
+            self.is_for_reads.store(true, Ordering::Relaxed);
+        }
+        true
+    }
+
+    /// Records that the guest changes the image. Does not take the mutex.
+    pub(crate) fn record_change(&self) {
+        if self.is_for_reads.load(Ordering::Relaxed) {
+            self.is_for_reads.store(false, Ordering::Relaxed);
+        }
+    }
+
+    /// Records that another client has released the lock.
+    pub(crate) fn record_release(&self) {
+        self.inner.lock().free_from = Instant::now().checked_add(GRACE);
     }
 
     /// Sets whether the node has a writer.
     pub(crate) fn set_has_writer(&self, has_writer: bool) {
-        self.0.lock().has_writer = has_writer;
+        let mut inner = self.inner.lock();
+        if !mem::replace(&mut inner.has_writer, has_writer) {
+            inner.free_from = Some(Instant::now());
+        }
     }
 
     /// Whether the node has a writer.
     pub(crate) fn has_writer(&self) -> bool {
-        self.0.lock().has_writer
+        self.inner.lock().has_writer
     }
 
     /// Whether the node has a writer, and is not giving the lock up for good.
     pub(super) fn is_wanted_by_writer(&self) -> bool {
-        let inner = self.0.lock();
+        let inner = self.inner.lock();
         inner.has_writer && inner.is_wanted
     }
 
     /// Identifies a *tenure*: a time in which this client owns the lock without any doubt, and knows the header. No other client can change the
     /// image's data then, unless it breaks the lock. `None` outside of a tenure.
     pub(crate) fn tenure(&self, readiness: &Readiness) -> Option<u64> {
-        let inner = self.0.lock();
+        let inner = self.inner.lock();
         readiness.period().filter(|_| inner.state == State::Locked)
     }
 
     /// Whether this client wants the lock, and does not have it.
-    pub(crate) fn should_reacquire(&self) -> bool {
-        let inner = self.0.lock();
+    pub(crate) fn is_missed(&self) -> bool {
+        let inner = self.inner.lock();
         inner.is_wanted && inner.state == State::Unlocked
+    }
+
+    /// Whether this client takes the lock back after another client's release.
+    pub(crate) fn should_reacquire(&self) -> bool {
+        self.is_missed() && !self.is_for_reads.load(Ordering::Relaxed)
     }
 
     /// Whether this client owns the lock and means to keep it, so that it runs operations for other clients.
     pub(crate) fn is_serving(&self) -> bool {
-        let inner = self.0.lock();
+        let inner = self.inner.lock();
         inner.is_wanted && inner.state == State::Locked
     }
 }

@@ -17,7 +17,7 @@ mod status;
 mod unlocked_map;
 mod walk;
 
-pub(crate) use caches::ReadAhead;
+pub(crate) use caches::{ReadAhead, Reading};
 pub(crate) use migration::MigrationTarget;
 pub(crate) use parent::{parent_error, Parent, ParentLink, Parents};
 pub(crate) use read::{read_raw, read_start};

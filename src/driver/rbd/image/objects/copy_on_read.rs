@@ -74,7 +74,7 @@ impl CopyOnRead {
     }
 
     /// Copies some objects, and queues the job for the next ones. One call at a time.
-    // DIVERGES: copy-on-read waits until a write has acquired the exclusive lock.
+    // DIVERGES: copy-on-read waits until this client owns the exclusive lock.
     pub(crate) async fn run(&self, rq: &Request) {
         let jobs = &self.objects.state().owner().jobs;
         if !self.is_enabled() {

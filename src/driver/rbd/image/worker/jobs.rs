@@ -146,6 +146,7 @@ impl Worker {
                 }
                 Job::Measure => image.usage.measure(rq).await,
                 Job::Reacquire => image.lock.reacquire(rq).await,
+                Job::AcquireFree => image.lock.acquire_free(rq).await,
                 Job::Poll => {
                     self.poll();
                     continue;

@@ -99,6 +99,7 @@ impl Watcher for Notifications {
             Message::ReleasedLock(from) if owner.client() == Some(from) => {}
             Message::ReleasedLock(_) => {
                 refresh.lock_changed();
+                owner.lock.record_release();
                 if owner.lock.should_reacquire() {
                     owner.jobs.add(Job::Reacquire);
                 }

@@ -17,7 +17,7 @@ mod read_ahead;
 mod source;
 mod table;
 
-pub(crate) use read_ahead::ReadAhead;
+pub(crate) use read_ahead::{ReadAhead, Reading};
 pub(super) use source::{Source, View};
 
 use std::sync::Arc;

@@ -54,6 +54,13 @@ struct Piece {
 /// See [`ReadAhead::begin_read`].
 pub(crate) struct Reading<'a>(&'a Pace);
 
+impl Reading<'_> {
+    /// Whether the guest reads so quickly that an operation on the exclusive lock pays.
+    pub(crate) fn pay(&self) -> bool {
+        self.0.pay()
+    }
+}
+
 impl Drop for Reading<'_> {
     fn drop(&mut self) {
         self.0.end(clock::coarse());
