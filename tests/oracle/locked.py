@@ -11,6 +11,8 @@ from checks import ROOM, Difference
 
 # How often, of all steps, a client is killed, and the tool changes the image.
 KILL, TOOL = 0.004, 0.005
+# How often our driver opens the image again, and only reads until it owns the lock.
+BOOT = 0.015
 ABSENT, EXISTS, PENDING, CLEAN = range(4)
 # Flags of an image, or of a snapshot.
 MAP_INVALID, DIFF_INVALID = 1, 2
@@ -32,7 +34,7 @@ class Locked:
         self.overstated_by_librbd = set()
         # Maps that librbd has copied for a rollback, or that come from such a one: those may call unchanged what has changed.
         self.copied = set()
-        self.kills = self.tools = 0
+        self.kills = self.tools = self.boots = 0
         # Operations of the tool beside writes, and how many of them a kill has ended in the middle.
         self.maintained = self.interrupted = 0
         # How many lines about errors of the maps were looked at.
@@ -51,6 +53,8 @@ class Locked:
             self._tool()
         elif chance < kill + TOOL + self.setup.maintenance and self.turn == 0 and self.model.size:
             self._maintain()
+        elif chance > 1 - BOOT and self.model.size and not self._must_stay_ours() and not self._needs_source():
+            self._boot()
         else:
             return False
         self.steps += 1
@@ -172,6 +176,25 @@ class Locked:
         return self.setup.spec(self.combo, self.images[0].name)
 
     # --- the lock ---
+
+    def _boot(self):
+        """Our driver acquires the free lock by reads. The next steps meet that owner: of the other client, of the tool, or a kill."""
+        self.log.append((self.steps, self.sides[0].worker.name, self.deeds.step("boot")))
+        for side in self.sides:
+            self._close(side)
+        ours, size = self.sides[0], self.model.size
+        if not self.together:
+            self.turn = 0
+        for side in self.sides if self.together else [ours]:
+            self._open(side)
+        for _ in range(5):
+            for offset in range(0, 32 * 512, 512):
+                ret, _, data = ours.worker.call(hands.READ, offset % size, min(512, size - offset % size))
+                self._expect(ours, "a read of a boot", ret, 0)
+                self._same(ours, offset % size, data, self.model, "read of a boot")
+            if self._owners():
+                self.boots += 1
+                return
 
     def _take_lock(self, side):
         """librbd goes back to a snapshot only if it has the lock already, or nobody has."""

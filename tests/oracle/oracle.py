@@ -140,7 +140,7 @@ def run_trial(args, combo, kind):
             if status:
                 raise WorkerError(f"{worker.name} ended with status {status}:\n{worker.last_words()}")
         setup.cluster.close()
-        more = f", {trial.kills} kills, {trial.tools} times the rbd tool" if trial.locked else ""
+        more = f", {trial.kills} kills, {trial.boots} locks for reads, {trial.tools} times the rbd tool" if trial.locked else ""
         more += f", {trial.maintained} operations beside writes, {trial.interrupted} of them interrupted" if trial.maintained else ""
         more += ", with a journal" if args.journal else ""
         more += f", {trial.migrations} migrations" if args.migration else ""

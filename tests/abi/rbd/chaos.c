@@ -10,6 +10,8 @@
  * Some images have a journal, whose mirror has to equal them in the end. Some images, and some parents, are the target of a live migration.
  * Readers stay open on snapshots and on their clones meanwhile; those of clones from before 'prepare' until after 'commit' or 'abort'.
  *
+ * After its open and after a live migration a guest often only reads for a while, which acquires a free lock.
+ *
  * Some trials have the map options abort_on_full and exclusive. Some end with a blocklisting, after which the client continues with all
  * acknowledged writes, or, if the other client has taken over, writes nothing.
  *
@@ -58,6 +60,8 @@ struct node {
     struct tracked *tracked;
     /* Changes while its requests are held back. */
     unsigned sectors;
+    /* So many of its next requests are small reads, as in a boot. They acquire a free lock. */
+    atomic_int boot_reads;
 };
 
 struct snapshot {
@@ -314,8 +318,15 @@ static void ask_status(struct node *node, unsigned sector, unsigned count)
 }
 
 /* One request somewhere. In a coroutine. */
+/* Whether the guest's next request belongs to its boot. */
+static bool is_booting(struct node *node)
+{
+    return node->boot_reads > 0 && node->boot_reads-- > 0;
+}
+
 static void request(struct node *node)
 {
+    bool boots = is_booting(node);
     unsigned most = chaos_one_in(4) ? 4 * object_sectors : chaos_one_in(2) ? object_sectors : 3;
     struct tracked tracked;
     unsigned there, sector, count;
@@ -328,10 +339,10 @@ static void request(struct node *node)
             sector -= sector % object_sectors;
         }
         count = 1 + chaos_below(most);
-        count = whole_objects || chaos_one_in(4) ? object_sectors : count;
+        count = boots ? 1 : whole_objects || chaos_one_in(4) ? object_sectors : count;
         count = count < there - sector ? count : there - sector;
         track(node, &tracked, sector, count);
-        switch (chaos_below(11)) {
+        switch (boots ? 10 : chaos_below(11)) {
         case 0 ... 3:
             write_sectors(node, sector, count, ++last_value);
             break;
@@ -380,7 +391,7 @@ static void write_all_over(void *opaque)
 /* One request of a scan: the next read, or a read or a change near it. In a coroutine. */
 static void scan(struct node *node)
 {
-    unsigned kind = chaos_below(16), count = 1 + chaos_below(8), reach = chaos_one_in(2) ? 16 : 4 * object_sectors;
+    unsigned kind = is_booting(node) ? 0 : chaos_below(16), count = 1 + chaos_below(8), reach = chaos_one_in(2) ? 16 : 4 * object_sectors;
     bool is_framed = chaos_one_in(2);
     struct tracked tracked;
     unsigned sector;
@@ -912,12 +923,20 @@ static void reopen(void)
     gate_let_go(&node->gate);
 }
 
+/* Gives a node its writer, who may only read for a while. */
+static void begin_boot(struct node *node)
+{
+    rbd.set_perm(&node->bs, QBR_PERM_WRITE, 0);
+    node->boot_reads = chaos_one_in(3) ? 0 : 10 << chaos_below(7);
+}
+
 static void migrate(void)
 {
     struct node *node = any_node();
     Error *error = NULL;
 
     gate_hold(&node->gate);
+    rbd.set_perm(&node->bs, 0, 0);
     succeeded("becoming inactive", rbd.inactivate(&node->bs));
     rbd_run((struct rbd_request) { .op = R_INVALIDATE, .bs = &node->bs, .errp = &error });
     if (error) {
@@ -929,6 +948,7 @@ static void migrate(void)
         go_on();
     }
     CHECK_INT(rbd.getlength(&node->bs), (int64_t)sectors * SECTOR);
+    begin_boot(node);
     gate_let_go(&node->gate);
 }
 
@@ -1406,7 +1426,7 @@ static void trial(void)
     for (i = 0; i < clients; i++) {
         /* A cache would repeat a write that has timed out. */
         rbd_open_ok(&nodes[i].bs, image_options(), QBR_O_RDWR | (is_quiet && chaos_one_in(2) ? QBR_O_NOCACHE : 0));
-        rbd.set_perm(&nodes[i].bs, QBR_PERM_WRITE, 0);
+        begin_boot(&nodes[i]);
         nodes[i].sectors = sectors;
         nodes[i].bs.serialise = serialise;
     }
