@@ -162,7 +162,8 @@ impl PoolHandle {
             self.call(object, completion, call, refused)
         });
         // SAFETY: the operation drops the entry before it releases the completion.
-        let pending = Some(unsafe { self.cluster().pending().add(self, object, effect, completion) });
+        let pending =
+            Some(unsafe { self.cluster().pending().add(|| self.cancellable(), object, effect, completion) });
         Operation { landing, completion, queue: self.cluster().queue().cloned().map(Box::new), pending }
     }
 
@@ -177,7 +178,8 @@ impl PoolHandle {
         call: impl Submit,
     ) -> Result<(), Errno> {
         // SAFETY: NULL is allowed.
-        let pending = unsafe { self.cluster().pending().add(self, object, effect, ptr::null_mut()) };
+        let pending =
+            unsafe { self.cluster().pending().add(|| self.cancellable(), object, effect, ptr::null_mut()) };
         let context = self.context();
         let ended = move |result| {
             // The caller keeps the connection until `ended` has run, so the connection never ends on a thread of the library.
@@ -209,7 +211,7 @@ impl PoolHandle {
 
     /// Ends the reads of the connection that no request waits for any more. Whoever still needs one asks again. Blocks for a moment.
     pub fn cancel_questions(&self) {
-        Canceller::cancel_all(self, || self.cluster().questions.in_flight());
+        self.cancel_all(|| self.cluster().questions.in_flight());
     }
 
     fn submit_with_callback<F: FnOnce(Result<(), Errno>) + Send + 'static>(

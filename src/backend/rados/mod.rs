@@ -14,6 +14,7 @@ mod op;
 mod payload;
 mod pending;
 mod pool;
+mod probe;
 mod question;
 mod queue;
 mod read;
@@ -27,6 +28,7 @@ pub use op::{AllocHint, Answers, Compression, ReadOp, Replica, Replies, WriteOp}
 pub use payload::Payload;
 pub use pending::{Effect, Slow, Unanswered};
 pub use pool::PoolHandle;
+pub use probe::probe_space;
 pub use read::ReadMode;
 pub use space::Space;
 pub use watch::{Ack, Watch, Watcher};

@@ -7,12 +7,13 @@
 use std::collections::VecDeque;
 use std::ffi::{CStr, CString};
 use std::ops::Deref;
+use std::ptr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::pool::PoolHandle;
+use super::space::{Place, Space};
 use crate::host::{clock, InFlight, InFlightEntry, Mutex};
-use crate::sys::rados::{rados_aio_cancel, rados_aio_is_complete, rados_completion_t};
+use crate::sys::rados::{rados_aio_is_complete, rados_completion_t};
 
 /// How many bytes of an object's name are kept.
 const NAME_SIZE: usize = 64;
@@ -30,6 +31,15 @@ pub enum Effect {
     Change,
 }
 
+/// The handle of a change that [never waits](super::PoolHandle::never_waiting).
+#[derive(Debug)]
+pub(super) struct Cancellable {
+    pub(super) space: Arc<Space>,
+    /// The id of the pool.
+    pub(super) pool: i64,
+    pub(super) namespace: Arc<CStr>,
+}
+
 /// One operation.
 ///
 /// # Invariants
@@ -39,8 +49,7 @@ pub(super) struct Record {
     /// Ends with a NUL.
     name: [u8; NAME_SIZE],
     effect: Effect,
-    /// The handle of a change that [never waits](PoolHandle::never_waiting).
-    cancellable: Option<PoolHandle>,
+    cancellable: Option<Cancellable>,
     completion: rados_completion_t,
     /// By [`clock::coarse`].
     begun: u64,
@@ -52,6 +61,11 @@ unsafe impl Send for Record {}
 impl Record {
     fn object(&self) -> &CStr {
         CStr::from_bytes_until_nul(&self.name).unwrap_or_default()
+    }
+
+    /// The handle of a change that `space` may cancel.
+    fn handle_in(&self, space: &Space) -> Option<&Cancellable> {
+        self.cancellable.as_ref().filter(|handle| ptr::eq(&raw const *handle.space, space))
     }
 
     fn is_complete(&self) -> bool {
@@ -169,14 +183,13 @@ impl PendingOperations {
     /// `completion` is NULL, or stays valid until the entry is dropped.
     pub(super) unsafe fn add(
         &self,
-        pool: &PoolHandle,
+        cancellable: impl FnOnce() -> Option<Cancellable>,
         object: &CStr,
         effect: Effect,
         completion: rados_completion_t,
     ) -> Entry {
         // An operation without an object goes to a monitor.
-        let is_cancellable = effect == Effect::Change && pool.space().is_some() && !object.is_empty();
-        let cancellable = is_cancellable.then(|| pool.clone());
+        let cancellable = (effect == Effect::Change && !object.is_empty()).then(cancellable).flatten();
         let (mut name, object) = ([0; NAME_SIZE], object.to_bytes());
         let object = object.get(..NAME_SIZE - 1).unwrap_or(object);
         name.get_mut(..object.len()).unwrap_or_default().copy_from_slice(object);
@@ -188,28 +201,28 @@ impl PendingOperations {
         }
     }
 
-    /// The handle and the object of a cancellable change that is slow, and whose handle `is_wanted` accepts.
-    pub(super) fn slow_change(
-        &self,
-        is_wanted: impl Fn(&PoolHandle) -> bool,
-    ) -> Option<(PoolHandle, CString)> {
+    /// The object of a slow change that `space` may cancel, in a pool whose id `is_wanted` accepts.
+    pub(super) fn slow_change(&self, space: &Space, is_wanted: impl Fn(i64) -> bool) -> Option<Place> {
         let (mut found, now) = (None, clock::coarse());
         self.0.in_flight.for_each(|record| {
             if found.is_none() && now.saturating_sub(record.begun) >= SLOW && !record.is_complete() {
-                let pool = record.cancellable.as_ref().filter(|pool| is_wanted(pool));
-                found = pool.map(|pool| (pool.clone(), record.object().to_owned()));
+                found = record.handle_in(space).filter(|handle| is_wanted(handle.pool)).map(|handle| Place {
+                    pool: handle.pool,
+                    namespace: Arc::clone(&handle.namespace),
+                    object: record.object().to_owned(),
+                });
             }
         });
         found
     }
 
-    /// Has the cancellable changes whose handle `is_wanted` accepts end with `ECANCELED`, on a thread of the library.
-    pub(super) fn cancel(&self, is_wanted: impl Fn(&PoolHandle) -> bool) {
+    /// Calls `cancel` with the completion of each change in a pool that `space` may cancel. The completion is valid during the call.
+    pub(super) fn cancel(&self, space: &Space, pool: i64, cancel: impl Fn(rados_completion_t)) {
         self.0.in_flight.for_each(|record| {
-            let is_due = |pool: &&PoolHandle| is_wanted(pool) && !record.completion.is_null();
-            if let Some(pool) = record.cancellable.as_ref().filter(is_due) {
-                // SAFETY: the handle is valid, and so is the completion of a record in the table (type invariant).
-                unsafe { rados_aio_cancel(pool.as_raw(), record.completion) };
+            if record.handle_in(space).is_some_and(|handle| handle.pool == pool)
+                && !record.completion.is_null()
+            {
+                cancel(record.completion);
             }
         });
     }

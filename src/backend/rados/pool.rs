@@ -9,17 +9,23 @@
 use std::ffi::{c_int, CStr};
 use std::ptr::{self, NonNull};
 use std::sync::Arc;
+use std::thread;
 use std::time::Duration;
 
+use super::cancel::Canceller;
 use super::cluster::Cluster;
 use super::holes::Holes;
+use super::pending::Cancellable;
 use super::space::Space;
 use crate::errno::Errno;
 use crate::sys::rados::{
-    rados_ioctx_create, rados_ioctx_create2, rados_ioctx_destroy, rados_ioctx_get_id,
+    rados_aio_cancel, rados_ioctx_create, rados_ioctx_create2, rados_ioctx_destroy, rados_ioctx_get_id,
     rados_ioctx_selfmanaged_snap_rollback, rados_ioctx_selfmanaged_snap_set_write_ctx,
     rados_ioctx_set_namespace, rados_ioctx_snap_set_read, rados_ioctx_t, rados_set_pool_full_try,
 };
+
+/// The pause before operations are cancelled again, as some may have been waiting for their submission.
+const CANCEL_PAUSE: Duration = Duration::from_millis(1);
 
 /// A handle of a pool. A clone shares the library's handle.
 #[derive(Debug, Clone)]
@@ -164,20 +170,39 @@ impl PoolHandle {
     /// # Errors
     /// `ENOSPC` if the change would be cancelled, as the pool is known to be full.
     pub fn check_space(&self) -> Result<(), Errno> {
-        if self.space().is_some_and(|space| space.is_full(self)) {
+        if self.space().is_some_and(|space| space.is_full(self.id())) {
             return Err(Errno::ENOSPC);
         }
         Ok(())
     }
 
     /// What cancels the changes of this handle.
-    pub(super) fn space(&self) -> Option<&Space> {
-        self.space.as_deref().filter(|_| !self.has_full_try)
+    fn space(&self) -> Option<&Arc<Space>> {
+        self.space.as_ref().filter(|_| !self.has_full_try)
     }
 
-    /// Undoes [`PoolHandle::never_waiting`].
-    pub(super) fn without_space(self) -> Self {
-        Self { space: None, ..self }
+    /// What the table of pending operations needs to cancel a change of this handle.
+    pub(super) fn cancellable(&self) -> Option<Cancellable> {
+        let space = Arc::clone(self.space()?);
+        Some(Cancellable { space, pool: self.id(), namespace: Arc::clone(&self.namespace) })
+    }
+
+    /// Has a read of this connection end with `ECANCELED`, on a thread of the library. Does nothing if the read has ended, or still waits
+    /// for its submission.
+    pub fn cancel(&self, canceller: &Canceller) {
+        canceller.with_completion(|completion| {
+            // SAFETY: the handle is valid (type invariant), and so is the completion during this call.
+            unsafe { rados_aio_cancel(self.as_raw(), completion) };
+        });
+    }
+
+    /// Cancels reads of this connection, and blocks until `in_flight` lists none.
+    pub fn cancel_all(&self, in_flight: impl Fn() -> Vec<Canceller>) {
+        while let Some(cancellers) = Some(in_flight()).filter(|cancellers| !cancellers.is_empty()) {
+            cancellers.iter().for_each(|canceller| self.cancel(canceller));
+            #[expect(clippy::disallowed_methods, reason = "the submit queue tells nobody of a submission")]
+            thread::sleep(CANCEL_PAUSE);
+        }
     }
 
     /// The same handle, on which [`PoolHandle::ask`] fails with `ETIMEDOUT` after `patience`. Until that read is answered, each further one of

@@ -6,7 +6,7 @@
 
 use super::copyup::one;
 use super::request::Objects;
-use crate::driver::rbd::error::{unless_gone, Error};
+use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::object_map::State;
 use crate::driver::rbd::image::state::WriteContext;
 use crate::driver::rbd::owner::snapshot_maps;
@@ -82,8 +82,7 @@ impl Unmark<'_> {
         if !state.timed_out().has(object) {
             return data.exists(self.rq, object).await;
         }
-        let answer = data.pool.exists_in_order(self.rq, data.identity.names.name(object).as_c_str())?.await;
-        Ok(unless_gone(answer.and_then(Errno::check))?.is_some())
+        Ok(data.version(self.rq, object).await?.is_some())
     }
 
     /// Undoes [`snapshot_maps::before_copyup`] for an object whose copyup was refused, in the opposite order.

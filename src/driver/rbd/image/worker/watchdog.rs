@@ -19,7 +19,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use super::exit;
-use crate::backend::rados::{Canceller, Effect, PoolHandle, Replica, Unanswered};
+use crate::backend::rados::{probe_space, Canceller, Effect, PoolHandle, Replica, Unanswered};
 use crate::driver::rbd::cluster::connect::text;
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
@@ -88,7 +88,7 @@ impl Watchdog {
         }
         self.image.cache.tick(now);
         let header = self.image.state.header();
-        header.ignore("the probe for space", header.space.tick(header.pool.cluster(), now));
+        header.ignore("the probe for space", probe_space(&header.space, header.pool.cluster(), now));
         let threshold = self.image.state.config().stall_threshold;
         let part = |divisor| threshold.checked_div(divisor).unwrap_or_default();
         self.image.state.stats().set(Gauge::DirtyBytes, as_u64(self.image.cache.bytes()));
@@ -254,7 +254,7 @@ impl Drop for Watchdog {
         let line = self.log.going_on(Instant::now(), Duration::ZERO);
         self.report(line);
         // A sample may wait for an OSD that has no object of the image.
-        self.samples.iter().for_each(|sample| sample.cancel(&self.image.state.data().pool));
+        self.samples.iter().for_each(|sample| self.image.state.data().pool.cancel(sample));
     }
 }
 

@@ -23,7 +23,7 @@ use super::lease::Lease;
 use super::pace::Pace;
 use super::source::{Object, Source};
 use super::table::{Found, Grid, Key, Table};
-use crate::backend::rados::{Canceller, PoolHandle};
+use crate::backend::rados::PoolHandle;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::errno::Errno;
 use crate::host::stats::Count;
@@ -209,7 +209,7 @@ impl ReadAhead {
 
     /// Cancels all operations, and blocks until they have ended: the connection of `pool` must outlive its operations. No read may be in flight.
     pub(crate) fn cancel(&self, pool: &PoolHandle) {
-        Canceller::cancel_all(pool, || {
+        pool.cancel_all(|| {
             let mut in_flight: Vec<_> =
                 self.table.lock().in_flight().map(|block| block.canceller.clone()).collect();
             in_flight.extend(self.lease.in_flight());
