@@ -262,6 +262,7 @@ mod tests {
     fn uses(text: &str) -> Vec<Use> {
         let code = code(text);
         let code = code.split("#[cfg(test)]\nmod").next().unwrap_or_default();
+        let code = code.split("\nmod tests {").next().unwrap_or_default();
         let mut found = Vec::new();
         for statement in code.split(';') {
             let statement = statement.split_whitespace().collect::<Vec<_>>().join(" ");
