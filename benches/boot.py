@@ -45,7 +45,7 @@ def requests():
 
 
 def idle_seconds():
-    """For how long the average processor of this machine has been idle."""
+    """For how long the average CPU of this host has been idle."""
     with open("/proc/stat", encoding="ascii") as stat:
         return int(stat.readline().split()[4]) / os.sysconf("SC_CLK_TCK") / os.cpu_count()
 
@@ -59,8 +59,9 @@ def read_counters(cluster):
 
 
 def commands_of(some):
-    """What qemu-io is told to do for some requests."""
-    return [f"{'read' if kind == 'r' else 'write'} -q {offset} {length}" for kind, offset, length in some]
+    """What qemu-io is told to do for some requests. The next request does not wait for a read of the kind `a`."""
+    words = {"r": "read", "a": "aio_read", "w": "write"}
+    return [f"{words[kind]} -q {offset} {length}" for kind, offset, length in some]
 
 
 def qemu_io(image, cache, settings, commands, is_ours):
@@ -122,7 +123,7 @@ class Boot:
         shutil.rmtree(files)
 
     def _replay(self, subject, name, cache):
-        """The seconds that one clone takes, without its open, and the part of them in which the machine's processors were busy."""
+        """The seconds that one clone takes, without its open, and the part of them in which the host's CPUs were busy."""
         settings = ["rbd_parent_cache_enabled=true", f"immutable_object_cache_sock={SOCKET}"] if subject in ("cold", "warm") else []
         with qemu_io(name, cache, settings, ["length", *commands_of(self._requests), "flush", "length"], subject != "c") as client:
             client.wait_for("GiB")
@@ -156,7 +157,7 @@ def rows(results):
 
 
 def write(results, folder):
-    text = "\n".join(table(["each clone", "seconds", "reads", "MiB", "processors", "speed/c", "reads/c", "MiB/c", ""], rows(results))) + "\n"
+    text = "\n".join(table(["each clone", "seconds", "reads", "MiB", "CPUs", "speed/c", "reads/c", "MiB/c", ""], rows(results))) + "\n"
     points = [(name, {subject: span([run["seconds"] for run in runs]) for subject, runs in samples.items()}) for name, samples in results.items()]
     series = [(subject, label, COLOURS[subject]) for subject, label in SUBJECTS.items()]
     picture = plot.bars("Seconds for the I/O of a clone's first boot, round trip 1 ms (less is better)", points, series)

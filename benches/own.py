@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
 # Copyright (c) 2026 The qemu-block-rs authors
-"""Reads of a disk's own data, after a write has acquired the exclusive lock: one request at a time, with a round trip of 1 ms.
+"""Reads of a disk's own data from its open on, with a round trip of 1 ms: a boot, files as Linux reads them, and random requests.
 
     own.py --out FOLDER [--rounds N] [--only PATTERN]
 
@@ -43,10 +43,13 @@ def scattered(writes):
 def cells():
     """Name; image, cache mode, subjects, the requests that are not measured, and those that are."""
     sequential = [("r", offset, 128 << 10) for offset in range(0, 256 << 20, 128 << 10)]
+    # `cat` with read_ahead_kb=128 has two requests of 256 KiB in flight.
+    cat = [("ar"[number % 2], number << 18, 256 << 10) for number in range(1024)]
     for cache in ("writeback", "none"):
         # With `none` librbd has no cache, and so no read-ahead to tune.
         subjects = ("c", "tuned", "rust") if cache == "writeback" else ("c", "rust")
         yield f"own-seq-128k-{cache}", (FULL, cache, subjects, [], sequential)
+        yield f"own-cat-{cache}", (FULL, cache, subjects, [], cat)
         yield f"own-boot-{cache}", (BOOT, cache, subjects, [], boot.requests())
         for name, requests in {"random": scattered(0), "mixed": scattered(0.3)}.items():
             yield f"own-{name}-4k-{cache}", (FULL, cache, (*subjects, "off"), requests[:300], requests[300:])
@@ -69,7 +72,7 @@ def measure(cluster, subject, image, cache, first, requests):
     """One sample."""
     _, is_ours, settings = SUBJECTS[subject]
     pause = ["length", f"sleep {PAUSE}"]
-    commands = ["write -q 0 4096", *commands_of(first), "flush", *pause, "length", *commands_of(requests), "flush", *pause]
+    commands = [*commands_of(first), "flush", *pause, "length", *commands_of(requests), "aio_flush", "flush", *pause]
     with qemu_io(image, cache, settings, commands, is_ours) as client:
         client.wait_for("iB")
         counters = read_counters(cluster)
