@@ -90,6 +90,12 @@ class Records:
         head = self.ROW.format("step", "result", "passed", "failed", "skipped", "wall/s", "processor/s")
         self._write("steps.txt", [head, *(self.ROW.format(step, *row) for step, row in self.results.items())])
 
+    def never_run(self):
+        """The tests of tests/qemu that each cell so far has skipped."""
+        logs = "".join(self.log(step) for step in self.results)
+        ran = set(re.findall(r"^(?:not )?ok - \S+ (\w+: .*) \([0-9.]+ s\b[^()]*\)$", logs, re.MULTILINE))
+        return sorted(set(re.findall(r"^skip - \S+ (\w+: .*?) # ", logs, re.MULTILINE)) - ran)
+
     def write_slowest(self):
         """From the lines `ok - NAME (1.5 s)` of all logs."""
         timed = [(float(seconds), step, test) for step in self.results
@@ -101,7 +107,7 @@ def choose(steps, tier, driver, patterns, earlier):
     """The tests that the user asks for and the steps that they need, in the order of the table. `earlier`: the last results."""
     tests = [step for step in steps if tier in step.tiers]
     if patterns:
-        extra = [step for step in steps if table.ON_REQUEST in step.tiers and tier == "check-all"]
+        extra = [step for step in steps if step.tiers and step not in tests and tier == "check-all"]
         named = []
         for pattern in patterns:
             if pattern == "failed":
@@ -303,6 +309,8 @@ def main():
     if interrupted:
         run.say(f"interrupted; make {tier} STEPS=failed runs the rest")
         return 128 + interrupted
+    if tier == "check-all" and not driver:
+        print("".join(f"skipped in every cell: {title}\n" for title in records.never_run()), end="")
     return 0 if run.summarize() else 1
 
 

@@ -11,13 +11,17 @@ TIERS = ("quick", "check", "check-all")
 # A step with this tier runs only when STEPS names it to make check-all.
 ON_REQUEST = "on request"
 # A step without a tier is setup: it runs only if another step needs it, and counts only if it fails.
-SETUP, QUICK, CHECK, CHECK_ONLY, ALL = (), TIERS, TIERS[1:], ("check",), ("check-all",)
+SETUP, QUICK, CHECK, ALL, EXTRA = (), TIERS, TIERS[1:], ("check-all",), (ON_REQUEST,)
 
 # The distribution's cells with their tree and their version of QEMU, and the cells that are built here.
 DEBIAN_CELLS = {"debian13": ("trixie", "10.0"), "debian12": ("bookworm", "7.2"),
                 "debian13-backports": ("trixie-backports", "11.1"), "debian13-forky": ("trixie-forky", "10.0")}
-BUILT_CELLS = {"qemu-10.0": ALL, "qemu-7.2": ALL, "qemu-11.1": ALL, "qemu-10.0-builtin": ALL, "qemu-10.2": (ON_REQUEST,),
-               "qemu-7.2-builtin": (ON_REQUEST,), "qemu-10.2-builtin": (ON_REQUEST,), "qemu-11.1-builtin": (ON_REQUEST,)}
+BUILT_CELLS = [f"qemu-{version}{kind}" for kind in ("", "-builtin") for version in ("10.0", "7.2", "11.1", "10.2")]
+# Where make check-all runs all tests of a driver: once for each release of its server, or of QEMU.
+FULL = {"rbd": ("debian12", "debian13", "debian13-forky"), "gluster": ("debian12", "debian13"),
+        "quorum": ("debian12", "qemu-10.0", "debian13-backports"), "replication": ("debian12", "qemu-10.0", "debian13-backports")}
+# Where it runs the core tests of the other drivers.
+CORE = ("debian13", "debian13-backports", "qemu-10.0", "qemu-11.1", "qemu-10.0-builtin")
 # The versions of QEMU, with the tiers in which the adapters are compiled against them.
 VERSIONS = {"10.0": CHECK, "7.2": ALL, "11.1": ALL, "10.2": ALL}
 
@@ -34,9 +38,9 @@ Step = collections.namedtuple("Step", "name tiers processors command needs wants
 def steps(driver, host):
     """All steps, each behind those that it needs. Earlier ones start first, so the cheap ones report failures early.
 
-    `driver`: the one driver to test, or None. `host`: the private tree of this machine's release.
+    `driver`: the one driver to test, or None. `host`: the private tree of this host's release.
     """
-    return [*downloads(), *quick(driver), *builds(host), *core(), *others(driver, host), *packages(), *cells(host)]
+    return [*downloads(), *quick(driver), *builds(host), *core(host), *others(driver, host), *packages(), *cells(host)]
 
 
 def downloads():
@@ -94,14 +98,23 @@ def qemu_tests(name, tiers, processors, cell, driver, suite, options, variables=
     return Step(f"{name}@{cell}", tiers, processors, command, needs, wants, (driver,))
 
 
-def core():
-    """Each driver once, all with Debian 13's tree. Debian's emulator has no clock that tests of quorum's events can set."""
-    yield qemu_tests("rbd-core", CHECK_ONLY, 1.2, "debian13", "rbd", "trixie", "--core --jobs 3")
-    yield qemu_tests("gluster-core", CHECK_ONLY, 0.7, "debian13", "gluster", "trixie", "--core")
-    yield qemu_tests("quorum-core", CHECK_ONLY, 1, "qemu-10.0", "quorum", "trixie", "--core --jobs 2", "QBR_QUORUM_TABLE=quick")
-    yield qemu_tests("replication-core", CHECK_ONLY, 0.7, "qemu-10.0", "replication", "trixie", "--core --jobs 2")
-    yield qemu_tests("quorum-core", CHECK_ONLY, 0.5, "debian13", "quorum", "trixie", "--core --topic quorum_loader --topic quorum_loading")
-    yield qemu_tests("replication-core", CHECK_ONLY, 0.5, "debian13", "replication", "trixie", "--core --topic replication_failover")
+def servers(host):
+    """Each cell, with the tree of its servers."""
+    return {cell: suite for cell, (suite, _) in DEBIAN_CELLS.items()} | dict.fromkeys(BUILT_CELLS, host)
+
+
+def core(host):
+    """make check has each driver once, all with Debian 13's tree. Debian's emulator has no clock that tests of quorum's events can set."""
+    in_check = {"rbd": "debian13", "gluster": "debian13", "quorum": "qemu-10.0", "replication": "qemu-10.0"}
+    for cell, suite in servers(host).items():
+        for driver in DRIVERS:
+            is_due = cell in CORE and cell not in FULL[driver] or (cell, driver) == ("debian13-forky", "gluster")
+            tiers = ("check",) if cell == in_check[driver] else ALL if is_due else EXTRA
+            yield qemu_tests(f"{driver}-core", tiers, 1, cell, driver, "trixie" if "check" in tiers else suite, "--core --jobs 3",
+                             "QBR_QUORUM_TABLE=quick")
+    # The loader, which puts these two drivers into Debian's programs.
+    yield qemu_tests("quorum-loader", CHECK, 0.5, "debian13", "quorum", "trixie", "--topic quorum_loader --topic quorum_loading")
+    yield qemu_tests("replication-loader", ("check",), 0.5, "debian13", "replication", "trixie", "--core --topic replication_failover")
 
 
 def others(driver, host):
@@ -133,19 +146,22 @@ def packages():
     yield Step("security", ALL, 1, "python3 tests/packages/security.py", ("deb-trixie",), drivers=("rbd",))
     yield Step("build@debian13-arm64", SETUP, 1, "scripts/test/cell.sh --prepare-only debian13-arm64")
     for driver in ("rbd", "quorum"):
-        yield qemu_tests(f"{driver}-core", ALL, 1.5, "debian13-arm64", driver, "trixie", "--core --jobs 2", "QBR_QUORUM_TABLE=quick")
+        yield qemu_tests(f"{driver}-core", EXTRA, 1.5, "debian13-arm64", driver, "trixie", "--core --jobs 2", "QBR_QUORUM_TABLE=quick")
 
 
 def cells(host):
-    """All of tests/qemu in every cell. Tests that are marked `alone` mostly wait, so they are steps of their own, beside busy ones."""
-    every = [(cell, ALL, suite) for cell, (suite, _) in DEBIAN_CELLS.items()] + [(cell, tiers, host) for cell, tiers in BUILT_CELLS.items()]
-    for cell, tiers, suite in every:
-        for driver in ("rbd", "gluster"):
-            yield qemu_tests(f"{driver}-alone", tiers, 0.5, cell, driver, suite, "--part alone")
-            yield qemu_tests(driver, tiers, 1.3, cell, driver, suite, "--part together --jobs 3")
+    """All of tests/qemu. Tests that are marked `alone` mostly wait, so they are steps of their own, beside busy ones."""
+    for cell, suite in servers(host).items():
+        for driver in DRIVERS:
+            tiers = ALL if cell in FULL[driver] else EXTRA
+            if driver in ("rbd", "gluster"):
+                yield qemu_tests(f"{driver}-alone", tiers, 0.5, cell, driver, suite, "--part alone")
+                yield qemu_tests(driver, tiers, 1.3, cell, driver, suite, "--part together --jobs 3")
+            else:
+                yield qemu_tests(driver, tiers, 1, cell, driver, suite, "--jobs 2")
+    # What depends on QEMU's version more than on Ceph's.
+    yield qemu_tests("rbd-migration", ALL, 1.2, "debian13-backports", "rbd", "trixie-backports", "--topic rbd_migration --topic rbd_threads --jobs 3")
+    # What needs an emulator that is built here.
+    yield qemu_tests("rbd-own", ALL, 0.5, "qemu-10.0", "rbd", host, "--own")
     # The client of Ceph 18 with servers of Ceph 20.
     yield qemu_tests("rbd-newer-servers", ALL, 1.2, "debian13", "rbd", "trixie-forky", "--core --jobs 3", "QBR_CEPH_OLD_KEYS=1")
-    # That cell differs from debian13 in Ceph and Gluster only.
-    for cell, tiers, suite in [row for row in every if row[0] != "debian13-forky"]:
-        yield qemu_tests("quorum", tiers, 1, cell, "quorum", suite, "--jobs 2")
-        yield qemu_tests("replication", tiers, 0.7, cell, "replication", suite, "--jobs 2")

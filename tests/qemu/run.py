@@ -2,7 +2,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """End-to-end tests of the drivers: real QEMU programs, a real Gluster and a real Ceph.
 
-usage: run.py --cell NAME [--driver NAME] [--topic NAME]... [--filter WORD]... [--core] [--part together|alone] [--servers SUITE] [--jobs N] [--keep] [--list]
+usage: run.py --cell NAME [--driver NAME] [--topic NAME]... [--filter WORD]... [--core] [--own] [--part together|alone] [--servers SUITE] [--jobs N] [--keep] [--list]
 
 Prints `ok - NAME`, `not ok - NAME` (with the reason in lines that begin with `# `) or `skip - NAME # reason` for every
 test; exit status 1 when one failed. A test also fails if a process with our drivers has crashed. Only a test that has met a known fault of
@@ -10,8 +10,8 @@ the environment (`Environment` in lib/harness.py) is run a second time, alone; i
 
 Cells: debian12, debian13, debian13-backports, debian13-forky and debian13-arm64 (the distribution's own programs
 with the drop-in modules), qemu-VERSION and qemu-VERSION-builtin (programs with our driver in them). Drivers: gluster, quorum, rbd, replication;
-default: all. --topic: the tests of test_NAME.py. --core: the tests of `make check`. --part: only the tests that are marked `alone`, or only the others; runs with
-different cells, drivers or parts have servers of their own, and can run side by side. --servers: the Debian tree of the servers
+default: all. --topic: the tests of test_NAME.py. --core: the tests of `make check`. --own: the tests that no other cell runs. --part: only the tests
+that are marked `alone`, or only the others. Runs that differ in cell, driver or these three options have their own servers, and can run side by side. --servers: the Debian tree of the servers
 (bookworm, trixie or trixie-forky); default: that of the programs, or of this machine.
 """
 
@@ -37,15 +37,6 @@ from lib.gluster import Gluster  # noqa: E402
 from lib.harness import TESTS, Context, Environment, Failure, Skip, remove_folders  # noqa: E402
 from lib.rbd import Clusters  # noqa: E402
 
-TOPICS = ("loading", "images", "options", "translators", "uri", "io", "nbd_model", "reopen", "interop", "close", "failures",
-          "gluster_writes", "gluster_outage", "conversions",
-          "quorum_loading", "quorum_loader", "quorum_options", "quorum_children", "quorum_io", "quorum_resize", "quorum_degraded", "quorum_discard",
-          "quorum_servers", "quorum_migration", "quorum_backends", "quorum_guest", "quorum_memory", "quorum_table",
-          "rbd_loading", "rbd_names", "rbd_options", "rbd_formats", "rbd_create", "rbd_io", "rbd_model", "rbd_resize", "rbd_snapshots",
-          "rbd_clones", "rbd_encryption", "rbd_boot", "rbd_space", "rbd_outside", "rbd_lock", "rbd_migration", "rbd_threads", "rbd_maintenance", "rbd_operator",
-          "rbd_busy", "rbd_commands", "rbd_refusals", "rbd_failures", "rbd_cache", "rbd_crash", "rbd_quota", "rbd_accidents", "rbd_settings", "rbd_parents",
-          "rbd_live_migration", "rbd_outages", "rbd_rollout", "rbd_exits",
-          "replication_stages", "replication_table", "replication_failover", "replication_documents")
 DRIVERS = ("gluster", "quorum", "rbd", "replication")
 VOLUMES = (("plain", "plain"), ("replica3", "replica3"), ("shard", "shard"))
 PRINTING = threading.Lock()
@@ -73,7 +64,8 @@ def is_excused(error):
 def run_one(function, cell, gluster, clusters, number, is_second=False):
     """Run a test; whether it has passed, or None if it gets a second try."""
     number = f"{number:03d}{'-again' if is_second else ''}"
-    work = os.path.join(BUILD, "tests", "qemu", label(cell), number)
+    # Runs side by side may have tests in common.
+    work = os.path.join(BUILD, "tests", "qemu", label(cell), f"{number}-{os.getpid()}")
     shutil.rmtree(work, ignore_errors=True)
     os.makedirs(work)
     context = Context(Cell(cell.name, servers=cell.servers, driver=function.driver), gluster, work, f"{cell.name}-{number}", clusters)
@@ -115,6 +107,7 @@ def main():
     parser.add_argument("--topic", action="append")
     parser.add_argument("--filter", action="append", default=[])
     parser.add_argument("--core", action="store_true")
+    parser.add_argument("--own", action="store_true")
     parser.add_argument("--part", choices=("together", "alone"))
     parser.add_argument("--servers", choices=sorted({suite for suite, _, _ in CELLS.values() if suite}))
     parser.add_argument("--jobs", type=int, default=4)
@@ -122,15 +115,14 @@ def main():
     parser.add_argument("--list", action="store_true")
     args = parser.parse_args()
 
-    # Every file runs; TOPICS only gives the order.
-    found = {name[len("test_"):-len(".py")] for name in glob.glob("test_*.py", root_dir=HERE)}
-    for topic in [topic for topic in TOPICS if topic in found] + sorted(found.difference(TOPICS)):
-        importlib.import_module(f"test_{topic}")
+    for name in sorted(glob.glob("test_*.py", root_dir=HERE)):
+        importlib.import_module(name.removesuffix(".py"))
     cell = Cell(args.cell, servers=args.servers)
     drivers = [name for name in DRIVERS if args.driver in (None, name)]
     tests = [(number, function) for number, function in enumerate(TESTS)
              if function.driver in drivers and (not args.core or function.core) and all(word in function.title for word in args.filter)
              and (function.topic in args.topic if args.topic else function.only_in in (None, cell.name))
+             and (not args.own or function.only_in == cell.name)
              and args.part in (None, "alone" if function.alone else "together")]
     if args.list:
         print("\n".join(function.title for _, function in tests))
@@ -141,7 +133,7 @@ def main():
         return 1
 
     needs_gluster = any(function.needs_gluster for _, function in tests)
-    instance = "-".join(filter(None, ("check", label(cell).replace(".", "_"), args.driver, args.part)))
+    instance = "-".join(filter(None, ("check", label(cell).replace(".", "_"), args.driver, args.part, args.core and "core", args.own and "own")))
     gluster, clusters = Gluster(instance, cell.servers), Clusters(instance, cell.servers)
     status = 1
 

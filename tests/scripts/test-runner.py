@@ -110,14 +110,21 @@ def check_needs_one_tree_and_one_source(_):
         assert names == ["tree-trixie", "source-10.0"], names
 
 
-def check_all_runs_every_test_of_a_cell_exactly_once(_):
+def check_all_runs_every_test_in_some_cell(_):
     def listed(words):
         return subprocess.run([*words, "--list"], cwd=TOP, capture_output=True, text=True, check=True).stdout.splitlines()
 
-    program = ["python3", "tests/qemu/run.py", "--cell", "qemu-7.2"]
+    program = ["python3", "tests/qemu/run.py", "--cell"]
+    cells = ("debian13", "qemu-10.0")
     commands = [shlex.split(step.command) for step in steps(None, "bookworm") if "check-all" in step.tiers]
-    titles = [title for words in commands if words[:4] == program for title in listed(words)]
-    assert titles and sorted(titles) == sorted(listed(program))
+    titles = {title for words in commands if words[:3] == program and words[3] in cells for title in listed(words)}
+    assert titles and titles == {title for cell in cells for title in listed([*program, cell])}
+
+
+def test_that_every_cell_skips_is_named(folder):
+    run(folder, Step("a", QUICK, 1, "echo 'skip - one rbd_io: reads # why'; echo 'skip - one rbd_io: writes # why'"),
+        Step("b", QUICK, 1, "echo 'ok - two rbd_io: reads (0.1 s)'; echo 'skip - two rbd_io: writes # why'"))
+    assert runner.Records(folder).never_run() == ["rbd_io: writes"]
 
 
 def named_steps_bring_only_what_they_need(_):
@@ -140,7 +147,8 @@ TESTS = [last_line_sums_our_tests_and_cargos, every_kind_of_failure_fails_the_ru
          step_waits_while_all_processors_are_busy, processor_time_of_a_detached_server_counts, twenty_slowest_tests_are_kept,
          interrupted_run_lets_its_steps_clean_up, every_step_stands_behind_those_that_it_needs,
          quick_sets_up_nothing_but_the_unoptimised_archive, check_needs_one_tree_and_one_source,
-         check_all_runs_every_test_of_a_cell_exactly_once, named_steps_bring_only_what_they_need, cells_on_request_run_only_when_named,
+         check_all_runs_every_test_in_some_cell, test_that_every_cell_skips_is_named,
+         named_steps_bring_only_what_they_need, cells_on_request_run_only_when_named,
          failed_names_the_steps_that_failed_or_did_not_finish]
 
 
