@@ -4,9 +4,9 @@
 top := $(patsubst %/,%,$(dir $(abspath $(lastword $(MAKEFILE_LIST)))))
 
 # Variables given on make's command line or in the environment reach the scripts.
-$(foreach v,QEMU BUILTIN SYSTEM QEMU_SOURCE DRIVER STEPS $(filter QBR_%,$(.VARIABLES)),$(if $(value $v),$(eval export $v)))
+$(foreach v,QEMU BUILTIN SYSTEM QEMU_SOURCE DRIVER STEPS VERSION $(filter QBR_%,$(.VARIABLES)),$(if $(value $v),$(eval export $v)))
 
-commands := demo quick check check-all modules qemu servers servers-stop bench deb
+commands := demo quick check check-all modules qemu servers servers-stop bench deb release
 
 .PHONY: help $(commands)
 
@@ -14,7 +14,7 @@ help:
 	@echo 'make demo          set up everything, start private servers, show real disk images going through our drivers'
 	@echo 'make quick         the tests without root and servers: format, lints, unit tests, the C ABI, some random trials'
 	@echo 'make check         those, and each driver once with real servers and real QEMU programs'
-	@echo 'make check-all     all tests, with every supported QEMU; takes hours'
+	@echo 'make check-all     every test, spread over the supported QEMUs and servers; takes hours'
 	@echo '                   For all three, DRIVER=rbd: one driver; STEPS="NAME ...": these steps (STEPS=list names them, STEPS=failed'
 	@echo '                   repeats). The last line is "N passed, N failed" (and ", N skipped")'
 	@echo 'make modules       build the drop-in modules and their loader for the installed distribution QEMU into build/modules/'
@@ -26,6 +26,7 @@ help:
 	@echo 'make bench         compare with the C drivers and the bare library, into build/bench/DRIVER/; BENCH_DRIVER=quorum: that one only'
 	@echo 'make deb           Debian packages for the QEMU of Debian 12 and 13, with their source packages, into build/deb/'
 	@echo '                   For many hosts: scripts/repository.sh KEY DIRECTORY SUITE... (docs/installing.md)'
+	@echo 'make release       VERSION=X.Y.Z: make check-all, then commit the version and the changelog (docs/releasing.md)'
 	@echo 'make help          this table'
 	@echo
 	@echo 'They run on Debian 12 and 13, from any folder (make -C FOLDER), twice in a row, and install what they need. What'

@@ -38,15 +38,6 @@ copy_project() {
     fi
 }
 
-# Before a release the time of the last commit tells versions apart.
-project_version() {
-    local version
-    version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$QBR_TOP/Cargo.toml")
-    git -C "$QBR_TOP" describe --exact-match --match "v$version" > /dev/null 2>&1 ||
-        version+=$(TZ=UTC git -C "$QBR_TOP" log -1 --format=~%cd --date=format-local:%Y%m%d.%H%M%S 2> /dev/null || true)
-    echo "$version"
-}
-
 # The crates of Cargo.lock, once for all suites. Programs for other systems, which some bring for their tests, are left out.
 vendor() {
     local folder=$OUT/vendor
@@ -88,7 +79,7 @@ package() {
     number=$(sed -n 's/^VERSION_ID="\(.*\)"/\1/p' "$tree/etc/os-release")
     architecture=$(tree_architecture "$suite")
     [[ $architecture == "$(dpkg --print-architecture)" ]] || cross="-a$architecture -Pcross"
-    version=$(project_version) revision=1+deb$number
+    version=$("$QBR_TOP/scripts/build/version.sh") revision=1+deb$number
     if [[ $qemus == current ]] && compgen -G "$out/qemu-block-rs_$version-${revision}_*.deb" > /dev/null; then return; fi
     vendor
     folder=qemu-block-rs-$version

@@ -1,0 +1,40 @@
+#!/usr/bin/env bash
+# SPDX-License-Identifier: GPL-2.0-or-later
+# make release VERSION=X.Y.Z: run make check-all, and commit the version and the changelog. docs/releasing.md has the rest.
+#
+# After a failure and its mend, STEPS repeats only some steps. The commit is made when every step of make check-all has passed.
+set -euo pipefail
+# shellcheck source=scripts/lib.sh
+source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+
+cd "$QBR_TOP"
+old=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+new=${VERSION:-}
+[[ $new =~ ^[0-9]+\.[0-9]+\.[0-9]+$ ]] || die "usage: make release VERSION=X.Y.Z; the last release is $old"
+dpkg --compare-versions "$new" gt "$old" || die "VERSION=$new is not above the last release, $old"
+[[ -z $(git status --porcelain) ]] || die "the checkout has changes that are not committed"
+sed -n '/^## \[Unreleased\]/,/^## \[[0-9]/p' CHANGELOG.md | grep -q '^- ' || die "CHANGELOG.md has nothing below 'Unreleased'"
+
+last=$(git log -1 --format=%H --grep="^release: $old\$")
+[[ -n $last ]] || die "the history lacks the commit 'release: $old'"
+# number REVISION FILE NAME
+number() { git show "$1:$2" | sed -n "s/.* $3\b[^0-9]*\(u32 = \)\?\([0-9]\+\)u\?;\?\$/\2/p"; }
+abi=$(number HEAD src/abi.rs QBR_ABI_VERSION)
+host=$(number HEAD adapter/qbr-host.h QBR_HOST_VERSION)
+git diff --quiet "$last" HEAD -- adapter/qbr-host.h || ((host > $(number "$last" adapter/qbr-host.h QBR_HOST_VERSION))) ||
+    die "adapter/qbr-host.h has changed since $old: raise QBR_HOST_VERSION"
+[[ -z $(git show "$last:tests/abi/symbols.txt" | grep -vxFf tests/abi/symbols.txt) ]] ||
+    ((abi > $(number "$last" src/abi.rs QBR_ABI_VERSION))) || die "an export of $old is gone: raise QBR_ABI_VERSION"
+
+scripts/check-all.sh
+results=$QBR_BUILD/log/check-all/steps.txt
+unproven=$(DRIVER='' STEPS=list scripts/check-all.sh | grep -vxFf <(awk '$2 == "ok" { print $1 }' "$results") | xargs) || true
+[[ -z $unproven ]] || die "these steps have not passed: $unproven"
+
+sed -i "s/^version = \"$old\"/version = \"$new\"/" Cargo.toml
+sed -i "s/^\( *version: \)'$old'/\1'$new'/" meson.build
+sed -i "/^name = \"qemu-block-rs\"\$/{n;s/.*/version = \"$new\"/}" Cargo.lock fuzz/Cargo.lock
+sed -i "s/^## \[Unreleased\]\$/&\n\n## [$new] - $(date -u +%F)\n\nABI $abi, host services $host./" CHANGELOG.md
+sums=$(awk 'NR > 1 { passed += $3; skipped += $5; cpu += $7 } END { printf "%d passed, %d skipped, in %d minutes of CPU time", passed, skipped, cpu / 60 }' "$results")
+git commit --quiet --all --signoff -m "release: $new" -m "ABI $abi, host services $host."$'\n'"make check-all: $sums."
+step "$new is committed. Packages of this commit have that version: make deb"

@@ -1,0 +1,131 @@
+#!/usr/bin/env python3
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""scripts/release.sh and scripts/build/version.sh, in a small repository whose make check-all reports what a test wants."""
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+
+TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+COPIED = ("scripts/lib.sh", "scripts/release.sh", "scripts/build/version.sh", "Cargo.toml", "Cargo.lock", "fuzz/Cargo.lock", "meson.build",
+          "src/abi.rs", "adapter/qbr-host.h", "tests/abi/symbols.txt", ".gitignore")
+CHECK_ALL = """#!/bin/sh
+[ "$STEPS" != list ] || exec printf 'first\\nsecond\\n'
+mkdir -p build/log/check-all
+printf 'step result\\nfirst ok 5 0 1 30 60\\nsecond %s 2 0 0 30 60\\n' "${SECOND:-ok}" > build/log/check-all/steps.txt
+[ "$SECOND" != failed ]
+"""
+NEW = "99.0.0"
+
+
+class Project:
+    """A release, and one commit behind it."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        for name in COPIED:
+            os.makedirs(os.path.dirname(f"{folder}/{name}"), exist_ok=True)
+            shutil.copy(f"{TOP}/{name}", f"{folder}/{name}")
+        self.append("scripts/check-all.sh", CHECK_ALL)
+        os.chmod(f"{folder}/scripts/check-all.sh", 0o755)
+        self.append("CHANGELOG.md", "## [Unreleased]\n")
+        self.old = self.version()
+        self.git("init", "--quiet")
+        self.commit(f"release: {self.old}")
+        self.append("CHANGELOG.md", "\n- A mend.\n")
+        self.commit("driver: mend")
+
+    def run(self, *words, **variables):
+        kept = {name: value for name, value in os.environ.items() if name in ("PATH", "HOME")}
+        author = {f"GIT_{who}_{what}": "a@example.org" for who in ("AUTHOR", "COMMITTER") for what in ("NAME", "EMAIL")}
+        return subprocess.run(words, cwd=self.folder, env=kept | author | variables, capture_output=True, text=True, check=False)
+
+    def git(self, *words):
+        done = self.run("git", *words)
+        assert done.returncode == 0, done
+        return done.stdout.strip()
+
+    def append(self, name, text):
+        with open(f"{self.folder}/{name}", "a", encoding="utf-8") as file:
+            file.write(text)
+
+    def commit(self, subject):
+        self.git("add", "--all")
+        self.git("commit", "--quiet", "--allow-empty", "-m", subject)
+
+    def version(self):
+        return self.run("scripts/build/version.sh").stdout.strip()
+
+    def release(self, version=NEW, **variables):
+        return self.run("scripts/release.sh", VERSION=version, **variables)
+
+    def check_refuses(self, reason, **variables):
+        head = self.git("rev-parse", "HEAD")
+        done = self.release(**variables)
+        assert done.returncode and reason in done.stderr and self.git("rev-parse", "HEAD") == head, done
+
+
+def is_below(first, second):
+    return subprocess.run(["dpkg", "--compare-versions", f"{first}-1", "lt", f"{second}-1"], check=False).returncode == 0
+
+
+def release_has_its_version_without_a_tag_and_other_commits_sort_around_it(project):
+    before = project.version()
+    done = project.release()
+    assert done.returncode == 0 and project.version() == NEW, done
+    assert "7 passed, 1 skipped, in 2 minutes" in project.git("log", "-1")
+    assert project.git("show", "--name-only", "--format=").split() == ["CHANGELOG.md", "Cargo.lock", "Cargo.toml", "fuzz/Cargo.lock", "meson.build"]
+    project.commit("docs: later")
+    assert is_below(project.old, before) and is_below(before, NEW) and is_below(NEW, project.version()), (before, project.version())
+
+
+def changed_checkout_of_a_release_is_not_that_release(project):
+    project.release()
+    project.append("src/abi.rs", "\n")
+    assert is_below(NEW, project.version()), project.version()
+
+
+def failed_or_skipped_step_prevents_the_release(project):
+    project.check_refuses("", SECOND="failed")
+    project.check_refuses("have not passed: second", SECOND="skipped")
+
+
+def version_has_to_be_higher(project):
+    project.check_refuses("is not above", version=project.old)
+
+
+def changed_host_services_need_a_higher_number(project):
+    project.append("adapter/qbr-host.h", "void qbr_host_new(void);\n")
+    project.commit("adapter: add a service")
+    project.check_refuses("raise QBR_HOST_VERSION")
+
+
+def removed_export_needs_a_higher_number(project):
+    project.run("sed", "-i", "$d", "tests/abi/symbols.txt")
+    project.commit("ffi: remove an export")
+    project.check_refuses("raise QBR_ABI_VERSION")
+
+
+TESTS = [release_has_its_version_without_a_tag_and_other_commits_sort_around_it, changed_checkout_of_a_release_is_not_that_release,
+         failed_or_skipped_step_prevents_the_release, version_has_to_be_higher, changed_host_services_need_a_higher_number,
+         removed_export_needs_a_higher_number]
+
+
+def main():
+    failed = 0
+    for test in TESTS:
+        name = f"release: {test.__name__.replace('_', ' ')}"
+        with tempfile.TemporaryDirectory() as folder:
+            try:
+                test(Project(folder))
+                print(f"ok - {name}", flush=True)
+            except AssertionError as error:
+                failed += 1
+                print(f"not ok - {name}\n# {error}", flush=True)
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
