@@ -6,7 +6,7 @@ top := $(patsubst %/,%,$(dir $(abspath $(lastword $(MAKEFILE_LIST)))))
 # Variables given on make's command line or in the environment reach the scripts.
 $(foreach v,QEMU BUILTIN SYSTEM QEMU_SOURCE DRIVER STEPS VERSION $(filter QBR_%,$(.VARIABLES)),$(if $(value $v),$(eval export $v)))
 
-commands := demo quick check check-all modules qemu servers servers-stop bench deb release
+commands := demo quick check check-all modules qemu servers servers-stop bench deb audit release
 
 .PHONY: help $(commands)
 
@@ -26,6 +26,7 @@ help:
 	@echo 'make bench         compare with the C drivers and the bare library, into build/bench/DRIVER/; BENCH_DRIVER=quorum: that one only'
 	@echo 'make deb           Debian packages for the QEMU of Debian 12 and 13, with their source packages, into build/deb/'
 	@echo '                   For many hosts: scripts/repository.sh KEY DIRECTORY SUITE... (docs/installing.md)'
+	@echo 'make audit         check the licences of the Rust dependencies, and look for security advisories'
 	@echo 'make release       VERSION=X.Y.Z: make check-all, then commit the version and the changelog (docs/releasing.md)'
 	@echo 'make help          this table'
 	@echo
