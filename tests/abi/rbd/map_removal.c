@@ -55,6 +55,25 @@ TEST(rbd_map_knows_all_objects_of_a_discard_at_once)
     rbd_close(&bs);
 }
 
+TEST(rbd_map_knows_scattered_objects_of_a_discard_at_once)
+{
+    BlockDriverState bs = { 0 };
+    unsigned i;
+
+    mapped_node(&bs);
+    for (i = 2; i < OBJECTS; i += 2) {
+        CHECK_INT(write_object(&bs, i), 0);
+    }
+    ceph_log_clear();
+    CHECK_INT(rbd_discard(&bs, OBJECT, 12 * OBJECT), 0);
+    CHECK_INT(ceph_log_count("object_map_update"), 2);
+    CHECK_INT(ceph_log_count("remove rbd_data"), 6);
+    for (i = 0; i < OBJECTS; i++) {
+        check_map_state(i, i == 0 || i == 14 ? CEPH_EXISTS : CEPH_ABSENT);
+    }
+    rbd_close(&bs);
+}
+
 TEST(rbd_discard_of_absent_objects_asks_nobody)
 {
     BlockDriverState bs = { 0 };
@@ -297,6 +316,31 @@ TEST(rbd_map_keeps_an_object_whose_removal_overtakes_a_write)
     /* With nothing in flight it goes. */
     CHECK_INT(rbd_discard(&bs, 5 * OBJECT, OBJECT), 0);
     check_map_state(5, CEPH_ABSENT);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}
+
+TEST(rbd_map_keeps_only_the_object_of_a_discard_that_is_being_written)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(512, 77);
+    struct rbd_request *write;
+    unsigned i;
+
+    mapped_image();
+    fill_image();
+    mapped_open(&bs);
+    ceph_mode(CEPH_WRITE, CEPH_WHEN_RELEASED);
+    write = rbd_start_write(&bs, 5 * OBJECT, qiov);
+    ceph_wait_for_held(1);
+    CHECK_INT(rbd_discard(&bs, 0, OBJECTS * OBJECT), 0);
+    for (i = 0; i < OBJECTS; i++) {
+        check_map_state(i, i == 5 ? CEPH_EXISTS : CEPH_ABSENT);
+    }
+    CHECK(ceph_release(0));
+    CHECK_INT(rbd_finish(write), 0);
+    ceph_mode(CEPH_WRITE, CEPH_ON_THREAD);
+    check_image(&bs, 5 * OBJECT, 512, 77);
     rbd_close(&bs);
     qiov_free(qiov);
 }

@@ -10,6 +10,9 @@ use crate::host::Request;
 /// How many object operations one request has in flight at a time.
 pub(crate) const WINDOW: usize = 32;
 
+/// How many operations without data one request has in flight at a time: the largest discard of a guest, with objects of the usual size.
+pub(crate) const BATCH: usize = 512;
+
 /// How many slots of a window cost nothing to set up. Nearly all requests need no more.
 const FIRST: usize = 2;
 
@@ -108,6 +111,30 @@ pub(crate) async fn for_each<T, E>(
     while window.fill(|| items.next()) {
         let started = window.start(&mut start);
         window.complete(rq, &mut completed).await.and(started)?;
+    }
+    Ok(())
+}
+
+/// As [`for_each`], for `limit` operations at a time. Allocates for more than one item.
+pub(crate) async fn for_each_batch<T, E>(
+    rq: &Request,
+    limit: usize,
+    mut items: impl Iterator<Item = T>,
+    mut start: impl FnMut(&T) -> Result<Operation, E>,
+    mut completed: impl FnMut(&T, i64) -> Result<(), E>,
+) -> Result<(), E> {
+    let Some(first) = items.next() else { return Ok(()) };
+    let Some(second) = items.next() else { return completed(&first, ret_of(start(&first)?.await)) };
+    let (mut items, mut batch) = ([first, second].into_iter().chain(items).peekable(), Vec::new());
+    while items.peek().is_some() {
+        let add = |item| start(&item).map(|operation| batch.push((item, operation)));
+        let started = items.by_ref().take(limit).try_for_each(add);
+        rq.wait_all().await;
+        let mut result = Ok(());
+        for (item, operation) in batch.drain(..) {
+            result = result.and(completed(&item, ret_of(operation.await)));
+        }
+        result.and(started)?;
     }
     Ok(())
 }

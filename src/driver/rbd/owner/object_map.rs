@@ -19,6 +19,7 @@ use super::Owner;
 use crate::backend::rados::WriteOp;
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
+use crate::driver::rbd::cluster::window::{join_each, WINDOW};
 use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::format::calls;
 use crate::driver::rbd::format::features::Flags;
@@ -254,12 +255,16 @@ impl LockedMap {
 
     /// Whether a write of any of these objects may be in flight.
     pub(crate) fn is_any_in_flight(&self, objects: &Range<u64>) -> bool {
-        objects.clone().take(COUNTERS).any(|object| self.counter(object).load(Ordering::Acquire) > 0)
+        objects.clone().take(COUNTERS).any(|object| self.is_in_flight(object))
+    }
+
+    fn is_in_flight(&self, object: u64) -> bool {
+        self.counter(object).load(Ordering::Acquire) > 0
     }
 
     /// Removes objects with `remove`, marking them as pending before and as absent afterwards. In a full pool an OSD executes a removal at
-    /// once, while an earlier write waits for space and then creates the object again. So the objects are marked as existing afterwards if
-    /// a write may be in flight; the argument of `remove` says whether that is so.
+    /// once, while an earlier write waits for space and then creates the object again. So an object is marked as existing afterwards if
+    /// a write of it may be in flight; the argument of `remove` says whether that is so for any object.
     pub(crate) async fn remove(
         &self,
         owner: &Owner,
@@ -271,9 +276,17 @@ impl LockedMap {
         self.update(owner, rq, &range, State::Pending, Some(State::Exists)).await?;
         // From here on no write of these objects is submitted.
         let overtakes = self.is_any_in_flight(&range);
+        let is_written =
+            |object: &u64| self.is_in_flight(*object) && self.states().state(*object) == Some(State::Pending);
+        let written: Vec<u64> =
+            if overtakes { range.clone().filter(is_written).collect() } else { Vec::new() };
         remove(overtakes).await?;
-        let new = if overtakes { State::Exists } else { State::Absent };
-        self.update(owner, rq, &range, new, Some(State::Pending)).await
+        let keep = async |rq: &Request, object: u64| {
+            self.update(owner, rq, &(object..object.saturating_add(1)), State::Exists, Some(State::Pending))
+                .await
+        };
+        join_each(rq, WINDOW, written.into_iter(), keep).await?;
+        self.update(owner, rq, &range, State::Absent, Some(State::Pending)).await
     }
 
     /// Changes the states of objects that the caller has locked: first in the cluster, then in memory.

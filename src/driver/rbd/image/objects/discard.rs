@@ -6,12 +6,13 @@
 use super::change::{changes, Change, Condition, Mutation, WHOLE_OBJECT};
 use super::request::{runs, Objects, Options, WhenMissing};
 use super::unmark::Unmark;
-use crate::driver::rbd::cluster::window::{for_each, WINDOW};
+use crate::driver::rbd::cluster::window::{for_each_batch, BATCH};
 use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::state::{Purpose, WhenFull, WriteContext};
 use crate::errno::Errno;
 use crate::host::Request;
+use crate::range::Exact;
 
 /// One request that frees space.
 #[derive(Clone, Copy)]
@@ -57,7 +58,7 @@ impl Discard<'_> {
         let is_removed =
             |range: &ObjectRange| self.is_whole(range) && !self.objects.chain().has_parent_data(range.object);
         self.punch(purpose, || ranges().filter(|range| !is_removed(range))).await?;
-        self.remove(|| ranges().filter(is_removed).map(|range| range.object), WINDOW).await
+        self.remove(|| ranges().filter(is_removed).map(|range| range.object), BATCH).await
     }
 
     fn is_whole(self, range: &ObjectRange) -> bool {
@@ -122,18 +123,19 @@ impl Discard<'_> {
             Err(errno) if errno != Errno::ENOENT => Err(errno.into()),
             _ => Ok(()),
         };
-        let remove_all = async |objects: &mut dyn Iterator<Item = u64>| {
-            let mut objects = objects.peekable();
-            while objects.peek().is_some() {
-                for_each(rq, objects.by_ref().take(concurrency), start, completed).await?;
-            }
-            Ok(())
-        };
         let may_exist = |object: &u64| !context.is_absent(*object);
-        let Some(map) = &context.map else { return remove_all(&mut objects().filter(may_exist)).await };
-        for run in runs(objects().filter(may_exist)) {
-            let remove = async |_| remove_all(&mut run.clone().filter(may_exist)).await;
-            map.remove(state.owner(), rq, run.clone(), remove).await?;
+        let Some(map) = &context.map else {
+            return for_each_batch(rq, concurrency, objects(), start, completed).await;
+        };
+        // An update of the map leaves absent objects as they are. So one update serves a run, however scattered its objects are.
+        for run in runs(objects()) {
+            let mut existing = run.filter(may_exist);
+            let Some(first) = existing.next() else { continue };
+            let span = first..existing.next_back().unwrap_or(first).plus(1);
+            let remove = async |_| {
+                for_each_batch(rq, concurrency, span.clone().filter(may_exist), start, completed).await
+            };
+            map.remove(state.owner(), rq, span.clone(), remove).await?;
         }
         Ok(())
     }

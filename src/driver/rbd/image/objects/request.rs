@@ -12,7 +12,7 @@ use super::copyup::{Copyup, Miss};
 use super::needs::{Likelihood, Needs};
 use super::sender::Sender;
 use crate::backend::rados::{Operation, Payload};
-use crate::driver::rbd::cluster::window::{for_each, join_each, WINDOW};
+use crate::driver::rbd::cluster::window::{for_each, for_each_batch, join_each, BATCH, WINDOW};
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::driver::rbd::image::chain::Chain;
@@ -284,8 +284,14 @@ impl<C: Changes> Steps<'_, C> {
             }
             Ok(())
         };
-        let sent =
-            for_each(rq, to_send, |(item, is_guarded)| self.start(rq, item, *is_guarded), completed).await;
+        let start = |(item, is_guarded): &(Item, bool)| self.start(rq, item, *is_guarded);
+        let sent = match self.options.when_missing {
+            WhenMissing::Create => for_each(rq, to_send, start, completed).await,
+            // These changes have no data.
+            WhenMissing::HideParent | WhenMissing::Skip => {
+                for_each_batch(rq, BATCH, to_send, start, completed).await
+            }
+        };
         unsent.append(&mut refused);
         (sent, unsent)
     }

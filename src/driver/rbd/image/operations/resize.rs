@@ -135,10 +135,10 @@ async fn shrink_beside_guest(task: Task<'_>, shrink: Shrink, record: OpRecord) -
         // An object that a migration's target lacks may still have versions for the snapshots.
         let may_exist = |object: &u64| guard.is_migrating || !guard.is_absent(*object);
         let end = rest.end.min(rest.start.saturating_add(OBJECTS_PER_GUARD));
-        let mut some = rest.start..end;
-        let gone = some.by_ref().filter(|object| shrink.is_gone(task, *object) && may_exist(object));
-        let gone: Vec<u64> = gone.take(task.concurrency().saturating_mul(WINDOWS_PER_GUARD)).collect();
-        free(task, &guard, || gone.iter().copied(), task.concurrency()).await?;
+        let (mut some, is_gone) = (rest.start..end, |object: &u64| shrink.is_gone(task, *object));
+        let most = task.concurrency().saturating_mul(WINDOWS_PER_GUARD);
+        some.by_ref().filter(is_gone).filter(may_exist).take(most).for_each(drop);
+        free(task, &guard, || (rest.start..some.start).filter(is_gone), task.concurrency()).await?;
         drop(guard);
         rest.start = some.start;
         task.notify_progress(&shrink.objects, rest.start).await;
