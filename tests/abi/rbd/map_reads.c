@@ -174,15 +174,48 @@ TEST(rbd_status_of_an_image_that_nobody_has_locked_asks_no_object)
     rbd_close(&bs);
 }
 
-TEST(rbd_status_of_an_image_that_another_client_has_locked_asks_the_objects)
+/* A reader of an empty image whose lock another client owns. It has loaded the map. */
+static void reader_beside_an_owner(BlockDriverState *bs)
+{
+    mapped_image();
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 1", "internal");
+    rbd_open_ok(bs, IMAGE_OPTIONS, 0);
+    check_status(bs, 0, OBJECTS * OBJECT, QBR_BLOCK_ZERO, OBJECTS * OBJECT);
+    ceph_log_clear();
+}
+
+TEST(rbd_status_beside_an_owner_goes_by_the_map_as_it_is_stored_now)
 {
     BlockDriverState bs = { 0 };
 
-    mapped_image();
-    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
-    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 1", "internal");
+    reader_beside_an_owner(&bs);
+    ceph_map_set(IMAGE, 5, CEPH_EXISTS);
     ceph_fill(ceph_data(IMAGE, 5), 0, 100, 0);
-    ceph_log_clear();
+    check_status(&bs, 0, OBJECTS * OBJECT, QBR_BLOCK_ZERO, 5 * OBJECT);
+    check_status(&bs, 5 * OBJECT, 2 * OBJECT, QBR_BLOCK_DATA, OBJECT);
+    CHECK_INT(ceph_log_count("rbd_data"), 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_status_of_a_part_of_an_object_knows_what_an_owner_has_written)
+{
+    BlockDriverState bs = { 0 };
+
+    reader_beside_an_owner(&bs);
+    ceph_map_set(IMAGE, 5, CEPH_EXISTS);
+    ceph_fill(ceph_data(IMAGE, 5), 0, 100, 0);
+    check_status(&bs, 5 * OBJECT, 512, QBR_BLOCK_DATA, 512);
+    check_status(&bs, 6 * OBJECT, 512, QBR_BLOCK_ZERO, 512);
+    rbd_close(&bs);
+}
+
+TEST(rbd_status_asks_the_objects_once_an_owner_has_flagged_its_map_as_invalid)
+{
+    BlockDriverState bs = { 0 };
+
+    reader_beside_an_owner(&bs);
+    ceph_set_flags(IMAGE, 1);
+    ceph_fill(ceph_data(IMAGE, 5), 0, 100, 0);
     check_status(&bs, 0, OBJECTS * OBJECT, QBR_BLOCK_ZERO, 5 * OBJECT);
     CHECK_CONTAINS(ceph_log(), "stat rbd_data");
     rbd_close(&bs);

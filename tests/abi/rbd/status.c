@@ -46,6 +46,38 @@ TEST(rbd_status_tells_objects_from_holes)
     rbd_close(&bs);
 }
 
+TEST(rbd_status_of_scattered_objects_asks_each_twice_at_most)
+{
+    BlockDriverState bs = { 0 };
+    unsigned i;
+
+    rbd_node(&bs);
+    for (i = 0; i < OBJECTS; i += 2) {
+        ceph_fill(ceph_data(IMAGE, i), 0, 10, 0);
+    }
+    ceph_log_clear();
+    for (i = 0; i < OBJECTS; i++) {
+        check_status(&bs, i * OBJECT, (OBJECTS - i) * OBJECT, i % 2 ? QBR_BLOCK_ZERO : QBR_BLOCK_DATA, OBJECT);
+    }
+    CHECK(ceph_log_count("stat rbd_data") <= 2 * OBJECTS);
+    rbd_close(&bs);
+}
+
+TEST(rbd_status_before_each_read_soon_asks_nobody_and_still_finds_the_next_hole)
+{
+    BlockDriverState bs = { 0 };
+    int64_t at;
+
+    rbd_node(&bs);
+    ceph_fill(ceph_data(IMAGE, 0), 0, OBJECT, 0);
+    ceph_log_clear();
+    for (at = 0; at < 2 * OBJECT; at += OBJECT / 64) {
+        CHECK(at != OBJECT || ceph_log_count("stat rbd_data") == 8);
+        check_status(&bs, at, OBJECT / 64, at < OBJECT ? QBR_BLOCK_DATA : QBR_BLOCK_ZERO, OBJECT / 64);
+    }
+    rbd_close(&bs);
+}
+
 TEST(rbd_status_reports_cached_writes_as_data_without_writing_them_back)
 {
     BlockDriverState bs = { 0 };

@@ -38,6 +38,7 @@ use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::migration::Source as MigrationSource;
 use crate::driver::rbd::format::object_map::ObjectMap;
 use crate::driver::rbd::format::striping::ObjectRange;
+use crate::errno::Errno;
 use crate::host::{spawn_blocking, Buffer, Mutex, Pool, Request};
 use crate::iov::{ReadMemory, Span};
 use crate::range::{ByteRange, Exact};
@@ -45,6 +46,7 @@ use caches::{ReadCaches, Source, View};
 use existence::ExistenceCache;
 use read::{Context, Existence, Outcome, OwnObjects, Reader};
 use refused::Refused;
+use status::ShortQueries;
 use unlocked_map::UnlockedMap;
 use walk::Part;
 
@@ -62,6 +64,7 @@ pub(super) struct Chain {
     refused: Arc<Refused>,
     existence: ExistenceCache,
     unlocked_map: UnlockedMap,
+    short_queries: ShortQueries,
     caches: ReadCaches,
     /// Bounce buffers of reads. A request takes them last: while it has one it only waits for the cluster.
     buffers: Pool<Buffer>,
@@ -75,6 +78,9 @@ pub(super) struct Sources {
     /// The ancestry, if a parent was read. A flatten may have removed that parent.
     pub(super) ancestry: Option<Ancestry>,
 }
+
+/// The status of the beginning of a range by the image's own object map; `None` without a map.
+type OwnMap<'a> = &'a dyn Fn(ByteRange) -> Option<BlockStatus>;
 
 /// What one read knows and learns of the image's own objects.
 struct Own<'a> {
@@ -112,6 +118,7 @@ impl Chain {
             refused: Arc::default(),
             existence: ExistenceCache::default(),
             unlocked_map: UnlockedMap::default(),
+            short_queries: ShortQueries::default(),
             buffers: Pool::default(),
         }
     }
@@ -342,8 +349,8 @@ impl Chain {
         Ok(true)
     }
 
-    /// What the beginning of a range holds: data where the image or a parent has an object, else zeroes. Without `want_zero` and without an
-    /// object map everything counts as data.
+    /// What the beginning of a range holds: data where the image or a parent has an object, else zeroes. Without an object map everything
+    /// counts as data if `want_zero` is false, and for some [`ShortQueries`].
     ///
     /// # Errors
     /// The cluster's; a restart.
@@ -353,37 +360,87 @@ impl Chain {
         want_zero: bool,
         range: ByteRange,
     ) -> Result<(BlockStatus, Sources), Error> {
-        let ancestry = self.ancestry();
-        let mut walk = ancestry.walk(self.state.data());
-        walk.push(Part { depth: 0, range, at: 0 });
-        let (mut sources, mut parent_lacks_object) = (Sources::default(), false);
-        let mut found = BlockStatus { bytes: range.bytes(), zero: false };
-        while let Some(part) = walk.pop() {
-            let data = walk.data(part.depth);
-            let by_map = |map: &ObjectMap| status::by_map(data.layout(), map, part.range);
-            let known = match walk.parent(part.depth) {
-                Some(parent) => parent.with_map(by_map),
-                None if self.state.is_lock_owner() => self
-                    .with_own_map(|context| context.valid_map().map(|map| by_map(&map.states())))
-                    .flatten(),
-                None => self.load_unlocked_map(rq).await?.map(|map| by_map(&map)),
+        // Before any map: an older map is only right with the parents of its time.
+        let (ancestry, layout) = (self.ancestry(), self.state.layout());
+        let by_map = |map: &ObjectMap, part| status::by_map(layout, map, part);
+        let find = async |own: OwnMap<'_>| self.find_status(rq, &ancestry, want_zero, range, own).await;
+        if self.state.is_lock_owner() {
+            let own = |part| {
+                self.with_own_map(|context| context.valid_map().map(|map| by_map(&map.states(), part)))?
             };
-            let missing = |object| match part.depth {
-                0 => sources.has_unconfirmed_hole |= !self.is_hole(object),
-                _ => parent_lacks_object = true,
-            };
-            found = match known {
-                Some(known) => known,
-                None if part.depth == 0 && !want_zero => break,
-                None if part.depth == 0 => {
-                    status::by_stat(rq, data, part.range, status::MAX_WINDOWS, missing).await?
-                }
-                // The next parent may end the status after one object, and the next call would scan this one again.
-                None => status::by_stat(rq, data, part.range, 1, missing).await?,
-            };
-            if found.zero {
-                walk.descend(Part { range: part.range.truncate(found.bytes), ..part });
+            return find(&own).await;
+        }
+        let mut guess = None;
+        if let Some(recent) = self.unlocked_map.recent() {
+            let found = find(&|part| Some(by_map(&recent.map, part))).await?;
+            // Only zeroes need a current map.
+            if !found.0.zero {
+                return Ok(found);
             }
+            // A stat costs less than the map of an owner.
+            if recent.is_locked && ShortQueries::includes(layout, range) {
+                return find(&|_| None).await;
+            }
+            guess = Some((recent.map, found));
+        }
+        match (self.load_unlocked_map(rq).await?, guess) {
+            (Some(map), Some((recent, found))) if Arc::ptr_eq(&map, &recent) => Ok(found),
+            (map, _) => find(&|part| map.as_ref().map(|map| by_map(map, part))).await,
+        }
+    }
+
+    /// As [`Chain::block_status`], with a given map of the image itself.
+    async fn find_status(
+        &self,
+        rq: &Request,
+        ancestry: &Ancestry,
+        want_zero: bool,
+        range: ByteRange,
+        own: OwnMap<'_>,
+    ) -> Result<(BlockStatus, Sources), Error> {
+        let layout = self.state.layout();
+        let may_ask = self.short_queries.may_ask(layout, range);
+        let (mut sources, mut has_asked, mut parent_lacks_object) = (Sources::default(), false, false);
+        let mut find = async |range: ByteRange| {
+            let mut walk = ancestry.walk(self.state.data());
+            walk.push(Part { depth: 0, range, at: 0 });
+            let mut found = BlockStatus { bytes: range.bytes(), zero: false };
+            while let Some(part) = walk.pop() {
+                let data = walk.data(part.depth);
+                let known = match walk.parent(part.depth) {
+                    Some(parent) => parent.with_map(|map| status::by_map(data.layout(), map, part.range)),
+                    None => own(part.range),
+                };
+                let missing = |object| match part.depth {
+                    0 => sources.has_unconfirmed_hole |= !self.is_hole(object),
+                    _ => parent_lacks_object = true,
+                };
+                found = match known {
+                    Some(known) => known,
+                    None if !may_ask || part.depth == 0 && !want_zero => {
+                        BlockStatus { bytes: part.range.bytes(), zero: false }
+                    }
+                    None => {
+                        has_asked = true;
+                        status::by_stat(rq, data, part.range, missing).await?
+                    }
+                };
+                if found.zero {
+                    walk.descend(Part { range: part.range.truncate(found.bytes), ..part });
+                }
+            }
+            Ok::<_, Errno>(found)
+        };
+        let needs_stats = match own(range.truncate(1)) {
+            Some(first) => {
+                first.zero && ancestry.parents.as_ref().is_some_and(|parents| !parents.have_maps())
+            }
+            None => want_zero,
+        };
+        let found =
+            if needs_stats { status::by_pieces(layout, range, find).await? } else { find(range).await? };
+        if has_asked {
+            self.short_queries.record(layout, range, found);
         }
         if let Some(parents) = ancestry.parents.as_ref().filter(|_| found.zero && parent_lacks_object) {
             parents.revalidate_briefly(rq).await?;

@@ -321,6 +321,11 @@ impl Parents {
         self.chain.first().map_or(0, |parent| link.overlap_with(image, parent))
     }
 
+    /// Whether each parent has an object map.
+    pub(super) fn have_maps(&self) -> bool {
+        self.chain.iter().all(|parent| parent.has_map)
+    }
+
     /// Whether a check has found a header changed.
     pub(crate) fn is_outdated(&self) -> bool {
         self.outdated.get().is_some()

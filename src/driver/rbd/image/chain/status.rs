@@ -3,6 +3,8 @@
 
 //! Which ranges of one image have objects. Runs in coroutines. Source: RBD format document, section 21.
 
+use std::sync::atomic::{AtomicU32, Ordering};
+
 use crate::driver::rbd::cluster::window::{for_each, WINDOW};
 use crate::driver::rbd::data::DataObjects;
 use crate::driver::rbd::format::object_map::{ObjectMap, State};
@@ -20,15 +22,77 @@ pub struct BlockStatus {
     pub zero: bool,
 }
 
-/// How many windows of operations one call sends at most; the block layer asks again for the rest.
-pub(super) const MAX_WINDOWS: u32 = 1024;
+/// How many pieces one query looks at; the block layer asks again for the rest.
+const MAX_PIECES: usize = 1024;
 /// How many objects of a set that is larger than a window count as one window.
 const MAX_SET: u64 = 64;
 /// How many entries of an object map one call looks at.
 const MAX_ENTRIES: u64 = 1 << 20;
 
-/// The status of the beginning of a range, by asking for each object, in at most `windows` windows of operations.
-/// Calls `missing` with the number of each object that does not exist.
+/// Whether stats pay for queries that are shorter than an object. An NBD server sends such a query before each read, and a block job before
+/// each chunk. A stat that finds a hole saves that read, and one that finds data adds a round trip. "Data" is always a safe answer.
+#[derive(Debug, Default)]
+pub(super) struct ShortQueries {
+    /// Rises with each stat that has found data, and falls with each that has found a hole.
+    debt: AtomicU32,
+}
+
+impl ShortQueries {
+    /// So many holes make up for one stat that has found data.
+    const WASTE: u32 = 4;
+    const MAX_DEBT: u32 = 8 * Self::WASTE;
+
+    /// Whether a query is one of these.
+    pub(super) fn includes(layout: Layout, range: ByteRange) -> bool {
+        range.bytes().unsigned_abs() < layout.object_size()
+    }
+
+    /// Whether the objects of a query are asked. At the beginning of an object they always are, so a sequential copy finds each hole.
+    pub(super) fn may_ask(&self, layout: Layout, range: ByteRange) -> bool {
+        !Self::includes(layout, range)
+            || range.offset().unsigned_abs().checked_rem(layout.object_size()) == Some(0)
+            || self.debt.load(Ordering::Relaxed) < Self::MAX_DEBT
+    }
+
+    /// Records what the stats of a query have found. Concurrent queries may lose a record.
+    pub(super) fn record(&self, layout: Layout, range: ByteRange, found: BlockStatus) {
+        let debt = self.debt.load(Ordering::Relaxed);
+        if found.zero {
+            self.debt.store(debt.saturating_sub(1), Ordering::Relaxed);
+        } else if Self::includes(layout, range) {
+            self.debt.store(debt.saturating_add(Self::WASTE).min(Self::MAX_DEBT), Ordering::Relaxed);
+        }
+    }
+}
+
+/// The status of the beginning of a range, from that of its pieces. The first pieces are short, as the stats behind the end of a status
+/// are in vain, and the next query sends them again.
+///
+/// # Errors
+/// Those of `find`.
+pub(super) async fn by_pieces<E>(
+    layout: Layout,
+    range: ByteRange,
+    mut find: impl AsyncFnMut(ByteRange) -> Result<BlockStatus, E>,
+) -> Result<BlockStatus, E> {
+    let (mut status, mut sets) = (BlockStatus { bytes: 0, zero: false }, 2);
+    for _ in 0..MAX_PIECES {
+        let piece = first_sets(layout, range.advance(status.bytes), sets);
+        let found = find(piece).await?;
+        if status.bytes > 0 && found.zero != status.zero {
+            break;
+        }
+        status = BlockStatus { bytes: status.bytes.plus(found.bytes), ..found };
+        if found.bytes < piece.bytes() || status.bytes == range.bytes() {
+            break;
+        }
+        sets = sets.saturating_mul(4);
+    }
+    Ok(status)
+}
+
+/// The status of the beginning of a range, by asking for each object of one window. Calls `missing` with the number of each object that does
+/// not exist.
 ///
 /// # Errors
 /// The cluster's.
@@ -36,53 +100,41 @@ pub(super) async fn by_stat(
     rq: &Request,
     data: &DataObjects,
     range: ByteRange,
-    windows: u32,
     mut missing: impl FnMut(u64),
 ) -> Result<BlockStatus, Errno> {
     let layout = data.layout();
-    let (mut rest, mut status) = (range, BlockStatus { bytes: 0, zero: false });
-    for _ in 0..windows {
-        // For each object set: its number, and its status in the range.
-        let mut sets: Vec<(u64, BlockStatus)> = Vec::new();
-        let completed = |object: &ObjectRange, ret| {
-            let zero = match Errno::check(ret) {
-                Err(errno) if errno != Errno::ENOENT => return Err(errno),
-                found => found.is_err(),
-            };
-            if zero {
-                missing(object.object);
-            }
-            let number = object.object.checked_div(layout.stripe_count()).unwrap_or(0);
-            let bytes = i64::try_from(object.length).unwrap_or(0);
-            match sets.last_mut() {
-                Some((last, set)) if *last == number => {
-                    *set = BlockStatus { bytes: set.bytes.plus(bytes), zero: set.zero && zero };
-                }
-                _ => sets.push((number, BlockStatus { bytes, zero })),
-            }
-            Ok(())
+    // For each object set: its number, and its status in the range.
+    let mut sets: Vec<(u64, BlockStatus)> = Vec::new();
+    let completed = |object: &ObjectRange, ret| {
+        let zero = match Errno::check(ret) {
+            Err(errno) if errno != Errno::ENOENT => return Err(errno),
+            found => found.is_err(),
         };
-        let objects = layout.objects(first_window(layout, rest));
-        for_each(rq, objects, |object| Ok(data.stat(rq, object.object)), completed).await?;
-        for (_, set) in sets {
-            if status.bytes > 0 && status.zero != set.zero {
-                return Ok(status);
+        if zero {
+            missing(object.object);
+        }
+        let number = object.object.checked_div(layout.stripe_count()).unwrap_or(0);
+        let bytes = i64::try_from(object.length).unwrap_or(0);
+        match sets.last_mut() {
+            Some((last, set)) if *last == number => {
+                *set = BlockStatus { bytes: set.bytes.plus(bytes), zero: set.zero && zero };
             }
-            status = BlockStatus { bytes: status.bytes.plus(set.bytes), zero: set.zero };
-            rest = rest.advance(set.bytes);
+            _ => sets.push((number, BlockStatus { bytes, zero })),
         }
-        if rest.is_empty() {
-            break;
-        }
-    }
-    Ok(status)
+        Ok(())
+    };
+    let objects = layout.objects(first_sets(layout, range, i64::MAX));
+    for_each(rq, objects, |object| Ok(data.stat(rq, object.object)), completed).await?;
+    let zero = sets.first().is_some_and(|(_, set)| set.zero);
+    let bytes = sets.iter().take_while(|(_, set)| set.zero == zero).map(|(_, set)| set.bytes).sum();
+    Ok(BlockStatus { bytes, zero })
 }
 
-/// The beginning of a range, up to the end of the last object set that one window of operations covers.
-fn first_window(layout: Layout, range: ByteRange) -> ByteRange {
+/// The beginning of a range, up to the end of its first `sets` object sets, or of those that one window of operations covers.
+fn first_sets(layout: Layout, range: ByteRange, sets: i64) -> ByteRange {
     let set_size = i64::try_from(layout.set_size()).unwrap_or(i64::MAX);
     let count = i64::try_from(layout.stripe_count()).unwrap_or(i64::MAX);
-    let sets = i64::try_from(WINDOW).unwrap_or(1).checked_div(count).unwrap_or(1).max(1);
+    let sets = i64::try_from(WINDOW).unwrap_or(1).checked_div(count).unwrap_or(1).clamp(1, sets);
     let in_set = range.offset().checked_rem(set_size).unwrap_or(0);
     at_most(layout, range.truncate(set_size.saturating_mul(sets).saturating_sub(in_set)), MAX_SET)
 }

@@ -1,13 +1,17 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The object map for a client that does not own the exclusive lock: the map of a snapshot, or of an image whose lock is free. Source: RBD
-//! format document, sections 13.7 and 21.1.
+//! The object map for a client that does not own the exclusive lock. Source: RBD format document, sections 13.7 and 21.1.
+//!
+//! An owner marks an object in the stored map before it writes the object, or else flags the map as invalid in the header. So a map lists the
+//! objects of all writes that were acknowledged before it was loaded, if the header had one version before and after the load. While the lock is
+//! free, the map stays current as long as the header keeps that version.
 //!
 //! No map is final, not even a snapshot's: a copyup or a deep copy adds objects, and a rebuild replaces the map. An older map is still right
 //! together with the parents of its time, which have the data of the added objects. So a map is dropped before the image gets other parents,
 //! and whenever another client notifies a change.
 
+use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -26,6 +30,8 @@ use crate::host::{Mutex, Request};
 /// How long a check of the header's version is valid. In this time no client can acquire the lock, update the map and write an object: these
 /// are three changes in a row, and each reaches all replicas before the next one begins.
 const VALIDITY: Duration = Duration::from_micros(200);
+/// How long a map is good for the answer "data". That answer is never wrong, but it should follow the discards of an owner.
+const RECENT: Duration = Duration::from_secs(1);
 
 /// The map that was loaded last.
 #[derive(Debug, Default)]
@@ -38,10 +44,13 @@ struct Slot {
     generation: u64,
 }
 
+/// A map, and what the header has said after it was loaded.
 #[derive(Debug, Clone)]
-struct Loaded {
-    map: Arc<ObjectMap>,
-    /// The version of the header object. The map of an image is current only with that version, which changes when a client takes the lock.
+pub(super) struct Loaded {
+    pub(super) map: Arc<ObjectMap>,
+    /// Whether another client owned the lock, and so may change the map at any time.
+    pub(super) is_locked: bool,
+    /// The version of the header object, which changes when a client takes the lock.
     version: u64,
     /// When the header last had that version.
     checked: Instant,
@@ -59,7 +68,12 @@ impl UnlockedMap {
         self.0.lock().loaded.as_ref().is_some_and(|loaded| loaded.map.state(object) == Some(State::Absent))
     }
 
-    /// A map that is current; `None` if there is no valid map, or if another client owns the lock of an image that is no snapshot.
+    /// The last map, unless it is old. It may lack objects that exist.
+    pub(super) fn recent(&self) -> Option<Loaded> {
+        self.0.lock().loaded.clone().filter(|loaded| loaded.checked.elapsed() < RECENT)
+    }
+
+    /// A map that lists the objects of all writes that were acknowledged before this call; `None` if there is no valid map.
     pub(super) async fn current(
         &self,
         rq: &Request,
@@ -73,23 +87,40 @@ impl UnlockedMap {
         }
         let is_flagged =
             |other: &Snapshot| Some(other.info.id) == snapshot && !other.flags.object_map_is_valid();
-        if has_map(state) != Some(true) || state.snapshots().iter().any(is_flagged) {
+        let is_head_flagged = state.context().peek(|context| !context.flags.object_map_is_valid());
+        if has_map(state) != Some(true)
+            || state.snapshots().iter().any(is_flagged)
+            || snapshot.is_none() && is_head_flagged == Some(true)
+        {
             return Ok(None);
         }
         let checked = Instant::now();
-        if let Some(last) = last.as_ref().filter(|last| is_valid(last.checked, checked)) {
-            return Ok(Some(Arc::clone(&last.map)));
+        let mut version = match last {
+            Some(last) if last.is_locked => last.version,
+            Some(last) if is_valid(last.checked, checked) => return Ok(Some(last.map)),
+            last => {
+                let Some((version, _)) = version_if_usable(rq, state).await? else { return Ok(None) };
+                if let Some(last) = last.filter(|last| last.version == version) {
+                    return Ok(self.keep(state, generation, Loaded { checked, ..last }));
+                }
+                version
+            }
+        };
+        // An owner changes the header now and then, for its timestamps.
+        for _ in 0..2 {
+            let Some(map) = load_unlocked(header, rq, &id.object_map(snapshot)).await? else { break };
+            let checked = Instant::now();
+            let Some((after, is_locked)) = version_if_usable(rq, state).await? else { break };
+            if mem::replace(&mut version, after) == after {
+                return Ok(self.keep(
+                    state,
+                    generation,
+                    Loaded { map: Arc::new(map), is_locked, version, checked },
+                ));
+            }
         }
-        let Some(version) = version_if_usable(rq, state).await? else { return Ok(None) };
-        if let Some(last) = last.filter(|last| last.version == version) {
-            return Ok(self.keep(state, generation, Loaded { checked, ..last }));
-        }
-        let Some(map) = load_unlocked(header, rq, &id.object_map(snapshot)).await? else { return Ok(None) };
-        let checked = Instant::now();
-        if version_if_usable(rq, state).await? != Some(version) {
-            return Ok(None);
-        }
-        Ok(self.keep(state, generation, Loaded { map: Arc::new(map), version, checked }))
+        self.clear();
+        Ok(None)
     }
 
     /// Returns a map if it has an entry for each object, and stores it unless the slot was cleared since `generation`.
@@ -124,17 +155,17 @@ fn has_map(state: &ImageState) -> Option<bool> {
     state.context().peek(|context| context.features.contains(Features::OBJECT_MAP))
 }
 
-/// The version of the header object, if the snapshot has a valid map; for an image, if it has one and its lock is free.
-async fn version_if_usable(rq: &Request, state: &ImageState) -> Result<Option<u64>, Error> {
+/// The version of the header object, and whether an owner may change the map; `None` unless the image or the snapshot has a valid map.
+async fn version_if_usable(rq: &Request, state: &ImageState) -> Result<Option<(u64, bool)>, Error> {
     let snapshot = state.data().snapshot;
     let flags = calls::get_flags(snapshot.map_or(Version::Head, Version::Snapshot));
     let calls = [flags, lock::get_info(), calls::get_features(true)];
     let replies = state.header().ask(rq, &calls).await?;
     let is_valid = replies::flags(replies.bytes(0))?.object_map_is_valid();
-    let is_free = snapshot.is_some() || lock::Info::decode(replies.bytes(1))?.lockers.is_empty();
+    let is_locked = snapshot.is_none() && !lock::Info::decode(replies.bytes(1))?.lockers.is_empty();
     // A client without a watch does not learn that the feature was disabled.
     let (features, _) = replies::features(replies.bytes(2))?;
-    Ok((is_valid && is_free && features.contains(Features::OBJECT_MAP)).then(|| replies.version()))
+    Ok((is_valid && features.contains(Features::OBJECT_MAP)).then(|| (replies.version(), is_locked)))
 }
 
 /// Whether a check is still valid. The clocks of two processors may differ for a moment after a pause of the machine, so a check that
