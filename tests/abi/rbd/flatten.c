@@ -587,3 +587,31 @@ TEST(rbd_slow_reader_of_a_clone_that_is_flattened_gets_its_data)
     qiov_free(other);
     loop_stop(loop);
 }
+
+/* The same for a snapshot of the flattened image, whose reader has the map from before the flatten. */
+TEST(rbd_snapshot_never_reads_what_its_former_parent_gets)
+{
+    BlockDriverState bs = { 0 }, writer = { .name = "parent" };
+    QEMUIOVector *qiov = qiov_flat(512);
+    unsigned i;
+
+    make_chain(MAPPED);
+    /* The lock changes hands now, as that makes the reader drop its map. */
+    rbd_open_ok(&writer, "pool=rbd,image=" PARENT, QBR_O_RDWR);
+    CHECK_INT(write_object(&writer, FILLED), 0);
+    rbd_open_ok(&bs, "pool=rbd,image=" PARENT ",snapshot=s", 0);
+    check_image(&bs, 0, FILLED * OBJECT, 0);
+    for (i = 0; i < FILLED; i++) {
+        CHECK_INT(write_object(&writer, i), 0);
+    }
+    ceph_set_parent(PARENT, "", 0, 0);
+    remove_snapshot(GRANDPARENT, "t");
+    ceph_fail_object(ceph_header(GRANDPARENT), CEPH_READ_OP, 0, CEPH_FOR_EVER, EBADF);
+    WAIT_UNTIL(rbd_read(&bs, 0, qiov) != 0);
+    ceph_pass_objects();
+    fill_objects(GRANDPARENT, 0, FILLED, 7);
+    check_image(&bs, 0, FILLED * OBJECT, 0);
+    rbd.close(&writer);
+    rbd_close(&bs);
+    qiov_free(qiov);
+}

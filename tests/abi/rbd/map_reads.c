@@ -237,6 +237,22 @@ TEST(rbd_status_of_a_snapshot_goes_by_its_own_map)
     rbd_close(&bs);
 }
 
+TEST(rbd_read_of_a_snapshot_asks_only_for_its_first_hole)
+{
+    BlockDriverState bs = { 0 }, old = { 0 };
+
+    mapped_node(&bs);
+    CHECK_INT(rbd_snapshot(&bs, "one"), 0);
+    CHECK_INT(write_object(&bs, 2), 0);
+    rbd_open_ok(&old, IMAGE_OPTIONS ",snapshot=one", 0);
+    check_hole(&old, OBJECT, 512);
+    ceph_log_clear();
+    check_hole(&old, OBJECT, 15 * OBJECT);
+    CHECK_INT(ceph_log_count("rbd_data"), 0);
+    rbd.close(&old);
+    rbd_close(&bs);
+}
+
 /* The changes of another client take longer on servers than what the header said counts for, which is 200 us. */
 static void let_changes_take_time(void)
 {

@@ -36,7 +36,7 @@ use crate::driver::rbd::config::Config;
 use crate::driver::rbd::data::ChainCrypto;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::migration::Source as MigrationSource;
-use crate::driver::rbd::format::object_map::ObjectMap;
+use crate::driver::rbd::format::object_map::{ObjectMap, State as ObjectState};
 use crate::driver::rbd::format::striping::ObjectRange;
 use crate::errno::Errno;
 use crate::host::{spawn_blocking, Buffer, Mutex, Pool, Request};
@@ -85,13 +85,17 @@ type OwnMap<'a> = &'a dyn Fn(ByteRange) -> Option<BlockStatus>;
 /// What one read knows and learns of the image's own objects.
 struct Own<'a> {
     chain: &'a Chain,
+    /// The map of the open snapshot, if it is loaded.
+    snapshot_map: Option<&'a ObjectMap>,
     may_predict: bool,
     has_unconfirmed_hole: bool,
 }
 
 impl OwnObjects for Own<'_> {
     fn existence(&self, object: u64) -> Existence {
-        if self.chain.with_own_map(|context| context.is_absent(object)) == Some(true) {
+        if self.snapshot_map.is_some_and(|map| map.state(object) == Some(ObjectState::Absent))
+            || self.chain.with_own_map(|context| context.is_absent(object)) == Some(true)
+        {
             Existence::Absent
         } else if self.may_predict && self.chain.is_probably_missing(object) {
             Existence::Unlikely
@@ -240,7 +244,10 @@ impl Chain {
     ) -> Result<Sources, Error> {
         let ancestry =
             if self.has_parents.load(Ordering::Acquire) { self.ancestry() } else { Ancestry::default() };
-        let mut own = Own { chain: self, may_predict: true, has_unconfirmed_hole: false };
+        // After the ancestry: an older map is only right with the parents of its time.
+        let map = self.state.data().snapshot.and_then(|_| self.unlocked_map.last());
+        let mut own =
+            Own { chain: self, snapshot_map: map.as_deref(), may_predict: true, has_unconfirmed_hole: false };
         let (data, part) = (self.state.data(), Part { depth: 0, range, at: 0 });
         let tenure = if config.reads_own_data_ahead { self.state.tenure() } else { None };
         let view = View { state: &self.state, config, tenure };
@@ -281,7 +288,7 @@ impl Chain {
             }
             own.may_predict = false;
         };
-        let has_read_parent = self.validate_parents(rq, &ancestry, &outcome).await?;
+        let has_read_parent = self.validate_parents(rq, &ancestry, &outcome, map.is_some()).await?;
         Ok(Sources {
             has_unconfirmed_hole: own.has_unconfirmed_hole,
             ancestry: has_read_parent.then_some(ancestry),
@@ -319,7 +326,7 @@ impl Chain {
         }
         reader.run(rq, &self.buffers).await?;
         let (outcome, ()) = reader.finish();
-        self.validate_parents(rq, ancestry, &outcome).await?;
+        self.validate_parents(rq, ancestry, &outcome, false).await?;
         Ok(outcome.holes.unwrap_or_default())
     }
 
@@ -327,12 +334,14 @@ impl Chain {
         self.caches.read_ahead()
     }
 
-    /// Checks what a read has got from the parents, by the rules of [`parent`]. Returns whether it has got anything.
+    /// Checks what a read has got from the parents, by the rules of [`parent`]. Returns whether it has got anything. With
+    /// `has_old_map` the read has gone by a snapshot's map, which hides a later flatten as a parent's map does.
     async fn validate_parents(
         &self,
         rq: &Request,
         ancestry: &Ancestry,
         outcome: &Outcome,
+        has_old_map: bool,
     ) -> Result<bool, Error> {
         let Some(parents) = &ancestry.parents else { return Ok(false) };
         // Rare branches are on the heap, which keeps the future of a read small.
@@ -340,7 +349,11 @@ impl Chain {
             Box::pin(confirm_holes(rq, parents, &outcome.missing)).await?;
         } else if outcome.deepest == 0 {
             return Ok(false);
-        } else if outcome.deepest == 1 && self.state.is_watched() && ancestry.migration().is_none() {
+        } else if outcome.deepest == 1
+            && !has_old_map
+            && self.state.is_watched()
+            && ancestry.migration().is_none()
+        {
             // The direct parent stays until the image is flattened, of which the watch tells.
             parents.check_not_outdated()?;
         } else {

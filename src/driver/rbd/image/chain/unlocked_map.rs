@@ -63,6 +63,11 @@ impl UnlockedMap {
         *slot = Slot { loaded: None, generation: slot.generation.wrapping_add(1) };
     }
 
+    /// The map that was loaded last. A snapshot's stays right.
+    pub(super) fn last(&self) -> Option<Arc<ObjectMap>> {
+        self.0.lock().loaded.as_ref().map(|loaded| Arc::clone(&loaded.map))
+    }
+
     /// Whether the loaded map of a snapshot lacks an object.
     pub(super) fn snapshot_lacks(&self, object: u64) -> bool {
         self.0.lock().loaded.as_ref().is_some_and(|loaded| loaded.map.state(object) == Some(State::Absent))
