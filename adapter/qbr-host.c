@@ -10,6 +10,7 @@
 #include "block/export.h"
 #include "block/qdict.h"
 #include "qapi/error.h"
+#include "qapi/qapi-types-run-state.h"
 #include "qapi/qapi-visit-block-core.h"
 #include "qapi/qobject-output-visitor.h"
 #include "qemu/coroutine.h"
@@ -76,12 +77,18 @@ void qbr_host_next_turn(QbrTurnFn callback, void *opaque)
     aio_bh_schedule_oneshot(qemu_get_current_aio_context(), callback, opaque);
 }
 
-/* Only a system emulator has this function. */
+/* Only a system emulator has these functions. */
 bool runstate_is_running(void) __attribute__((weak));
+bool runstate_check(RunState state) __attribute__((weak));
 
 bool qbr_host_vm_is_running(void)
 {
     return runstate_is_running && runstate_is_running();
+}
+
+bool qbr_host_migration_is_ending(void)
+{
+    return runstate_check && runstate_check(RUN_STATE_FINISH_MIGRATE);
 }
 
 /* qemu-img and qemu-io lack this function. */

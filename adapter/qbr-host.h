@@ -34,7 +34,7 @@ typedef struct QemuOpts QemuOpts;
 typedef struct ReplicationState ReplicationState;
 
 /* Raised whenever a declaration below changes; an adapter and an archive with different numbers do not register. */
-#define QBR_HOST_VERSION 29u
+#define QBR_HOST_VERSION 30u
 
 /* Modules and built-in drivers alike keep these services to themselves. */
 #ifndef QBR_HOST_API
@@ -65,6 +65,8 @@ typedef void (*QbrTurnFn)(void *opaque);
 QBR_HOST_API void qbr_host_next_turn(QbrTurnFn callback, void *opaque);
 /* Whether the process has a VM that runs, and that a blocked main loop would hold up. Main loop. */
 QBR_HOST_API bool qbr_host_vm_is_running(void);
+/* Whether the process has stopped its VM for the end of a migration, for which it inactivates all nodes. Main loop. */
+QBR_HOST_API bool qbr_host_migration_is_ending(void);
 /*
  * For an exit handler: closes the nodes that the program would close in an exit handler of its own. That one runs only after the libraries
  * of a module are destroyed.

@@ -244,6 +244,13 @@ pub fn is_vm_running() -> bool {
     unsafe { raw::qbr_host_vm_is_running() }
 }
 
+/// Whether the process has stopped its VM for the end of a migration, for which it inactivates all nodes. Main loop.
+#[must_use]
+pub fn is_migration_ending() -> bool {
+    // SAFETY: the service has no precondition.
+    unsafe { raw::qbr_host_migration_is_ending() }
+}
+
 /// Closes the nodes that the program would close in an exit handler of its own, after the libraries are destroyed. Only for an exit handler.
 pub fn close_nodes_for_exit() {
     // SAFETY: the service does what the program's handler would do later, on the same thread.

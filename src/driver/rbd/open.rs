@@ -171,6 +171,7 @@ fn open_through(
     image.prepare_exit();
     match begun {
         Ok(probe) => {
+            image.prepare_migration();
             let origin = Origin {
                 options: options.clone(),
                 connection,

@@ -197,8 +197,8 @@ const char *warnings_keep(unsigned count);
 unsigned infos_reported(void);
 const char *info_wait(unsigned index);
 
-/* What qbr_host_vm_is_running() answers. */
-extern bool vm_is_running;
+/* What qbr_host_vm_is_running() and qbr_host_migration_is_ending() answer. */
+extern bool vm_is_running, migration_is_ending;
 /* Whether qbr_host_fail_exit_status() was called. */
 extern _Atomic bool exit_status_is_failed;
 

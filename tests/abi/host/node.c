@@ -35,11 +35,16 @@ bool qbr_host_bs_is_inactive(BlockDriverState *bs)
     return bs->inactive;
 }
 
-bool vm_is_running;
+bool vm_is_running, migration_is_ending;
 
 bool qbr_host_vm_is_running(void)
 {
     return vm_is_running;
+}
+
+bool qbr_host_migration_is_ending(void)
+{
+    return migration_is_ending;
 }
 
 void qbr_host_close_nodes_for_exit(void)

@@ -810,22 +810,69 @@ TEST(rbd_node_that_was_active_finds_a_change_that_was_not_notified)
     rbd_close(&bs);
 }
 
-/* With a timeout for each node the inactivations would take 24 s, and the activations 8 s. */
-TEST(rbd_nodes_share_the_timeouts_of_a_migration)
+/* The nodes of the images disk0, disk1 and so on, each with its lock and two objects. */
+static void open_disks(BlockDriverState *nodes, int count)
 {
-    enum { NODES = 8 };
-    BlockDriverState nodes[NODES] = { 0 };
     char name[16], options[200];
-    double begun;
     int i;
 
-    for (i = 0; i < NODES; i++) {
+    for (i = 0; i < count; i++) {
         snprintf(name, sizeof(name), "disk%d", i);
         snprintf(options, sizeof(options), "pool=rbd,image=%s", name);
         ceph_image(name, OBJECT, ORDER, CEPH_EXCLUSIVE_LOCK);
         rbd_open_ok(&nodes[i], options, QBR_O_RDWR);
         CHECK_INT(rbd_truncate(&nodes[i], 2 * OBJECT), 0);
     }
+}
+
+TEST(rbd_last_node_of_a_migration_waits_for_the_locks_of_all)
+{
+    BlockDriverState nodes[2] = { 0 };
+    double begun;
+
+    open_disks(nodes, 2);
+    migration_is_ending = true;
+    ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
+    begun = test_now();
+    CHECK_INT(rbd.inactivate(&nodes[0]), 0);
+    /* The timeout of a wait. */
+    CHECK(test_now() - begun < 3);
+    ceph_wait_for_held(1);
+    ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
+    outage_ends_after(1);
+    CHECK_INT(rbd.inactivate(&nodes[1]), 0);
+    CHECK(!ceph_lock_holder("disk0") && !ceph_lock_holder("disk1"));
+    rbd.close(&nodes[1]);
+    rbd_close(&nodes[0]);
+}
+
+TEST(rbd_first_activation_has_the_headers_of_all_inactive_nodes_read)
+{
+    BlockDriverState nodes[2] = { 0 };
+
+    open_disks(nodes, 2);
+    CHECK_INT(rbd.inactivate(&nodes[0]), 0);
+    CHECK_INT(rbd.inactivate(&nodes[1]), 0);
+    /* Without a notification. */
+    ceph_resize("disk1", 3 * OBJECT);
+    check_activation(&nodes[0], NULL);
+    WAIT_UNTIL(rbd.getlength(&nodes[1]) == 3 * OBJECT);
+    check_activation(&nodes[1], NULL);
+    CHECK_INT(rbd.getlength(&nodes[1]), 3 * OBJECT);
+    rbd.close(&nodes[1]);
+    rbd_close(&nodes[0]);
+}
+
+/* With a timeout for each node the inactivations would take 24 s, and the activations 8 s. */
+TEST(rbd_nodes_share_the_timeouts_of_a_migration)
+{
+    enum { NODES = 8 };
+    BlockDriverState nodes[NODES] = { 0 };
+    char name[16];
+    double begun;
+    int i;
+
+    open_disks(nodes, NODES);
     ceph_mode(CEPH_WRITE_OP, CEPH_WHEN_RELEASED);
     begun = test_now();
     for (i = 0; i < NODES; i++) {

@@ -13,6 +13,7 @@ mod claim;
 mod exit;
 mod jobs;
 mod maintenance;
+mod switchover;
 mod wait;
 mod watchdog;
 mod watcher;
@@ -27,7 +28,7 @@ use super::Image;
 use crate::driver::rbd::cluster::run;
 use crate::driver::rbd::cluster::share::Connection;
 use crate::driver::rbd::error::{is_full, Error};
-use crate::driver::rbd::jobs::{Closing, RETRY};
+use crate::driver::rbd::jobs::{Closing, Job, RETRY};
 use crate::driver::rbd::journal;
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::refusal::Access;
@@ -36,7 +37,7 @@ use crate::host::qemu::Bs;
 use crate::host::{spawn_thread, Request, Ticker};
 use claim::Claim;
 use jobs::Worker;
-use wait::{ACTIVATIONS, INACTIVATIONS, TIMEOUT};
+use wait::{ACTIVATIONS, TIMEOUT};
 use watchdog::Watchdog;
 use watcher::Notifications;
 
@@ -76,6 +77,11 @@ impl Image {
         // With these the node acquires the lock before a guest has run.
         let has_early_lock = self.state.config().is_exclusive || self.state.needs_replay();
         exit::prepare(has_early_lock && self.state.access() == Access::Write);
+    }
+
+    /// Makes this the image of a node, which a migration inactivates or activates with the others. Main loop.
+    pub(crate) fn prepare_migration(self: &Arc<Self>) {
+        switchover::add(self);
     }
 
     /// Reads the header again, whether or not a change was notified. Blocks on the network.
@@ -166,10 +172,11 @@ impl Image {
         let (done, released) = channel();
         owner.jobs.inactivate(done);
         if self.cache.is_clean() && !self.state.timed_out().has_any() {
-            INACTIVATIONS.recv(&released).unwrap_or_default();
+            switchover::wait_for_release(self, released);
         } else {
             // The result depends on the worker, so the node gets the full timeout.
             released.recv_timeout(TIMEOUT).unwrap_or_default();
+            switchover::wait_for_earlier_releases();
         }
         self.check_settled().inspect_err(|_| self.operations.replay().set_inactive(false))
     }
@@ -211,7 +218,12 @@ impl Image {
         if self.can_resume() && self.is_header_away() && self.can_resume() {
             return Ok(());
         }
+        let is_length_known = switchover::is_length_known(self);
         self.refresh.doubt_header();
+        if is_length_known {
+            self.state.owner().jobs.add(Job::Refresh);
+            return Ok(());
+        }
         let Err(error) = self.wait_for_length() else { return Ok(()) };
         let image = self.state.header().text();
         if !self.node.was_active.load(Ordering::Acquire) {
@@ -313,6 +325,7 @@ impl Image {
     /// Releases the lock, and ends the watch, and the connection unless it is shared. Once all acknowledged writes are durable this blocks for
     /// [`TIMEOUT`] at most: the main loop must go on while the cluster is away. The exit of the process waits for the rest.
     pub(crate) fn close(self: Arc<Self>, connection: Connection) {
+        switchover::remove(&self);
         // This has no timeout, as in the C driver: the process may end the moment after. The worker retries and reports a failure.
         drop(run(async |rq| self.flush_when_there_is_space(rq).await));
         if !exit::begin_close(self.state.owner()) {

@@ -19,7 +19,7 @@ const WINDOW: Duration = Duration::from_secs(1);
 /// How long the main loop waits for the worker. After that the worker goes on in the background.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an activation waits for a header that has not changed as far as this client knows.
-const ACTIVATION_WAIT: Duration = Duration::from_secs(1);
+pub(super) const ACTIVATION_WAIT: Duration = Duration::from_secs(1);
 
 /// The wait for the release of the lock at an inactivation.
 pub(super) static INACTIVATIONS: SharedTimeout = SharedTimeout::new(TIMEOUT);
