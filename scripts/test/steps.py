@@ -163,5 +163,7 @@ def cells(host):
     yield qemu_tests("rbd-migration", ALL, 1.2, "debian13-backports", "rbd", "trixie-backports", "--topic rbd_migration --topic rbd_threads --jobs 3")
     # What needs an emulator that is built here.
     yield qemu_tests("rbd-own", ALL, 0.5, "qemu-10.0", "rbd", host, "--own")
+    # It counts at the OSD, so it has a cluster of its own.
+    yield qemu_tests("rbd-costs", ALL, 0.7, "debian13", "rbd", "trixie", "--topic rbd_costs")
     # The client of Ceph 18 with servers of Ceph 20.
     yield qemu_tests("rbd-newer-servers", ALL, 1.2, "debian13", "rbd", "trixie-forky", "--core --jobs 3", "QBR_CEPH_OLD_KEYS=1")

@@ -10,6 +10,7 @@ import zlib
 from concurrent.futures import ThreadPoolExecutor, wait
 
 from lib.harness import Skip, cases, check, check_equal, test, wait_for
+from lib.migration import Move
 from lib.model import compare
 from lib.nbd import READ as NBD_READ
 from lib.nbd import Client, NbdError
@@ -18,7 +19,6 @@ from lib.rbd import BITS, MIB, POOL, Served, c_cell, exported, features, info, m
 from lib.rbd_lock import DEFAULT, check_map
 from lib.rbd_operator import BLOCK, PASSPHRASE, WITH_KEY, librbd
 from lib.virtio import BUFFER, FLUSH, READ, WRITE, Disk, QueueGuest, Request, pausing_options
-from test_rbd_migration import Move
 from test_rbd_quota import make_full, more_space, wait_for_osds
 
 SETTING = "rbd_default_map_options"

@@ -7,14 +7,22 @@
  *
  * Each connection goes through a relay in the same process, which holds the server's bytes back. The relay's threads count as the client's
  * processor time.
+ *
+ * With LATENCY_ROUNDS=FILE the first long of that file counts the round trips that follow one another. The count is a logical clock, so a slow
+ * host adds nothing to a chain of single requests: what the client sends belongs to the round after the last one that it has received, and an
+ * answer belongs to the last round that was sent on its connection. Concurrent requests count once if the client sends them, and the server
+ * answers them, within one round trip. Several processes may share the file.
  */
 
 #define _GNU_SOURCE
+#include <fcntl.h>
 #include <netinet/in.h>
 #include <netinet/tcp.h>
 #include <pthread.h>
 #include <semaphore.h>
+#include <stdatomic.h>
 #include <stdlib.h>
+#include <sys/mman.h>
 #include <sys/prctl.h>
 #include <sys/syscall.h>
 #include <time.h>
@@ -25,15 +33,42 @@ enum { SLOTS = 512, CHUNK = 1 << 18 };
 /* Bytes of the server, and when the client gets them. No bytes: the server has closed the connection. */
 struct chunk {
     struct timespec due;
+    long round;
     ssize_t length;
     char *bytes;
 };
 
 struct relay {
     int listener, client, server;
+    atomic_long sent_round;
     sem_t full, empty;
     struct chunk ring[SLOTS];
 };
+
+static atomic_long own_rounds, *rounds = &own_rounds;
+
+__attribute__((constructor)) static void map_rounds(void)
+{
+    const char *path = getenv("LATENCY_ROUNDS");
+    int fd;
+
+    if (path) {
+        fd = open(path, O_RDWR);
+        rounds = mmap(NULL, sizeof(*rounds), PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+        if (rounds == MAP_FAILED) {
+            abort();
+        }
+        close(fd);
+    }
+}
+
+static void reach_round(long round)
+{
+    long last = *rounds;
+
+    while (last < round && !atomic_compare_exchange_weak(rounds, &last, round)) {
+    }
+}
 
 static void send_all(int fd, const char *bytes, ssize_t length)
 {
@@ -68,6 +103,7 @@ static void *receive(void *opaque)
             chunk->bytes = malloc(CHUNK);
         }
         length = chunk->length = read(relay->server, chunk->bytes, CHUNK);
+        chunk->round = relay->sent_round;
         clock_gettime(CLOCK_MONOTONIC, &chunk->due);
         chunk->due.tv_nsec += delay_ns;
         chunk->due.tv_sec += chunk->due.tv_nsec / 1000000000;
@@ -94,6 +130,7 @@ static void *deliver(void *opaque)
             return NULL;
         }
         clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &chunk->due, NULL);
+        reach_round(chunk->round);
         send_all(relay->client, chunk->bytes, chunk->length);
         sem_post(&relay->empty);
     }
@@ -114,6 +151,7 @@ static void *forward(void *opaque)
     spawn(receive, relay);
     spawn(deliver, relay);
     while ((length = read(relay->client, bytes, CHUNK)) > 0) {
+        relay->sent_round = *rounds + 1;
         send_all(relay->server, bytes, length);
     }
     shutdown(relay->server, SHUT_RDWR);

@@ -11,6 +11,7 @@ import subprocess
 from . import forkserver
 from .cell import BUILD, TOP, Tree
 from .harness import Environment, check_server
+from .qmp import connect_unix
 
 SCRIPT = os.path.join(TOP, "scripts", "servers", "ceph.sh")
 # Seconds.
@@ -245,7 +246,14 @@ class Ceph:
 
     def bytes_read(self):
         """How many bytes all OSDs have sent for reads so far."""
-        return sum(self.command("perf dump", osd)["osd"]["op_r_out_bytes"] for osd in range(self.osds))
+        return sum(self.counters(osd)["op_r_out_bytes"] for osd in range(self.osds))
+
+    def counters(self, osd):
+        """The counters of an OSD, through its admin socket: no client has to start, and the query is no operation."""
+        folder = os.path.dirname(self.cache_socket())
+        with connect_unix(folder, f"osd.{osd}.asok") as connection, connection.makefile("rb") as reply:
+            connection.sendall(b'{"prefix": "perf dump", "logger": "osd"}\0')
+            return json.loads(reply.read(int.from_bytes(reply.read(4), "big")))["osd"]
 
     def wait_clean(self):
         self._call("wait-clean")

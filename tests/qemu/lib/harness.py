@@ -11,6 +11,8 @@ TESTS = []
 _folders = []
 # Seconds between two polls that are expensive.
 LONG_PAUSE = 0.5
+# For `only_in`: the tests run only when their topic is asked for.
+NO_CELL = "no cell"
 
 
 class Failure(Exception):

@@ -165,3 +165,21 @@ class StatusClient(Client):
         if error:
             raise NbdError(error)
         return extents
+
+
+class StructuredClient(StatusClient):
+    """A connection whose reads have structured replies, as those of QEMU and libnbd. The server asks for the block status of each read."""
+
+    def receive(self):
+        """As Client.receive, but without the data."""
+        code = 0
+        while True:
+            magic, done, kind, handle, length = struct.unpack(">IHHQI", self._take(20))
+            if magic != 0x668E33EF:
+                raise RuntimeError("a malformed NBD reply")
+            data = self._take(length)
+            if kind & 0x8000:
+                code, = struct.unpack_from(">I", data)
+            if done & 1 or code:
+                del self._lengths[handle]
+                return handle, code, b""
