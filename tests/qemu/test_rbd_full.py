@@ -86,20 +86,47 @@ def convert_without_flushes_waits_at_its_end_for_space(t):
     compare(content, exported(t, ceph=ceph), "the image")
 
 
+def make_qcow2(t, ceph, pool):
+    make(t, "a", 8 * MIB, pool=pool, ceph=ceph)
+    t.img("create", "-q", "-f", "qcow2", t.path("tables"), "4M")
+    t.img("convert", "-n", "-f", "raw", "-O", "raw", t.path("tables"), url(t, pool=pool, ceph=ceph))
+
+
+def begin_quit(daemon):
+    """Returns when the close waits for space."""
+    daemon.process.terminate()
+    wait_for(lambda: "has space for" in daemon.output(), 60, "the close")
+
+
 @test(alone=True)
 def command_whose_last_metadata_is_refused_ends_with_status_1(t):
     """qcow2 writes its tables when it is closed, and no program of QEMU passes the result of a close on."""
     pool = "full-metadata"
     ceph = aborting_pool(t, pool)
-    make(t, "a", 8 * MIB, pool=pool, ceph=ceph)
-    t.img("create", "-q", "-f", "qcow2", t.path("tables"), "4M")
-    t.img("convert", "-n", "-f", "raw", "-O", "raw", t.path("tables"), url(t, pool=pool, ceph=ceph))
+    make_qcow2(t, ceph, pool)
     with Daemon(t.cell, t.work) as daemon:
         daemon.add({"driver": "qcow2", "node-name": "q", "file": node(t, pool=pool, ceph=ceph, cache={"direct": True})})
         with Client(t.work, daemon.export("q"), "q") as client:
             client.write(0, b"x" * 4096)
             with full(ceph, pool):
                 check(daemon.quit(60) == 1 and "without its last writes" in daemon.output(), daemon.output())
+
+
+@test(alone=True)
+def command_whose_last_flush_is_refused_ends_with_status_1(t):
+    """The cache takes each write. But qcow2 gives up its tables when the flush before them fails."""
+    pool = "full-flush"
+    ceph = aborting_pool(t, pool)
+    make_qcow2(t, ceph, pool)
+    with Daemon(t.cell, t.work) as daemon:
+        daemon.add({"driver": "qcow2", "node-name": "q", "file": node(t, pool=pool, ceph=ceph)})
+        with Client(t.work, daemon.export("q"), "q") as client:
+            client.write(0, b"x" * 4096)
+            client.flush()
+            with full(ceph, pool):
+                client.write(MIB, b"x" * 4096)
+                begin_quit(daemon)
+            check(daemon.wait(60) == 1 and "after a flush that failed" in daemon.output(), daemon.output())
 
 
 @test(alone=True)

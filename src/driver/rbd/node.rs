@@ -36,9 +36,13 @@ pub(super) struct Origin {
     pub(super) key: Option<Key>,
     /// The encryption that the image's first bytes showed when it was opened.
     pub(super) probe: Option<Probe>,
-    /// Whether the last write failed because of `abort_on_full`.
-    pub(super) is_last_write_refused: AtomicBool,
+    pub(super) last_write: Refused,
+    pub(super) last_flush: Refused,
 }
+
+/// Whether the last request of a kind failed because of `abort_on_full`.
+#[derive(Debug, Default)]
+pub(super) struct Refused(AtomicBool);
 
 /// An open node. All requests share it, on whatever thread. A reopen makes another node of the same image.
 #[derive(Debug)]
@@ -98,10 +102,16 @@ impl Rbd {
     pub fn close(self) {
         if let Some(origin) = Arc::into_inner(self.origin) {
             // A format driver writes its metadata when it is closed, and nobody repeats a write that fails then.
-            if origin.is_last_write_refused.into_inner() {
-                let (state, name) = (self.image.state(), self.image.state().header().text());
-                state.stats().loss(&format!(
+            // qcow2 does not even send its tables if the flush before them fails.
+            let (stats, name) = (self.image.state().stats(), self.image.state().header().text());
+            if origin.last_write.0.into_inner() {
+                stats.loss(&format!(
                     "rbd image '{name}' is closed without its last writes, as its pool is full"
+                ));
+            } else if origin.last_flush.0.into_inner() {
+                stats.loss(&format!(
+                    "rbd image '{name}' is closed after a flush that failed, as its pool is full; a format such as qcow2 has lost the writes \
+                     since the last successful flush"
                 ));
             }
             self.image.close(origin.connection);
@@ -116,13 +126,13 @@ impl Rbd {
         }
     }
 
-    /// Passes the result of a write on, and records whether a full pool has refused the write.
-    fn end_write(&self, result: Result<(), Error>) -> Result<(), Error> {
+    /// Passes the result of a write or a flush on, and records in `last` whether a full pool has refused the request.
+    fn end_request(&self, last: &Refused, result: Result<(), Error>) -> Result<(), Error> {
         let result = result.map_err(|error| self.image.refused(error));
         let is_refused = matches!(result, Err(Error::Full(_)));
         // The load keeps the cache line shared among the threads of a busy disk.
-        if self.origin.is_last_write_refused.load(Ordering::Relaxed) != is_refused {
-            self.origin.is_last_write_refused.store(is_refused, Ordering::Relaxed);
+        if last.0.load(Ordering::Relaxed) != is_refused {
+            last.0.store(is_refused, Ordering::Relaxed);
         }
         result
     }
@@ -204,7 +214,10 @@ impl Rbd {
         is_durable: bool,
     ) -> Result<(), Error> {
         self.check_writable()?;
-        self.end_write(self.image.write(rq, node, iov, self.in_image(range), is_durable).await)
+        self.end_request(
+            &self.origin.last_write,
+            self.image.write(rq, node, iov, self.in_image(range), is_durable).await,
+        )
     }
 
     /// Makes everything that was acknowledged durable.
@@ -212,7 +225,7 @@ impl Rbd {
     /// # Errors
     /// The cluster's, as long as acknowledged data can't be written.
     pub async fn flush(&self, rq: &Request) -> Result<(), Error> {
-        self.image.flush(rq).await.map_err(|error| self.image.refused(error))
+        self.end_request(&self.origin.last_flush, self.image.flush(rq).await)
     }
 
     /// Writes zeroes without allocating space, as a pool can't reserve space. The image grows if the range ends beyond its end.
@@ -231,7 +244,7 @@ impl Rbd {
         if self.is_decrypted() {
             return Err(Errno::ENOTSUP.into());
         }
-        self.end_write(self.image.write_zeroes(rq, node, range, may_unmap).await)
+        self.end_request(&self.origin.last_write, self.image.write_zeroes(rq, node, range, may_unmap).await)
     }
 
     /// Frees the whole blocks within a range. The content of the range is unspecified afterwards.

@@ -16,7 +16,7 @@ use super::filename::FileName;
 use super::format::encryption::Probe;
 use super::image::Image;
 use super::load::{load, Keys, Passphrase};
-use super::node::{Mode, Origin, Rbd};
+use super::node::{Mode, Origin, Rbd, Refused};
 use super::options::{Encryption, Options, OptionsError, LEGACY_WARNING};
 use super::refusal::Access;
 use super::restart::Restart;
@@ -177,7 +177,8 @@ fn open_through(
                 connection,
                 key,
                 probe,
-                is_last_write_refused: false.into(),
+                last_write: Refused::default(),
+                last_flush: Refused::default(),
             };
             Ok(Rbd::new(image, origin, mode))
         }

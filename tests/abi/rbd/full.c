@@ -88,6 +88,7 @@ TEST(rbd_cached_writes_outlast_a_full_pool)
     ceph_full(0);
     WAIT_UNTIL(rbd_flush(&bs) == 0);
     rbd_close(&bs);
+    CHECK(!exit_status_is_failed);
     rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
     check_image(&bs, OBJECT, BLOCK, 2);
     check_image(&bs, 2 * OBJECT, OBJECT, 3);
@@ -118,6 +119,24 @@ TEST(rbd_close_waits_for_space_for_its_cached_writes)
     rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
     check_image(&bs, OBJECT, BLOCK, 2);
     rbd_close(&bs);
+}
+
+/* qcow2 sends its tables only after a flush that has succeeded. */
+TEST(rbd_close_after_a_refused_flush_fails_the_exit_status)
+{
+    BlockDriverState bs = { 0 };
+    pthread_t operator;
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
+    open_aborting(&bs, 0);
+    ceph_full(EDQUOT);
+    CHECK_INT(rbd_write_at(&bs, OBJECT, BLOCK, 2), 0);
+    CHECK_INT(rbd_flush(&bs), -ENOSPC);
+    CHECK_INT(pthread_create(&operator, NULL, make_space_after_warning, NULL), 0);
+    rbd_close(&bs);
+    pthread_join(operator, NULL);
+    CHECK_CONTAINS(last_error_reported(), "is closed after a flush that failed");
+    CHECK(exit_status_is_failed);
 }
 
 static void make_clone(void)
