@@ -130,6 +130,24 @@ def command_whose_last_flush_is_refused_ends_with_status_1(t):
 
 
 @test(alone=True)
+def close_that_waits_for_space_ends_also_for_a_client_that_was_blocklisted_meanwhile(t):
+    pool = "full-blocklisted"
+    ceph = aborting_pool(t, pool)
+    make(t, "a", 8 * MIB, pool=pool, ceph=ceph, wanted=DEFAULT)
+    with Daemon(t.cell, t.work) as daemon:
+        daemon.add(node(t, pool=pool, ceph=ceph))
+        with Client(t.work, daemon.export("r"), "r") as client:
+            client.write(0, b"x" * 4096)
+            client.flush()
+            with full(ceph, pool):
+                client.write(MIB, b"x" * 4096)
+                begin_quit(daemon)
+                (lock,) = ceph.rbd_json("lock", "ls", spec(t, pool=pool))
+                ceph.blocklist("add", lock["address"])
+            check(daemon.wait(60) == 1 and "4096 bytes of acknowledged writes are lost" in daemon.output(), daemon.output())
+
+
+@test(alone=True)
 def no_data_passes_the_last_limit_of_an_osd(t):
     pool = "full-failsafe"
     ceph = aborting_pool(t, pool)

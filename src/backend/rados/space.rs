@@ -38,9 +38,10 @@ pub(super) struct Probe {
     pub(super) is_full: bool,
 }
 
-/// When an OSD has answered a question.
+/// When a question was answered. A refusal counts, as that of a blocklisted client: the library has not held the question back.
 fn answered(question: &Question) -> Option<Instant> {
-    question.ended().filter(|(_, result)| result.is_ok() || *result == Err(Errno::ENOENT)).map(|(at, _)| at)
+    let is_given_up = |errno: Errno| [libc::ETIMEDOUT, libc::ECANCELED].contains(&errno.code());
+    question.ended().filter(|(_, result)| !result.is_err_and(is_given_up)).map(|(at, _)| at)
 }
 
 impl Probe {
