@@ -33,14 +33,24 @@ cases("rbd_exits", [(f"exits during the start leave no lock, {kind}, {options}",
                     for kind in ("plain", "cloned", "journaled") for options in ("rw", "exclusive")])
 
 
-@test(core=True)
-def signal_that_the_program_does_not_handle_leaves_no_lock_and_no_watch(t):
-    make_disk(t, "exclusive")
-    with t.cell.start("qemu-io", "-f", "raw", url(t), cwd=t.work, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as process:
+def signal_leaves_no_lock_and_no_watch(t, options, *commands):
+    make_disk(t, options)
+    with t.cell.start("qemu-io", "-f", "raw", *(f"--cmd={command}" for command in commands), url(t), cwd=t.work, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as process:
         wait_for(lambda: locks(t), 60, "the lock")
         process.terminate()
         check_equal(process.wait(60), -signal.SIGTERM)
     check_equal((locks(t), plain(t).rbd_json("status", spec(t))["watchers"]), ([], []))
+
+
+@test(core=True)
+def signal_that_the_program_does_not_handle_leaves_no_lock_and_no_watch(t):
+    signal_leaves_no_lock_and_no_watch(t, "exclusive")
+
+
+@test()
+def signal_leaves_no_lock_that_reads_have_acquired(t):
+    """The open of a qcow2 image makes such reads, before QEMU handles signals."""
+    signal_leaves_no_lock_and_no_watch(t, None, *["read 0 4k"] * 32, "sleep 120000")
 
 
 @test()

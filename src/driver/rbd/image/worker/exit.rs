@@ -44,11 +44,11 @@ pub(super) fn add(owner: &Arc<Owner>) -> Sender<()> {
     running
 }
 
-/// Registers the exit handler. Exit handlers run in reverse order, so the library has to be up. With `has_early_lock` the signals that
+/// Registers the exit handler. Exit handlers run in reverse order, so the library has to be up. With `may_own_lock` the signals that
 /// end the process stop the images, too: QEMU handles them only when its start is complete. Main loop.
-pub(super) fn prepare(has_early_lock: bool) {
+pub(super) fn prepare(may_own_lock: bool) {
     at_exit::<Images>();
-    if has_early_lock {
+    if may_own_lock {
         before_termination(|| stop_all(TIMEOUT));
     }
 }

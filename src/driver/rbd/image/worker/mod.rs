@@ -74,9 +74,9 @@ impl Image {
 
     /// Has the end of the process release the lock and end the threads, if the image is still open then. Main loop.
     pub(crate) fn prepare_exit(&self) {
-        // With these the node acquires the lock before a guest has run.
-        let has_early_lock = self.state.config().is_exclusive || self.state.needs_replay();
-        exit::prepare(has_early_lock && self.state.access() == Access::Write);
+        // The node may acquire the lock before a guest has run: for one writer, for a journal, or for the reads of a format's open.
+        let has_lock = self.state.owner().lock.state() != Lock::Disabled;
+        exit::prepare(has_lock && self.state.access() == Access::Write);
     }
 
     /// Makes this the image of a node, which a migration inactivates or activates with the others. Main loop.
