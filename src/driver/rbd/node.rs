@@ -370,7 +370,12 @@ impl Rbd {
     /// # Errors
     /// `EIO` or `ETIMEDOUT` if the node has to stay active.
     pub fn inactivate(&self, node: Bs) -> Result<(), Error> {
-        self.image.inactivate(node)
+        self.image.inactivate(node)?;
+        // The format has stored its metadata, and the next process repeats the guest's requests.
+        for last in [&self.origin.last_write, &self.origin.last_flush] {
+            last.0.store(false, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Reads the header again, as after a migration. Blocks on the network if another client may have changed the length.

@@ -58,6 +58,20 @@ TEST(rbd_close_after_a_refused_write_fails_the_exit_status)
     CHECK(exit_status_is_failed);
 }
 
+/* The target of the migration repeats the write. */
+TEST(rbd_close_after_a_refused_write_and_a_migration_reports_no_loss)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED);
+    open_aborting(&bs, QBR_O_NOCACHE);
+    ceph_full(EDQUOT);
+    CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 2), -ENOSPC);
+    CHECK_INT(rbd.inactivate(&bs), 0);
+    rbd_close(&bs);
+    CHECK(!exit_status_is_failed);
+}
+
 TEST(rbd_overwrites_fail_each_time_that_the_pool_is_full)
 {
     BlockDriverState bs = { 0 };
