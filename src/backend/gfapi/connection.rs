@@ -12,7 +12,7 @@ use once_cell::sync::OnceCell;
 
 use super::error::Error;
 use super::exit::wait_at_exit;
-use super::reaper::{end, need_reaper};
+use super::reaper::{end, need_reaper, wait_for_backlog};
 use super::registry::registry;
 use super::volume::{settle_deadline, Volume, VolumeSpec};
 use crate::errno::Errno;
@@ -110,7 +110,8 @@ impl Connection {
         self.was_idle
     }
 
-    /// Stops the reuse of this connection: the next `acquire` makes a new one.
+    /// Stops the reuse of this connection: the next `acquire` makes a new one. Blocks while many connections wait for their end, as each
+    /// has several threads.
     pub fn retire(&self) {
         let mut registry = registry();
         if let Some(entry) =
@@ -119,6 +120,7 @@ impl Connection {
             // A specification without servers matches no node. A reaper removes the entry once it has no users.
             entry.spec.servers.clear();
         }
+        wait_for_backlog(registry);
     }
 
     /// Another counted reference to this connection.

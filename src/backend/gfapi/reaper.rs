@@ -73,6 +73,14 @@ pub(super) fn end(volume: Volume) {
     need_reaper(registry);
 }
 
+/// Blocks while the reapers are more than [`MAX_IDLE`] connections behind, for about as long as one `glfs_fini` takes. The C driver waits
+/// that long in each close.
+pub(super) fn wait_for_backlog(registry: MutexGuard<'static, Registry>) {
+    let is_behind =
+        |registry: &mut Registry| registry.entries.iter().filter(|entry| entry.users == 0).count() > MAX_IDLE;
+    drop(CHANGED.wait_timeout_while(registry, LINGER, is_behind));
+}
+
 /// Wakes the idle reaper, or starts a reaper if none is idle and fewer than [`MAX_REAPERS`] run.
 pub(super) fn need_reaper(mut registry: MutexGuard<'static, Registry>) {
     if registry.idle_reapers == 0 && registry.reapers < MAX_REAPERS {

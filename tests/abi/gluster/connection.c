@@ -401,6 +401,26 @@ TEST(a_thousand_opens_and_closes_while_fini_hangs_keep_all_flat)
     fake_open_gate(FAKE_FINI);
 }
 
+TEST(opens_that_replace_connections_wait_while_many_are_still_to_be_ended)
+{
+    BlockDriverState bs = { 0 }, other = { 0 };
+    double begun;
+
+    node_with_image(&bs, 512);
+    node_open_ok(&other, "filename=gluster://elsewhere/vol/" IMAGE, QBR_O_RDWR);
+    fake_close_gate(FAKE_FINI);
+    do {
+        CHECK(fake_volumes() <= 32);
+        gluster.close(&bs);
+        CHECK_INT(request_run((struct request) { .op = OP_TRUNCATE, .bs = &other, .offset = 4096 * fake_count(FAKE_NEW) }), 0);
+        begun = test_now();
+        node_open_ok(&bs, IMAGE_URI, 0);
+    } while (test_now() - begun < 9);
+    fake_open_gate(FAKE_FINI);
+    gluster.close(&bs);
+    gluster.close(&other);
+}
+
 TEST(failing_connects_while_fini_hangs_do_not_pile_up_clients)
 {
     BlockDriverState bs = { .name = "node" };
