@@ -716,18 +716,25 @@ static void open_large(BlockDriverState *bs)
     open_owner(bs, QBR_O_NOCACHE);
 }
 
+static void check_random_hole(BlockDriverState *bs, uint64_t *page)
+{
+    *page = (*page + 162013) % (1 << 18);
+    check_hole(bs, *page < 1 << 10 ? 1 << 22 : *page * PAGE, PAGE);
+}
+
 TEST(rbd_random_reads_of_own_data_soon_fetch_nothing)
 {
     BlockDriverState bs = { 0 };
     uint64_t page = 1 << 10;
 
     open_large(&bs);
-    for (unsigned i = 0; i < 400; i++) {
-        if (i == 200) {
-            ceph_log_clear();
-        }
-        page = (page + 162013) % (1 << 18);
-        check_hole(&bs, page < 1 << 10 ? 1 << 22 : page * PAGE, PAGE);
+    /* The allowance pays for so many blocks. On a busy host some reads have no lease, and fetch none. */
+    while (ceph_log_count("+262144") < 130) {
+        check_random_hole(&bs, &page);
+    }
+    ceph_log_clear();
+    for (unsigned i = 0; i < 200; i++) {
+        check_random_hole(&bs, &page);
     }
     CHECK_INT(bytes_read(), 200 * PAGE);
     /* The last check may have begun before. */
