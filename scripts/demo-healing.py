@@ -18,7 +18,7 @@ import tempfile
 import time
 
 PROGRAMS, IMAGE = map(os.path.abspath, sys.argv[1:])
-TOOL = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "packaging", "tools", "quorum")
+TOOL = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "packaging", "tools", "main")
 NAMES = "abc"
 MEMBERS = [f"{name}.img" for name in NAMES]
 HEADER = 1 << 20
@@ -97,7 +97,7 @@ def show_children(command):
 
 def show_tool(*arguments):
     """Runs `qemu-block-rs quorum`, and shows its verdict."""
-    done = subprocess.run([sys.executable, "-B", TOOL, *arguments], env={**os.environ, "PATH": f"{PROGRAMS}:{os.environ['PATH']}"},
+    done = subprocess.run([sys.executable, "-B", TOOL, "quorum", *arguments], env={**os.environ, "PATH": f"{PROGRAMS}:{os.environ['PATH']}"},
                           capture_output=True, text=True, check=False)
     # 3 stands for a degraded set.
     if done.returncode not in (0, 3):

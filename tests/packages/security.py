@@ -30,13 +30,13 @@ SERVICE, EXPORTER, TARGET = "qemu-block-rs-metrics.service", "/var/lib/prometheu
 METRICS = f"{EXPORTER}/qemu-block-rs.prom"
 PROMETHEUS = ("setpriv", "--reuid=prometheus", "--regid=prometheus", "--clear-groups")
 TEST_MODULES = """
-import glob, runpy, shutil, sys
+import glob, shutil, sys
 sys.path.insert(0, "/usr/lib/qemu-block-rs")
-rebuild = runpy.run_path("/usr/lib/qemu-block-rs/rebuild")
-rebuild["prepare"](rebuild["installed_build"]())
-for path in glob.glob(rebuild["machine"].OURS + "/**/*.so", recursive=True):
-    shutil.copy(path, rebuild["STAGING"])
-rebuild["test_modules"](sys.argv[1:])
+from qemu_block_rs import rebuild
+rebuild.prepare(rebuild.installed_build())
+for path in glob.glob(rebuild.machine.OURS + "/**/*.so", recursive=True):
+    shutil.copy(path, rebuild.STAGING)
+rebuild.test_modules(sys.argv[1:])
 """
 
 

@@ -76,7 +76,7 @@ class Pool:
         return self.t.stock.start("python3", *self._words(words, user, conf), cwd=self.t.work, **popen)
 
     def _words(self, words, user, conf):
-        return "-B", f"{TOOLS}/check", "--modules", self.t.cell.folder, "--id", user, "--conf", conf or self.ceph.conf, *(words or [self.name])
+        return "-B", f"{TOOLS}/main", "check", "--modules", self.t.cell.folder, "--id", user, "--conf", conf or self.ceph.conf, *(words or [self.name])
 
     def text(self, status, *words, user="vm", conf=None):
         done = self.t.stock.run("python3", *self._words(words, user, conf), cwd=self.t.work, timeout=900)
@@ -312,7 +312,7 @@ def configuration_in_the_working_directory_is_not_read(t):
     pool = Pool(t, "directory")
     pool.make("a")
     with Trap(t.stock, pool.ceph, "nobody") as trap:
-        done = t.stock.run("python3", "-B", f"{TOOLS}/check", "--modules", t.cell.folder, "--id", "vm", "--timeout", "2", pool.name, cwd=trap.folder)
+        done = t.stock.run("python3", "-B", f"{TOOLS}/main", "check", "--modules", t.cell.folder, "--id", "vm", "--timeout", "2", pool.name, cwd=trap.folder)
         check_equal(trap.users(), set())
     check(done.status == 3 and "give --conf" in " ".join(done.out.split()), done)
 
@@ -369,8 +369,8 @@ def comparison_reads_the_newest_snapshot_or_all_and_finds_one_wrong_byte(t):
     check_equal([pool.check(0, "--compare", which, pool.name)["snapshots"] for which in ("newest", "all")], [2, 3])
     # No snapshot is known that the drivers read differently, so each driver gets another one.
     script = f"""
-from check_disks import Client, Disk
-from check_drivers import Driver, compare, our_module, qemus_module
+from qemu_block_rs.check.disks import Client, Disk
+from qemu_block_rs.check.drivers import Driver, compare, our_module, qemus_module
 ours, qemus = Driver(our_module({t.cell.folder!r}), 30), Driver(qemus_module(), 30)
 disk = Disk(Client("vm", {pool.ceph.conf!r}), {pool.name!r}, "", "a", "old", False)
 for other in (disk._replace(image="b"), disk._replace(snapshot="new")):

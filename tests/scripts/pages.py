@@ -67,7 +67,7 @@ def publishing(folder, *pages, name="vm", user=NOBODY):
 def run(*words, status=0):
     """The output of `qemu-block-rs WORDS`, or its message if `status` is not 0."""
     try:
-        done = subprocess.run([sys.executable, "-B", os.path.join(TOOLS, "disks"), *words], capture_output=True, text=True, timeout=120, check=False)
+        done = subprocess.run([sys.executable, "-B", os.path.join(TOOLS, "main"), *words], capture_output=True, text=True, timeout=120, check=False)
     except subprocess.TimeoutExpired as error:
         raise AssertionError(f"{words} hangs") from error
     assert done.returncode == status and "Traceback" not in done.stderr, f"{words}: {done.returncode}: {done.stderr}"

@@ -14,7 +14,7 @@ import urllib.request
 from pages import CHILDREN, DEGRADED, SIZE, TOOLS, TOP, page, publishing, run, waiting
 
 sys.path.insert(0, TOOLS)
-import metrics  # noqa: E402
+from qemu_block_rs.monitor import metrics  # noqa: E402
 
 STATUS = {"state": "warning", "rebuild_failed": True, "drivers": {"rbd": {"provider": "qemu", "version": None, "state": "warning"}},
           "running": [{"pid": 7, "program": "kvm", "name": name, "drivers": {"rbd": {"provider": provider, "version": "0.1", "state": "warning"}}}

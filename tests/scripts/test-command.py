@@ -19,7 +19,7 @@ class Bench:
         with open(os.path.join(TOP, "packaging", "tools", "qemu-block-rs"), encoding="utf-8") as file:
             self.write("qemu-block-rs", file.read().replace("/usr/lib/x86_64-linux-gnu/qemu-block-rs", folder).replace("/usr/lib/qemu-block-rs", folder))
         self.write("qbr-loader.so", "")
-        for name in ("qemu-img", "sudo", "become", "quorum"):
+        for name in ("qemu-img", "sudo", "become", "main"):
             self.write(name, '#!/bin/sh\nprintf %s "$LD_PRELOAD"\n')
         os.chmod(os.path.join(folder, "become"), 0o4755)
 

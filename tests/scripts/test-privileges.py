@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""packaging/tools/privileges.py: what a child process has, and whose a path is. All tests need root."""
+"""packaging/tools/qemu_block_rs/privileges.py: what a child process has, and whose a path is. All tests need root."""
 
 import os
 import pwd
@@ -13,8 +13,8 @@ from pages import NOBODY, TOOLS
 
 sys.dont_write_bytecode = True
 sys.path.insert(0, TOOLS)
-import privileges  # noqa: E402
-from privileges import STRANGER, call, controllers, safe_user  # noqa: E402
+from qemu_block_rs import privileges  # noqa: E402
+from qemu_block_rs.privileges import STRANGER, call, controllers, safe_user  # noqa: E402
 
 OTHER = 65533
 

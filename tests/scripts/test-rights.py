@@ -31,7 +31,8 @@ STUBS = {
     "scripts/test/adapters.sh": "echo ok - an adapter",
     "tests/abi/run.sh": "echo ok - an export",
     "tools/shellcheck": "",
-    "tools/ruff": "",
+    "tools/flake8": "",
+    "tools/mypy": "",
     "tools/rustc": "echo rustc 1.85.0",
     "tools/cargo": "echo cargo 1.85.0; echo ok - a unit",
 }

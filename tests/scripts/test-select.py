@@ -29,7 +29,8 @@ class Bench:
         os.makedirs(os.path.join(self.ours, OLD))
         self.write(os.path.join(self.ours, OLD, "block-rbd.so"), "ours")
         self.dpkg_lock = os.path.join(folder, "lock-frontend")
-        for name in ("select", "setting", "updates.py", "installation.py"):
+        os.mkdir(os.path.join(folder, "qemu_block_rs"))
+        for name in ("select", "setting", "main", *(f"qemu_block_rs/{module}.py" for module in ("command", "updates", "installation"))):
             with open(os.path.join(TOP, "packaging", "tools", name), encoding="utf-8") as file:
                 text = file.read()
             for path, here in (("/usr/lib/x86_64-linux-gnu/qemu-block-rs", self.ours), ("/usr/lib/x86_64-linux-gnu/qemu", self.modules),

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""packaging/tools/status: what it says of which installation. On folders of its own, with files in the place of modules and of /proc.
+"""qemu-block-rs status: what it says of which installation. On folders of its own, with files in the place of modules and of /proc.
 
 Hostile processes are real ones, to which that /proc has a link.
 """
@@ -38,7 +38,7 @@ class Bench:
 
     def __init__(self, folder):
         self.folder = os.path.realpath(folder)
-        for name in ("status", "installation.py", "privileges.py", "processes.py", "setting"):
+        for name in ("main", "setting", *(f"qemu_block_rs/{module}.py" for module in ("command", "status", "installation", "privileges", "processes"))):
             with open(os.path.join(TOP, "packaging", "tools", name), encoding="utf-8") as file:
                 text = file.read()
             for top in ("usr", "etc", "run", "proc"):
@@ -116,7 +116,7 @@ class Bench:
     def run(self, *words):
         """With 256 MiB of address space."""
         try:
-            return subprocess.run([sys.executable, "-B", self.path(f"{TOOLS}/status"), *words], capture_output=True, text=True, check=False,
+            return subprocess.run([sys.executable, "-B", self.path(f"{TOOLS}/main"), "status", *words], capture_output=True, text=True, check=False,
                                   env={"PATH": f"{self.path('bin')}:/usr/bin"}, timeout=60,
                                   preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_AS, (256 << 20, 256 << 20)))
         except subprocess.TimeoutExpired as error:
@@ -369,7 +369,7 @@ def process_that_blocks_a_read_hides_no_other(bench):
 
 
 def many_processes_that_block_share_one_deadline(bench):
-    bench.edit("processes.py", "DEADLINE = 5, 25", "DEADLINE = 0.1, 0.3")
+    bench.edit("qemu_block_rs/processes.py", "DEADLINE = 5, 25", "DEADLINE = 0.1, 0.3")
     for pid in range(1, 20):
         start_blocking(bench, pid)
     assert "not all processes" in bench.status(3)["problems"][0]["reason"]
@@ -377,7 +377,7 @@ def many_processes_that_block_share_one_deadline(bench):
 
 def users_whose_processes_block_hide_no_vm_of_another_user(bench):
     """One of the users has many subordinate ids."""
-    bench.edit("processes.py", "DEADLINE = 5, 25", "DEADLINE = 1, 3")
+    bench.edit("qemu_block_rs/processes.py", "DEADLINE = 5, 25", "DEADLINE = 1, 3")
     for pid in range(1, 40):
         start_blocking(bench, pid, user=1234 if pid < 10 else 100000 + pid)
     for pid in range(100, 112):

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""packaging/tools/disks: `top`, `disk` and `metrics`, with real processes that publish made-up statistics. Real QEMUs may run beside them."""
+"""`top`, `disk` and `metrics`, with real processes that publish made-up statistics. Real QEMUs may run beside them."""
 
 import contextlib
 import json

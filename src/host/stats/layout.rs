@@ -3,7 +3,7 @@
 
 //! The bytes that a node shares with `qemu-block-rs top`: 64-bit words in the host's byte order. Times are `CLOCK_MONOTONIC` in nanoseconds.
 //!
-//! `packaging/tools/figures.py` reads them. A change of any offset or meaning needs a new [`VERSION`], and the command has to go on reading
+//! `packaging/tools/qemu_block_rs/monitor/figures.py` reads them. A change of any offset or meaning needs a new [`VERSION`], and the command has to go on reading
 //! the old one, as VMs run for months.
 
 use std::fmt::{self, Write};

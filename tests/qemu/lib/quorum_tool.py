@@ -9,7 +9,7 @@ from .harness import Skip, check
 from .quorum import is_self
 
 HEADER = 1 << 20
-TOOL = os.path.join(TOP, "packaging", "tools", "quorum")
+TOOL = os.path.join(TOP, "packaging", "tools", "main")
 
 
 def _environment(cell):
@@ -25,7 +25,7 @@ def is_open_to_others(t):
 
 
 def start_tool(t, *arguments, **popen):
-    return t.cell.start("python3", "-B", TOOL, *arguments, cwd=t.work, variables=_environment(t.cell), **popen)
+    return t.cell.start("python3", "-B", TOOL, "quorum", *arguments, cwd=t.work, variables=_environment(t.cell), **popen)
 
 
 def tool(t, *arguments, status=0, cell=None):
@@ -35,7 +35,7 @@ def tool(t, *arguments, status=0, cell=None):
     if any("nbd://" in word for word in arguments) and not is_open_to_others(t):
         # With an object the tool stays root.
         arguments += ("--object", "throttle-group,id=unused")
-    done = cell.run("python3", "-B", TOOL, *arguments, cwd=t.work, variables=_environment(cell))
+    done = cell.run("python3", "-B", TOOL, "quorum", *arguments, cwd=t.work, variables=_environment(cell))
     check(done.status == status and "Traceback" not in done.err, done)
     return done
 

@@ -17,7 +17,7 @@ DEADLINE = 10
 
 def command(*words):
     """The output of the command. A QEMU that was built from source can belong to the developer."""
-    done = subprocess.run([sys.executable, "-B", os.path.join(TOP, "packaging", "tools", "disks"), *words, "--any-binary"],
+    done = subprocess.run([sys.executable, "-B", os.path.join(TOP, "packaging", "tools", "main"), *words, "--any-binary"],
                           capture_output=True, text=True, check=False)
     check(done.returncode == 0, done.stderr)
     return done.stdout

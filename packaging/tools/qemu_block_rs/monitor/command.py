@@ -1,4 +1,3 @@
-#!/usr/bin/python3 -B
 # SPDX-License-Identifier: GPL-2.0-or-later
 """qemu-block-rs top, disk and metrics: the statistics of the disks of all running QEMUs. docs/monitoring.md has the details.
 
@@ -14,17 +13,12 @@ import os
 import shutil
 import signal
 import stat
-import subprocess
 import sys
 import time
 
-import causes
-import figures
-import metrics
-import privileges
-import processes
-import screens
-from privileges import Failure
+from .. import privileges, processes, status
+from ..privileges import Failure
+from . import causes, figures, metrics, screens
 
 REFRESH_SECONDS = 2
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
@@ -113,15 +107,6 @@ def one_disk(options):
     print("\n".join(lines_of(details, collect(options, [int(pid)], with_events=True))))
 
 
-def status():
-    """What `status --json` prints."""
-    command = [sys.executable, "-B", os.path.join(os.path.dirname(os.path.realpath(__file__)), "status"), "--json"]
-    try:
-        return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=False).stdout)
-    except ValueError:
-        return {"state": "unknown"}
-
-
 def replace_file(directory, name, text):
     """A reader gets the old text or the new one. The node exporter ignores the temporary file. `directory`: a descriptor."""
     with contextlib.suppress(FileNotFoundError):
@@ -141,7 +126,7 @@ def replace_file(directory, name, text):
 
 def all_metrics(options):
     running, problems = collect(options)
-    report, read = status(), {process.pid for process in running if not process.is_foreign}
+    report, read = status.report_or_failure(), {process.pid for process in running if not process.is_foreign}
     report["running"] = [entry for entry in report.get("running", ()) if entry["pid"] in read]
     text = "\n".join(lines_of(lambda found: metrics.text(found, report, options.detailed).split("\n"), (running, problems)))
     if options.output is None:
@@ -175,16 +160,12 @@ def parser():
     return whole
 
 
-def main():
+def main(words):
     for number in (signal.SIGINT, signal.SIGPIPE):
         signal.signal(number, signal.SIG_DFL)
-    sys.stdout.reconfigure(errors="backslashreplace")
-    options = parser().parse_args()
+    options = parser().parse_args(words)
     try:
         options.run(options)
     except Failure as failure:
         sys.exit("qemu-block-rs: " + "\n".join(map(processes.escaped, failure.args)))
-
-
-if __name__ == "__main__":
-    main()
+    return 0

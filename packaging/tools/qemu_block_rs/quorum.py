@@ -1,4 +1,3 @@
-#!/usr/bin/python3 -B
 # SPDX-License-Identifier: GPL-2.0-or-later
 """qemu-block-rs quorum: creates and maintains the members of a quorum while no VM uses them. docs/qemu-block-rs.1 has the details.
 
@@ -6,18 +5,18 @@ Only the driver knows the format of a superblock. This program opens quorums wit
 """
 
 import argparse
-import collections
 import json
 import os
 import re
 import signal
 import sys
 import time
+from collections.abc import Callable
+from typing import Any, NamedTuple, NoReturn
 
-import ceph_keys
-import privileges
-from images import Image, Progress, Qemu, explain, image_options, say
-from privileges import Failure
+from . import ceph_keys, privileges
+from .images import Image, Monitor, Options, Progress, Qemu, explain, image_options, say
+from .privileges import Failure
 
 HEADER = 1 << 20
 MAX_MEMBERS = 16
@@ -28,19 +27,25 @@ USABLE = ("current", "stale", "older")
 OUTAGE = 30
 FAILED, USAGE, DEGRADED, UNUSABLE = 1, 2, 3, 4
 
-# What the driver says of some children: the `headers`, the `verdict`, and the `newest` header that has a record, or None.
-Findings = collections.namedtuple("Findings", "images headers verdict newest")
+
+class Findings(NamedTuple):
+    """What the driver says of some children. `newest`: the newest header that has a record; empty if none has one."""
+
+    images: list[Image]
+    headers: list[Options]
+    verdict: Options
+    newest: Options
 
 
 # --- Looking at images ----------------------------------------------------------------------------------------------------------
 
 
-def quorum_of(children, threshold, **more):
+def quorum_of(children: list[Options], threshold: int, **more: object) -> str:
     """The text for --image-opts of a quorum over nodes with these options."""
     return image_options({"driver": "quorum", "vote-threshold": threshold, "children": children, **more})
 
 
-def examine(qemu, images, is_shared=False):
+def examine(qemu: Qemu, images: list[Image], is_shared: bool = False) -> Findings:
     """The Findings. Fails if another process may write to an image, unless the images are `is_shared`."""
     options = quorum_of([image.options for image in images], 1, superblock="examine")
     done = qemu.run("qemu-io", "-r", *["-U"] * is_shared, "--image-opts", options, "-c", "length")
@@ -57,10 +62,10 @@ def examine(qemu, images, is_shared=False):
     # A disk of another set has no say.
     states = verdict.get("children", ["current"] * len(images))
     records = [header for header, state in zip(headers, states) if "events" in header and state in USABLE]
-    return Findings(images, headers, verdict, max(records, key=lambda header: header["events"], default=None))
+    return Findings(images, headers, verdict, max(records, key=lambda header: int(header["events"])) if records else {})
 
 
-def check_driver(qemu):
+def check_driver(qemu: Qemu) -> None:
     try:
         examine(qemu, [Image('json:{"driver": "null-co", "read-zeroes": true}')])
     except Failure as failure:
@@ -69,26 +74,26 @@ def check_driver(qemu):
         raise Failure(str(failure).partition("}: ")[2] or str(failure)) from None
 
 
-def describe(qemu, image):
+def describe(qemu: Qemu, image: Image) -> list[Options]:
     """What `qemu-img info` says of the image, and of its backing files."""
     done = qemu.must(image, [], "qemu-img info", "-U", "--output=json", "--backing-chain", "--image-opts", image_options(image.options))
-    return json.loads(done.stdout)
+    return list(json.loads(done.stdout))
 
 
-def check_distinct(images):
+def check_distinct(images: list[Image]) -> None:
     for number, image in enumerate(images):
         for other in images[:number]:
             if image.identity() == other.identity():
                 raise Failure(f"{other} and {image} are the same image")
 
 
-def check_unused(arguments, found):
+def check_unused(arguments: argparse.Namespace, found: Findings) -> None:
     """Only files and devices have locks. For other images the superblock has to show that the last user has closed the set."""
     if found.newest and not found.newest["closed"] and not arguments.not_in_use and not all(image.is_local() for image in found.images):
         raise Failure("the set was not closed: a VM uses it, or has crashed. Make sure that no VM on any host uses it, and add --not-in-use")
 
 
-def open_set(qemu, arguments, images):
+def open_set(qemu: Qemu, arguments: argparse.Namespace, images: list[Image]) -> Findings:
     """The Findings for members that no VM uses, and that the driver would open."""
     check_distinct(images)
     found = examine(qemu, images)
@@ -101,28 +106,28 @@ def open_set(qemu, arguments, images):
     return found
 
 
-def size_text(size):
+def size_text(size: int) -> str:
     unit = min(max(size.bit_length() - 1, 0) // 10, 5)
     return f"{size / 1024 ** unit:.4g} {' KMGTP'[unit]}iB" if unit else f"{size} bytes"
 
 
-def state_text(header, state):
+def state_text(header: Options, state: str | None) -> str:
     """The state of a child in words. `state` is None if the set can't be opened."""
     if header["kind"] != "member":
         return {"none": "not a member", "damaged": "damaged", "unreadable": "unreadable"}[header["kind"]] + (
             f" ({header['error']})" if "error" in header else "")
-    texts = {"older": "an older copy of a member", "foreign": "foreign (removed from the set, or of another set)", None: "a member"}
-    return texts.get(state, state)
+    texts: dict[str | None, str] = {"older": "an older copy of a member", "foreign": "foreign (removed from the set, or of another set)", None: "a member"}
+    return texts.get(state, str(state))
 
 
-def status_of(found):
+def status_of(found: Findings) -> int:
     """The exit status of `examine`."""
     if found.verdict["verdict"] != "ok":
         return UNUSABLE
     return 0 if set(found.verdict["children"]) == {"current"} and not found.verdict["missing"] else DEGRADED
 
 
-def show(found):
+def show(found: Findings) -> None:
     verdict, newest = found.verdict, found.newest
     states = verdict.get("children", [None] * len(found.images))
     for image, header, state in zip(found.images, found.headers, states):
@@ -144,11 +149,11 @@ def show(found):
 # --- Writing images -------------------------------------------------------------------------------------------------------------
 
 
-def zeroes(size):
+def zeroes(size: int) -> str:
     return image_options({"driver": "null-co", "size": size, "read-zeroes": True})
 
 
-def inspect_target(qemu, image, is_forced):
+def inspect_target(qemu: Qemu, image: Image, is_forced: bool) -> int | None:
     """The length of an image that may be overwritten, or None if the image has to be created. Changes nothing."""
     if image.is_local() and not os.path.lexists(image.filename) and not os.path.realpath(image.filename).startswith("/dev/"):
         return None
@@ -156,10 +161,10 @@ def inspect_target(qemu, image, is_forced):
         header, = examine(qemu, [image]).headers
     except Failure as failure:
         # Unlike other drivers, rbd never creates an image over an existing one.
-        if (image.filename or "").startswith("rbd:") and "No such file or directory" in str(failure):
+        if image.filename.startswith("rbd:") and "No such file or directory" in str(failure):
             return None
         raise
-    length = describe(qemu, image)[0]["virtual-size"]
+    length: int = describe(qemu, image)[0]["virtual-size"]
     if is_forced or not length:
         return length
     if "set" in header:
@@ -171,7 +176,7 @@ def inspect_target(qemu, image, is_forced):
     return length
 
 
-def provide(qemu, image, length, needed):
+def provide(qemu: Qemu, image: Image, length: int | None, needed: int) -> None:
     """Creates or enlarges an image that has this `length`."""
     if length is None:
         qemu.must(f"{image} can't be created", [], "qemu-img create", "-q", "-f", image.format, "--", image.filename, str(needed))
@@ -180,7 +185,7 @@ def provide(qemu, image, length, needed):
                   image_options(image.options), str(needed))
 
 
-def copy(qemu, source, targets, offset, size, are_zero):
+def copy(qemu: Qemu, source: str, targets: list[Image], offset: int, size: int, are_zero: bool) -> None:
     """Copies the image with the options `source` to all `targets`, from `offset` on. The source is read once, so they are equal."""
     parts = [{"driver": "raw", "offset": offset, "size": size, "file": target.options} for target in targets]
     # qemu-img ignores a failure of its last flush, but the quorum warns of it. That flush comes when qemu-img has given up its permission
@@ -192,12 +197,12 @@ def copy(qemu, source, targets, offset, size, are_zero):
         raise Failure(f"the copy has failed: {explain(re.sub(' at the close;.*', '', log), targets)}")
 
 
-def open_once(qemu, what, images, threshold, **more):
+def open_once(qemu: Qemu, what: str, images: list[Image], threshold: int, **more: object) -> None:
     """Opens and closes a writable quorum."""
     qemu.must(what, images, "qemu-io", "--image-opts", quorum_of([image.options for image in images], threshold, **more), "-c", "flush")
 
 
-def wait_for_resync(monitor, nodes, size):
+def wait_for_resync(monitor: Monitor, nodes: dict[str, Image], size: int) -> None:
     """Waits until the children with these nodes are in sync. `nodes` has the image of each."""
     last_good, most, is_stall_shown = time.monotonic(), 1, False
     with Progress("resyncing") as progress:
@@ -221,9 +226,9 @@ def wait_for_resync(monitor, nodes, size):
             time.sleep(0.1)
 
 
-def change(qemu, found, new, old):
+def change(qemu: Qemu, found: Findings, new: Image | None, old: str | None) -> list[Image]:
     """Adds the image `new` to the set, waits for the resync, and removes the member `old`. Each may be None. Returns the members."""
-    images = found.images + [new] * bool(new)
+    images = found.images + ([new] if new else [])
     nodes = {f"image{number}": image for number, image in enumerate(images)}
     attached = list(nodes)[:len(found.images)]
     leaving = next((number for number, header in enumerate(found.headers) if header["member"] == old), None)
@@ -233,7 +238,7 @@ def change(qemu, found, new, old):
         raise Failure("name the members that stay")
     threshold = min(found.newest["vote-threshold"], len(attached), len(nodes))
     with qemu.daemon(images) as monitor:
-        def resync(value):
+        def resync(value: str) -> None:
             monitor.command("qom-set", {"path": "/quorum/q", "property": "resync", "value": value})
 
         monitor.command("blockdev-add", {"driver": "quorum", "node-name": "q", "vote-threshold": threshold, "children": attached,
@@ -250,7 +255,7 @@ def change(qemu, found, new, old):
     return list(nodes.values())
 
 
-def finish(qemu, images, gone=None):
+def finish(qemu: Qemu, images: list[Image], gone: str | None = None) -> None:
     """Shows the set after a change, which has to have left these members current, and the member `gone` removed."""
     found = examine(qemu, images)
     show(found)
@@ -261,7 +266,7 @@ def finish(qemu, images, gone=None):
 # --- The commands ---------------------------------------------------------------------------------------------------------------
 
 
-def run_create(qemu, arguments):
+def run_create(qemu: Qemu, arguments: argparse.Namespace) -> None:
     images, source, size = arguments.images, arguments.source, arguments.size
     threshold = arguments.vote_threshold or (1 if len(images) <= 2 else len(images) // 2 + 1)
     if not 1 <= threshold <= len(images) <= MAX_MEMBERS:
@@ -292,7 +297,7 @@ def run_create(qemu, arguments):
     finish(qemu, images)
 
 
-def run_examine(qemu, arguments):
+def run_examine(qemu: Qemu, arguments: argparse.Namespace) -> int:
     errors = {}
     for image in arguments.images:
         try:
@@ -300,7 +305,7 @@ def run_examine(qemu, arguments):
         except Failure as failure:
             errors[image] = str(failure).removeprefix(f"{image}: ")
     readable = [image for image in arguments.images if image not in errors]
-    found = examine(qemu, readable, is_shared=True) if readable else Findings([], [], {"verdict": "plain"}, None)
+    found = examine(qemu, readable, is_shared=True) if readable else Findings([], [], {"verdict": "plain"}, {})
     headers, states = iter(found.headers), iter(found.verdict.get("children", ()))
     found = found._replace(images=arguments.images, headers=[
         {"kind": "unreadable", "error": errors[image]} if image in errors else next(headers) for image in arguments.images])
@@ -314,7 +319,7 @@ def run_examine(qemu, arguments):
     return status_of(found)
 
 
-def run_change(qemu, arguments):
+def run_change(qemu: Qemu, arguments: argparse.Namespace) -> None:
     """add, replace and remove."""
     images, new, old = arguments.images, arguments.new, arguments.old
     if old and not UUID.fullmatch(old):
@@ -350,7 +355,7 @@ def run_change(qemu, arguments):
     finish(qemu, change(qemu, found, new, old), gone=old)
 
 
-def run_choose(qemu, arguments):
+def run_choose(qemu: Qemu, arguments: argparse.Namespace) -> None:
     images = [arguments.winner, *arguments.images]
     check_distinct(images)
     found = examine(qemu, images)
@@ -378,7 +383,7 @@ def run_choose(qemu, arguments):
         say("Replace or remove the missing members before you start the VM.")
 
 
-def run_export(qemu, arguments):
+def run_export(qemu: Qemu, arguments: argparse.Namespace) -> None:
     images, target = arguments.images, arguments.target
     check_distinct([*images, target])
     found = open_set(qemu, arguments, images)
@@ -397,7 +402,7 @@ def run_export(qemu, arguments):
 # --- The command line -----------------------------------------------------------------------------------------------------------
 
 
-def parse_size(text):
+def parse_size(text: str) -> int:
     match = re.fullmatch(r"(\d+)([KMGTP]?)", text.upper())
     size = int(match[1]) << 10 * " KMGTP".index(match[2] or " ") if match else 0
     if size <= 0 or size % 512:
@@ -406,18 +411,18 @@ def parse_size(text):
 
 
 class Parser(argparse.ArgumentParser):
-    def error(self, message):
+    def error(self, message: str) -> NoReturn:
         say(f"{self.format_usage()}{self.prog}: {message}", sys.stderr)
         sys.exit(USAGE)
 
 
-def parser():
+def parser() -> Parser:
     names = ("An image is a file, a device, or a name such as nbd://HOST/EXPORT, rbd:POOL/IMAGE or gluster://HOST/VOLUME/FILE. It is raw, "
              "unless it begins with a format, as in qcow2:FILE. json:{...} gives all options of a node.")
     top = Parser(prog="qemu-block-rs quorum", description="Creates and maintains the members of a quorum while no VM uses them.", epilog=names)
     commands = top.add_subparsers(dest="command", required=True, metavar="COMMAND")
 
-    def command(name, function, text, force=None):
+    def command(name: str, function: Callable[[Qemu, argparse.Namespace], int | None], text: str, force: str | None = None) -> Any:
         own = commands.add_parser(name, help=text, description=text, epilog=names)
         own.set_defaults(function=function, new=None, old=None)
         own.add_argument("--object", action="append", default=[], help="an object for QEMU, such as a secret or TLS credentials")
@@ -451,7 +456,7 @@ def parser():
     return top
 
 
-def give_up_root(arguments):
+def give_up_root(arguments: argparse.Namespace) -> int | None:
     """Root becomes the other user who controls one of the files, or a stranger if no rights are needed. Returns the former, or None."""
     images = [*arguments.images, *(value for value in vars(arguments).values() if isinstance(value, Image))]
     if arguments.old and not UUID.fullmatch(arguments.old):
@@ -462,7 +467,7 @@ def give_up_root(arguments):
     # The group of a disk may write to it, which gives no control over the path.
     paths = {path: privileges.controllers(path, is_content_counted=False) for image in images for path in image.files()}
     paths |= {path: privileges.controllers(path) for image in images for path in image.configurations()}
-    user = os.geteuid() or privileges.safe_user(set().union(*paths.values()))
+    user = os.geteuid() or privileges.safe_user({user for users in paths.values() for user in users})
     if user == privileges.STRANGER:
         raise Failure(f"several users can change {', '.join(filter(paths.get, paths))}; run the command as the user of the VM's QEMU, not as root")
     is_changed = user != os.geteuid()
@@ -470,12 +475,11 @@ def give_up_root(arguments):
     return user if is_changed else None
 
 
-def main():
+def main(words: list[str]) -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    sys.stdout.reconfigure(errors="backslashreplace")
     user = None
     try:
-        arguments = parser().parse_args()
+        arguments = parser().parse_args(words[1:])
         qemu = Qemu(arguments.object, CEPH_CONF=ceph_keys.default_conf() or os.devnull)
         user = give_up_root(arguments)
         check_driver(qemu)
@@ -486,7 +490,3 @@ def main():
     except KeyboardInterrupt:
         say("qemu-block-rs quorum: interrupted; run the command again, with --force if it asks for that", sys.stderr)
     return FAILED
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -6,8 +6,8 @@ import os
 import subprocess
 from xml.etree import ElementTree
 
-import processes
-from privileges import Failure
+from .. import processes
+from ..privileges import Failure
 
 # How to connect to a cluster. `monitors`: pairs of host and port. `key`: in base64. What is None or empty comes from Ceph's configuration.
 # `secret`: the arguments of secret_value(), for the key.

@@ -7,8 +7,8 @@ The node exporter drops a file with one wrong line. So no value of a hostile pro
 import collections
 import itertools
 
-import figures
-import processes
+from .. import processes
+from . import figures
 
 PREFIX = "qemu_block_rs_"
 # Characters of a label, and OSDs of a disk.

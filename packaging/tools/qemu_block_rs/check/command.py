@@ -1,4 +1,3 @@
-#!/usr/bin/python3 -B
 # SPDX-License-Identifier: GPL-2.0-or-later
 """qemu-block-rs check: whether pools or running VMs are ready for our rbd driver. docs/checking.md has the details.
 
@@ -16,15 +15,14 @@ import sys
 import textwrap
 import traceback
 
-import ceph_keys
-import check_drivers as drivers
-import check_findings as kinds
-import privileges
-from check_ceph import Ceph, Connection, check_libraries
-from check_disks import Client, Disk, Libvirt
-from images import CommandError, Progress
-from privileges import Failure
-from processes import escaped
+from .. import ceph_keys, privileges
+from ..images import CommandError, Progress
+from ..privileges import Failure
+from ..processes import escaped
+from . import drivers
+from . import findings as kinds
+from .ceph import Ceph, Connection, check_libraries
+from .disks import Client, Disk, Libvirt
 
 # The exit statuses, the worst state first. An incomplete check must not pass for one with mere warnings.
 STATES = {"critical": 2, "unknown": 3, "warning": 1, "ok": 0}
@@ -297,7 +295,7 @@ class Parser(argparse.ArgumentParser):
         self.exit(STATES["unknown"], f"{self.format_usage()}{self.prog}: {message}\n")
 
 
-def parse():
+def parse(words):
     parser = Parser(prog="qemu-block-rs check", epilog="Exit status: 0 ok, 1 warning, 2 critical, 3 incomplete.",
                     description="Finds the images that our rbd driver refuses, the settings that it doesn't follow, and what behaves differently. "
                     "Works before the switch. Writes nothing, and takes no lock.")
@@ -310,7 +308,7 @@ def parse():
     parser.add_argument("--timeout", type=int, default=30, metavar="SECONDS", help="for each request to the cluster (default: 30)")
     parser.add_argument("--modules", metavar="DIRECTORY", help="take our block-rbd.so from here, and not from the package")
     parser.add_argument("--json", action="store_true", help="print JSON")
-    options = parser.parse_intermixed_args()
+    options = parser.parse_intermixed_args(words)
     if options.vms == bool(options.pools):
         parser.error("name pools, or give --vms, but not both")
     if options.vms and (options.id or options.conf):
@@ -326,12 +324,11 @@ def parse():
     return options
 
 
-def main():
+def main(words):
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         # The daemons close their images, so that no watch is left to expire.
         signal.signal(number, lambda number, _: sys.exit(128 + number))
-    sys.stdout.reconfigure(errors="backslashreplace")
-    options = parse()
+    options = parse(words[1:])
     report = Report()
     try:
         check_all(options, report)
@@ -343,7 +340,3 @@ def main():
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
     print(json.dumps(result) if options.json else "\n".join(map(escaped, lines(result))))
     return STATES[result["state"]]
-
-
-if __name__ == "__main__":
-    sys.exit(main())

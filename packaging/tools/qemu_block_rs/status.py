@@ -1,18 +1,17 @@
-#!/usr/bin/python3 -B
 # SPDX-License-Identifier: GPL-2.0-or-later
 """qemu-block-rs status [--json]: which drivers QEMU takes and why, and which the running programs have loaded.
 
 Exit status as for a monitoring plugin: 0 ok, 1 warning, 2 critical, 3 unknown. docs/qemu-block-rs.1 has the details.
 """
 
-import collections
 import json
 import os
 import re
 import sys
+from typing import Any, NamedTuple
 
-import installation as machine
-import processes
+from . import installation as machine
+from . import processes
 
 STATES = ("ok", "warning", "critical", "unknown")
 OK, WARNING, CRITICAL, UNKNOWN = STATES
@@ -20,12 +19,29 @@ OK, WARNING, CRITICAL, UNKNOWN = STATES
 US, QEMU, ON_REQUEST, NOBODY = "qemu-block-rs", "qemu", "on-request", "none"
 SHOWN = {US: "qemu-block-rs", QEMU: "QEMU's own", ON_REQUEST: "on request", NOBODY: "none", UNKNOWN: "unknown"}
 
-# `version`: of our package. `wanted`: the drivers that the settings name.
-Host = collections.namedtuple("Host", "stamp version wanted")
-Selection = collections.namedtuple("Selection", "provider state reason module version")
+# The JSON of the command, or a part of it.
+Entry = dict[str, Any]
 
 
-def rebuild_state(host):
+class Host(NamedTuple):
+    """`stamp`: of the installed QEMU. `version`: of our package. `wanted`: the drivers that the settings name."""
+
+    stamp: str | None
+    version: str | None
+    wanted: list[str]
+
+
+class Selection(NamedTuple):
+    """What a QEMU that starts now uses for a driver."""
+
+    provider: str
+    state: str
+    reason: str
+    module: str | None
+    version: str | None
+
+
+def rebuild_state(host: Host) -> tuple[bool, str]:
     """Whether the last rebuild for this QEMU has failed, and what is being done about modules that are missing or outdated."""
     if not os.path.exists(f"{machine.TOOLS}/rebuild"):
         return False, "upgrade qemu-block-rs-modules, or install qemu-block-rs-auto"
@@ -39,21 +55,21 @@ def rebuild_state(host):
     return True, f"the rebuild was killed while {last['reason']}"
 
 
-def rebuild_progress(host):
+def rebuild_progress(host: Host) -> str:
     return rebuild_state(host)[1]
 
 
-def why_no_module(host):
+def why_no_module(host: Host) -> str:
     return f"there is no module for this build of QEMU; {rebuild_progress(host)}"
 
 
-def is_outdated(path, binary, host):
+def is_outdated(path: str, binary: machine.Binary, host: Host) -> bool:
     """Whether one of our modules is from another version of the package than the installed one."""
     # The modules of version 0.2.0 name no version.
     return binary.version != host.version and (binary.version is not None or path.startswith(f"{machine.OURS}/"))
 
 
-def our_selection(provider, module, host):
+def our_selection(provider: str, module: str, host: Host) -> Selection:
     binary = machine.binary_at(module)
     if is_outdated(module, binary, host):
         # The module of a package hides a rebuilt one.
@@ -67,7 +83,7 @@ def our_selection(provider, module, host):
     return Selection(provider, OK, f"with `qemu-block-rs run`: {reason}" if provider == ON_REQUEST else reason, module, binary.version)
 
 
-def selection(driver, host):
+def selection(driver: str, host: Host) -> Selection:
     """What a QEMU that is started now uses for a driver."""
     link, ours = f"{machine.QEMU_MODULES}/block-{driver}.so", machine.module_for(host.stamp, driver)
     is_built_in = driver in ("quorum", "replication")
@@ -88,7 +104,7 @@ def selection(driver, host):
     return Selection(QEMU, WARNING, "ours is not selected; `qemu-block-rs select` does that" if ours else why_no_module(host), module, None)
 
 
-def module_entry(is_wanted, module, host):
+def module_entry(is_wanted: bool, module: processes.LoadedModule, host: Host) -> Entry:
     if module.binary is None:
         provider, state = UNKNOWN, UNKNOWN
     elif module.binary.is_ours:
@@ -98,7 +114,7 @@ def module_entry(is_wanted, module, host):
     return {"provider": provider, "state": state, "module": module.path, "version": module.binary and module.binary.version}
 
 
-def override_of(module_dir):
+def override_of(module_dir: str | None) -> tuple[str | None, bool]:
     """What a value of QEMU_MODULE_DIR asks for ("on", "off" or None), and whether it is mistyped."""
     path = re.sub("^/+", "/", os.path.normpath(module_dir or ""))
     override = machine.OVERRIDES.get(path)
@@ -106,13 +122,13 @@ def override_of(module_dir):
     return override, not override and f"{path}/".startswith(f"{machine.TOOLS}/")
 
 
-def process_entry(process, host, selected):
+def process_entry(process: processes.Process, host: Host, selected: dict[str, Entry]) -> Entry:
     """`selected`: the entries of the drivers that a new QEMU uses."""
     override, is_mistyped = override_of(process.module_dir)
     entry = {"pid": process.pid, "program": process.program, "name": process.name, "module_dir": process.module_dir, "override": override}
     if process.modules is None:
         return {**entry, "state": UNKNOWN, "drivers": None, "cannot_load": None}
-    wanted = {"on": ("gluster", "rbd"), "off": ()}.get(override, host.wanted)
+    wanted = ["gluster", "rbd"] if override == "on" else [] if override == "off" else host.wanted
     drivers = {driver: module_entry(driver in wanted, module, host) for driver, module in process.modules.items()}
     is_of_another_build = process.replaced_stamp not in (None, host.stamp)
     cannot_load = [driver for driver in ("gluster", "rbd") if is_of_another_build and driver not in drivers]
@@ -122,11 +138,11 @@ def process_entry(process, host, selected):
     return {**entry, "state": worst(states), "drivers": drivers, "cannot_load": cannot_load}
 
 
-def worst(states):
+def worst(states: set[str]) -> str:
     return next((state for state in (CRITICAL, WARNING, UNKNOWN) if state in states), OK)
 
 
-def read_settings():
+def read_settings() -> tuple[dict[str, str], set[str]]:
     """The values that are right, and the messages about the others."""
     settings, wrong = {}, set()
     for name in machine.SETTING_NAMES:
@@ -137,7 +153,7 @@ def read_settings():
     return settings, wrong
 
 
-def report():
+def report() -> Entry:
     settings, wrong = read_settings()
     host = Host(machine.installed_stamp(), machine.package_version("qemu-block-rs"), settings.get("DRIVERS", "gluster rbd").split())
     drivers = {driver: selection(driver, host)._asdict() for driver in machine.DRIVERS} if host.stamp else {}
@@ -153,12 +169,20 @@ def report():
             "rebuild_failed": rebuild_state(host)[0], "problems": problems, "drivers": drivers, "running": running}
 
 
-def module_text(driver, loaded):
+def report_or_failure() -> Entry:
+    """What --json prints."""
+    try:
+        return report()
+    except Exception as error:  # Python would exit with status 1, which is a warning.
+        return {"state": UNKNOWN, "problems": [{"state": UNKNOWN, "reason": f"status has failed: {error!r}"}]}
+
+
+def module_text(driver: str, loaded: Entry) -> str:
     is_old = loaded["provider"] == US and loaded["state"] == WARNING
     return f"{driver}: {SHOWN[loaded['provider']]}" + (f" {loaded['version'] or 'of an earlier version'} (outdated)" if is_old else "")
 
 
-def process_line(entry):
+def process_line(entry: Entry) -> str:
     name = f" ({entry['name']})" if entry["name"] else ""
     if entry["drivers"] is None:
         drivers = "can't be inspected" + (" without root" if os.geteuid() else "")
@@ -172,10 +196,12 @@ def process_line(entry):
     return line + (f"; QEMU was updated, so don't hot-plug any {' or '.join(entry['cannot_load'])} disk" if entry["cannot_load"] else "")
 
 
-def text(found):
-    def marked(entry, line):
+def text(found: Entry) -> str:
+    def marked(entry: Entry, line: str) -> str:
         return f"{' ' if entry['state'] == OK else '!'} {line}"
 
+    if "drivers" not in found:
+        return processes.escaped(f"UNKNOWN: {found['problems'][0]['reason']}")
     lines = [f"{found['state'].upper()}: qemu-block-rs {found['version']}, QEMU {found['qemu']['version']}"]
     lines += [marked(entry, entry["reason"]) for entry in found["problems"]]
     lines += ["", "A QEMU that starts now uses:"]
@@ -185,24 +211,15 @@ def text(found):
     return "\n".join(map(processes.escaped, lines))
 
 
-def main(arguments):
+def main(words: list[str]) -> int:
+    arguments = words[1:]
     if arguments not in ([], ["--json"]):
         print("usage: qemu-block-rs status [--json]", file=sys.stderr)
-        return UNKNOWN
-    sys.stdout.reconfigure(errors="backslashreplace")
+        return STATES.index(UNKNOWN)
+    found = report_or_failure()
     try:
-        found = report()
-        output = json.dumps(found, indent=2) if arguments else text(found)
-    except Exception as error:  # Python would exit with status 1, which is a warning.
-        found = {"state": UNKNOWN, "problems": [{"state": UNKNOWN, "reason": f"status has failed: {error!r}"}]}
-        output = json.dumps(found, indent=2) if arguments else processes.escaped(f"UNKNOWN: {found['problems'][0]['reason']}")
-    try:
-        print(output, flush=True)
+        print(json.dumps(found, indent=2) if arguments else text(found), flush=True)
     except OSError:
         # Python would try again at its exit, and exit with status 120.
         os._exit(STATES.index(UNKNOWN))
-    return found["state"]
-
-
-if __name__ == "__main__":
-    sys.exit(STATES.index(main(sys.argv[1:])))
+    return STATES.index(found["state"])

@@ -20,6 +20,8 @@ import stat
 import tempfile
 import time
 import traceback
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from typing import Any, TextIO
 
 # In the place of a user id: less than any user's rights.
 STRANGER = -1
@@ -34,6 +36,9 @@ MAX_FILE, READ_SECONDS = 1 << 20, 30
 # Seconds for a child to end after SIGTERM. It may have three QEMU processes to stop.
 GRACE_SECONDS = 60
 
+# A generator whose values can be written as JSON.
+Work = Callable[..., Generator[Any, None, None]]
+
 
 class Failure(Exception):
     """The command can't go on. The text is for the user."""
@@ -42,31 +47,32 @@ class Failure(Exception):
 # --- Users ----------------------------------------------------------------------------------------------------------------------
 
 
-def end_with_parent(number=signal.SIGTERM):
+def end_with_parent(number: int = signal.SIGTERM) -> None:
     """Has this process get a signal when its parent dies. A change of the user undoes this."""
     PRCTL(PR_SET_PDEATHSIG, number)
 
 
-def name_of(user):
+def name_of(user: int) -> str:
     """A user id or STRANGER, for a message."""
     with contextlib.suppress(KeyError):
         return "several users" if user == STRANGER else f"the user {pwd.getpwuid(user).pw_name}"
     return f"the user {user}"
 
 
-def _unassigned_id():
+def _unassigned_id() -> int:
     """Takes an id as the group of this process, and returns the id."""
-    for ids in UNASSIGNED_IDS:
-        number = random.SystemRandom().choice(ids)
-        try:
-            os.setresgid(number, number, number)
-            return number
-        except OSError as error:
-            if error.errno != errno.EINVAL or ids is UNASSIGNED_IDS[-1]:
-                raise
+    number, in_container = (random.SystemRandom().choice(ids) for ids in UNASSIGNED_IDS)
+    try:
+        os.setresgid(number, number, number)
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        number = in_container
+        os.setresgid(number, number, number)
+    return number
 
 
-def become(user):
+def become(user: int) -> None:
     """If this process is root, it becomes the user for good. No program that it starts gains rights. Raises Failure."""
     try:
         if PRCTL(PR_SET_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0))):
@@ -93,7 +99,7 @@ def become(user):
     tempfile.tempdir = None
 
 
-def confined(name, network):
+def confined(name: str, network: bool) -> list[str]:
     """The words that let root run a command as an account. Its PID namespace ends with the command, and with the caller."""
     account = pwd.getpwnam(name)
     return ["setpriv", "--pdeathsig", "KILL", "unshare", "--pid", "--kill-child", "--mount-proc", "--ipc", *(() if network else ("--net",)),
@@ -104,7 +110,7 @@ def confined(name, network):
 # --- Child processes ------------------------------------------------------------------------------------------------------------
 
 
-def close_all_but(*descriptors):
+def close_all_but(*descriptors: int) -> None:
     """In a child: closes the other files. Standard input, output and error become /dev/null."""
     null = os.open(os.devnull, os.O_RDWR)
     for standard in {0, 1, 2} - set(descriptors):
@@ -114,9 +120,9 @@ def close_all_but(*descriptors):
         os.closerange(max(low, 2) + 1, high)
 
 
-def _serve(pipe, work, user, collect, keep):
+def _serve(pipe: TextIO, work: Work, user: int, collect: Callable[[], Iterable[object]], keep: Sequence[int]) -> None:
     """The child of stream()."""
-    def send(**message):
+    def send(**message: object) -> None:
         print(json.dumps(message), file=pipe, flush=True)
 
     try:
@@ -138,8 +144,9 @@ def _serve(pipe, work, user, collect, keep):
         send(failure=[f"{error!r} in {os.path.basename(place.filename)}, line {place.lineno}"])
 
 
-def _messages(pipe, timeout):
-    end, parts = timeout and time.monotonic() + timeout, []
+def _messages(pipe: int, timeout: float | None) -> Iterator[dict[str, Any]]:
+    end = timeout and time.monotonic() + timeout
+    parts: list[bytes] = []
     while True:
         if not select.select([pipe], [], [], end and max(0, end - time.monotonic()))[0]:
             raise Failure(os.strerror(errno.ETIMEDOUT))
@@ -152,7 +159,7 @@ def _messages(pipe, timeout):
         parts.append(rest)
 
 
-def _reap(child, grace):
+def _reap(child: int, grace: float) -> None:
     """A hostile file system can keep a child from dying, so no wait is endless."""
     for number, seconds in ((signal.SIGTERM, grace), (signal.SIGKILL, 1)):
         os.kill(child, number)
@@ -163,7 +170,8 @@ def _reap(child, grace):
             time.sleep(0.002)
 
 
-def stream(work, user=STRANGER, *, collect=tuple, keep=(), timeout=None):
+def stream(work: Work, user: int = STRANGER, *, collect: Callable[[], Iterable[object]] = tuple, keep: Sequence[int] = (),
+           timeout: float | None = None) -> Generator[Any, None, None]:
     """Runs the generator `work` in a child process of `user`, and yields its values. Raises Failure, also the child's.
 
     The child has a copy of the caller's memory, but of its files only the descriptors `keep`. `collect` runs in the child while that
@@ -190,9 +198,9 @@ def stream(work, user=STRANGER, *, collect=tuple, keep=(), timeout=None):
         os.close(reader)
 
 
-def call(function, user=STRANGER, **more):
+def call(function: Callable[[], object], user: int = STRANGER, **more: Any) -> Any:
     """The result of a function, which runs as for stream()."""
-    def work():
+    def work() -> Generator[object, None, None]:
         yield function()
 
     (result,) = stream(work, user, **more)
@@ -202,7 +210,7 @@ def call(function, user=STRANGER, **more):
 # --- Paths ----------------------------------------------------------------------------------------------------------------------
 
 
-def _has_private_group(descriptor):
+def _has_private_group(descriptor: int) -> bool:
     """Whether the group of a file is that of its owner alone. With an ACL, the group's bits stand for other users too."""
     found = os.fstat(descriptor)
     try:
@@ -213,26 +221,27 @@ def _has_private_group(descriptor):
     return (group.gr_name, group.gr_gid) == (account.pw_name, account.pw_gid) and not group.gr_mem and not has_acl
 
 
-def _others(descriptor, is_mode_counted=True):
+def _others(descriptor: int, is_mode_counted: bool = True) -> set[int]:
     """Who can change a file or directory, besides root and the caller. STRANGER stands for a group, or for all users."""
     found = os.fstat(descriptor)
     is_shared = is_mode_counted and (found.st_mode & stat.S_IWOTH or (found.st_mode & stat.S_IWGRP and not _has_private_group(descriptor)))
     return ({found.st_uid} - {0, os.geteuid()}) | ({STRANGER} if is_shared else set())
 
 
-def _walk(path):
+def _walk(path: str) -> Iterator[tuple[int, os.stat_result, set[int]]]:
     """Resolves a path one name at a time, and follows links. Raises OSError.
 
     Yields for the start and for each name: a descriptor that is valid until the walk ends, its status, and the other users who can
     have put something else in its place. The start of a relative path is the working directory, however the caller got there.
     """
     with contextlib.ExitStack() as stack:
-        def enter(name, directory=None):
+        def enter(name: str, directory: int | None = None) -> tuple[int, os.stat_result]:
             descriptor = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=directory)
             stack.callback(os.close, descriptor)
             return descriptor, os.fstat(descriptor)
 
-        names, users, links = path.split("/"), set(), 0
+        names, links = path.split("/"), 0
+        users: set[int] = set()
         directory, parent = enter("/" if path.startswith("/") else ".")
         yield directory, parent, users
         while names:
@@ -262,12 +271,12 @@ def _walk(path):
                 yield directory, parent, users
 
 
-def controllers(path, is_content_counted=True):
+def controllers(path: str, is_content_counted: bool = True) -> set[int]:
     """The users besides root and the caller who own a file, or can redirect its path. The file need not exist.
 
     STRANGER stands for a group, or for all users. `is_content_counted`: those count too if they may only write to the file.
     """
-    users = set()
+    users: set[int] = set()
     with contextlib.suppress(OSError):
         for descriptor, _, users in _walk(path):
             last = _others(descriptor, is_content_counted)
@@ -275,22 +284,23 @@ def controllers(path, is_content_counted=True):
     return users
 
 
-def safe_user(users):
+def safe_user(users: set[int]) -> int:
     """Whose rights give none of these controllers() more than they have: the caller's if there is none, the only one's, or a STRANGER's."""
     return STRANGER if len(users) > 1 else next(iter(users), os.geteuid())
 
 
-def open_directory(path):
+def open_directory(path: str) -> int:
     """A descriptor of a directory, for dir_fd. Raises OSError, also for a link that another user can have placed."""
     with contextlib.ExitStack() as stack:
         for descriptor, found, users in _walk(path):
             if users and stat.S_ISLNK(found.st_mode):
                 raise OSError(errno.ELOOP, f"its path has a symbolic link that {' and '.join(map(name_of, sorted(users)))} can change")
             stack.callback(os.close, last := os.dup(descriptor))
-        return os.open(".", os.O_PATH | os.O_DIRECTORY, dir_fd=last)
+        result = os.open(".", os.O_PATH | os.O_DIRECTORY, dir_fd=last)
+    return result
 
 
-def open_regular(path):
+def open_regular(path: str) -> int:
     """A descriptor for reading a regular file. No device and no FIFO is opened. Raises OSError."""
     handle = os.open(path, os.O_PATH)
     try:
@@ -301,9 +311,9 @@ def open_regular(path):
         os.close(handle)
 
 
-def read_as(user, path):
+def read_as(user: int, path: str) -> bytes:
     """The bytes of a small regular file, which is opened with the rights of `user`. Raises Failure."""
-    def read():
+    def read() -> str:
         try:
             with open(open_regular(path), "rb") as file:
                 data = file.read(MAX_FILE + 1)

@@ -1,12 +1,12 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """What `status` and `rebuild` know about this machine: its QEMU, our modules, the settings, and the last rebuild."""
 
-import collections
 import glob
 import json
 import os
 import re
 import subprocess
+from typing import Any, NamedTuple
 
 TOOLS = "/usr/lib/qemu-block-rs"
 QEMU_MODULES = "/usr/lib/x86_64-linux-gnu/qemu"
@@ -25,15 +25,20 @@ OUR_MARK = b"qemu-block-rs ABI"
 # In the ELF note that meson.build gives the modules of a package.
 OUR_VERSION = re.compile(rb'"name":"qemu-block-rs","version":"([0-9A-Za-z.+~:-]{1,100})"')
 
-# A program or module of QEMU: the stamp of its build or None, whether it is one of our modules, and the version of our package or None.
-Binary = collections.namedtuple("Binary", "stamp is_ours version")
+
+class Binary(NamedTuple):
+    """A program or module of QEMU: the stamp of its build, whether it is one of our modules, and the version of our package."""
+
+    stamp: str | None
+    is_ours: bool
+    version: str | None
 
 
 class WrongSetting(Exception):
     """The settings are refused. The text names the file, the line and the reason."""
 
 
-def read(path):
+def read(path: str) -> bytes | None:
     """The bytes of a file, or None if it can't be read."""
     try:
         with open(path, "rb") as file:
@@ -42,33 +47,33 @@ def read(path):
         return None
 
 
-def describe(data):
+def describe(data: bytes) -> Binary:
     """The Binary that has these bytes."""
     stamp, version = re.search(rb"qemu_stamp_([0-9a-f]{40})", data), OUR_VERSION.search(data)
-    return Binary(stamp and stamp[1].decode(), OUR_MARK in data, version and version[1].decode())
+    return Binary(stamp[1].decode() if stamp else None, OUR_MARK in data, version[1].decode() if version else None)
 
 
-def binary_at(path):
+def binary_at(path: str) -> Binary:
     """The Binary in an installed file; without a stamp if the file is missing."""
     return describe(read(path) or b"")
 
 
-def stamp_of(path):
+def stamp_of(path: str) -> str | None:
     """The stamp of the QEMU build that an installed program or module belongs to, or None."""
     return binary_at(path).stamp
 
 
-def installed_modules():
+def installed_modules() -> list[str]:
     """The paths of QEMU's block modules, and of ours."""
     return [path for folder in (QEMU_MODULES, f"{OURS}/*", f"{REBUILT}/*") for path in glob.glob(f"{folder}/block-*.so*")]
 
 
-def installed_stamp():
+def installed_stamp() -> str | None:
     """The stamp of the installed package qemu-block-extra, or None."""
     return stamp_of(f"{QEMU_MODULES}/block-rbd.so.distrib") or stamp_of(f"{QEMU_MODULES}/block-rbd.so")
 
 
-def package_version(package, field="Version"):
+def package_version(package: str, field: str = "Version") -> str | None:
     """A version field of an installed package, or None."""
     done = subprocess.run(["dpkg-query", "-W", "-f", f"${{db:Status-Status}} ${{{field}}}", package], capture_output=True, text=True, check=False)
     status, _, version = done.stdout.partition(" ")
@@ -76,13 +81,13 @@ def package_version(package, field="Version"):
     return version if version and status != "config-files" else None
 
 
-def module_for(stamp, driver):
+def module_for(stamp: str | None, driver: str) -> str | None:
     """The path of our module of a driver for the build `stamp`, or None."""
     paths = (f"{folder}/{stamp}/block-{driver}.so" for folder in (OURS, REBUILT))
     return next((path for path in paths if os.path.exists(path)), None)
 
 
-def setting(name):
+def setting(name: str) -> str:
     """The value of a setting. Raises WrongSetting."""
     done = subprocess.run([f"{TOOLS}/setting", name], capture_output=True, text=True, errors="replace", check=False)
     if done.returncode:
@@ -90,10 +95,10 @@ def setting(name):
     return done.stdout.strip()
 
 
-def last_rebuild():
+def last_rebuild() -> dict[str, Any]:
     """What `rebuild` did last since the boot: stamp, version (ours), result (running, done, failed, refused), reason, pid,
     attempts, time. Or {}."""
     try:
-        return json.loads(read(LAST_REBUILD) or "{}")
+        return dict(json.loads(read(LAST_REBUILD) or "{}"))
     except ValueError:
         return {}

@@ -5,43 +5,53 @@ A configuration names files to read, and libraries to load. So if another user c
 rights of that user, and Ceph's plugins come from their usual directory.
 """
 
-import collections
 import contextlib
 import os
 import re
 import tempfile
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
-import check_ceph
-import privileges
-from check_disks import secret_value
-from privileges import Failure
+from . import privileges
+from .check.ceph import file_settings
+from .check.disks import Client, secret_value
+from .privileges import Failure
 
 # Ceph's own list ends with a file of the working directory.
 DEFAULT_FILES = "/etc/ceph/ceph.conf,~/.ceph/ceph.conf"
 CLIENT_OPTION = re.compile(r"(?<!\\):(id|conf|keyring|keyfile)=((?:\\.|[^:])*)")
 
-# `path`: None if the host has no configuration. `user`: with whose rights files are read. `keys`: Client -> its key, or None.
-# `arguments`: for CEPH_ARGS.
-Access = collections.namedtuple("Access", "path user text keys arguments")
+
+class Access(NamedTuple):
+    """A configuration, and the keys of its clients."""
+
+    # None if the host has no configuration.
+    path: str | None
+    # With whose rights files are read.
+    user: int
+    text: bytes
+    keys: dict[Client, str | None]
+    # For CEPH_ARGS.
+    arguments: list[str]
 
 
-def paths_in(setting):
+def paths_in(setting: str) -> list[str]:
     return list(filter(None, re.split(r"[;,\s]+", setting)))
 
 
-def options_in(name):
+def options_in(name: str) -> dict[str, str]:
     """The options in the name of an rbd image that say who connects, and with which files."""
     return {option: re.sub(r"\\(.)", r"\1", value) for option, value in CLIENT_OPTION.findall(name)}
 
 
-def default_conf():
+def default_conf() -> str | None:
     """The absolute path of the configuration of a client that names none, or None."""
     paths = (os.path.abspath(os.path.expanduser(path)) for path in paths_in(os.environ.get("CEPH_CONF") or DEFAULT_FILES))
-    return next(filter(os.path.exists, paths), None)
+    return next((path for path in paths if os.path.exists(path)), None)
 
 
 @contextlib.contextmanager
-def copy_of(access):
+def copy_of(access: Access) -> Iterator[str]:
     """Yields the path of a private copy of the configuration. It keeps the file's name, from which Ceph takes the name of the cluster."""
     with tempfile.TemporaryDirectory(prefix="qemu-block-rs-") as directory:
         with open(os.path.join(directory, os.path.basename(access.path or "ceph.conf")), "wb") as file:
@@ -49,32 +59,32 @@ def copy_of(access):
         yield file.name
 
 
-def _settings(access, user):
-    """What check_ceph.file_settings() returns. A stranger runs librados."""
+def _settings(access: Access, user: str) -> dict[str, str]:
+    """What file_settings() returns. A stranger runs librados."""
     home = os.path.expanduser("~")
 
-    def ask():
+    def ask() -> dict[str, str]:
         # For Ceph's variable $home.
         os.environ["HOME"] = home
         with copy_of(access) as path:
-            return check_ceph.file_settings(path, user)
+            return dict(file_settings(path, user))
 
     try:
-        return privileges.call(ask, timeout=privileges.READ_SECONDS)
+        return dict(privileges.call(ask, timeout=privileges.READ_SECONDS))
     except Failure as failure:
         raise Failure(f"can't read {access.path}: {failure}") from None
 
 
-def key_in(keyring, user):
+def key_in(keyring: str, user: str) -> str | None:
     """The key of a user in the text of a keyring, or None."""
     sections = re.split(r"(?m)^\s*\[\s*(.*?)\s*\]", keyring)
     body = "".join(text for name, text in zip(sections[1::2], sections[2::2]) if name == f"client.{user}")
     return next(reversed(re.findall(r"""(?m)^[ \t]*key[ \t]*=[ \t]*["']?([\w+/=]+)""", body)), None)
 
 
-def _key(access, user, settings, keyring):
+def _key(access: Access, user: str, settings: dict[str, str], keyring: str | None) -> str | None:
     """The key that Ceph would use: `key`, else that of `keyfile`, else that in the first keyring that can be read. Or None."""
-    def read(paths):
+    def read(paths: list[str]) -> str:
         for path in filter(os.path.isabs, paths):
             with contextlib.suppress(Failure):
                 return privileges.read_as(access.user, path).decode(errors="replace")
@@ -83,18 +93,18 @@ def _key(access, user, settings, keyring):
     return settings["key"] or read([settings["keyfile"]]).strip() or key_in(read([keyring] if keyring else paths_in(settings["keyring"])), user)
 
 
-def collect(path, clients, keyring):
+def collect(path: str | None, clients: Iterable[Client], keyring: str | None) -> Access:
     """The Access for the clients that have the configuration `path`. Raises Failure.
 
     `keyring`: a path that wins over the configuration, or None.
     """
-    user = privileges.safe_user(privileges.controllers(path) if path else ())
+    user = privileges.safe_user(privileges.controllers(path) if path else set())
     is_foreign, user = user != os.geteuid(), os.geteuid() or user
     access = Access(path, user, privileges.read_as(user, path) if path else b"[global]\n", {}, [])
     for client in clients:
         settings = _settings(access, client.user)
         # The VM gives its secret to the same configuration.
-        access.keys[client] = (client.secret and secret_value(*client.secret)) or _key(access, client.user, settings, keyring)
+        access.keys[client] = (secret_value(*client.secret) if client.secret else None) or _key(access, client.user, settings, keyring)
         if is_foreign:
             access.arguments[:] = [f"--plugin_dir={settings['usual_plugin_dir']}"]
     return access

@@ -3,9 +3,8 @@
 
 import itertools
 
-import causes
-import figures
-import processes
+from .. import processes
+from . import causes, figures
 
 # Characters of a name in a row of `top`.
 MAX_NAME = 48

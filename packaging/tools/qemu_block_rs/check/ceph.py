@@ -16,7 +16,7 @@ import multiprocessing
 import os
 import signal
 
-from privileges import Failure, end_with_parent
+from ..privileges import Failure, end_with_parent
 
 rados = rbd = None
 

@@ -10,9 +10,11 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterable, Iterator, Sequence
+from typing import IO, Any
 
-import ceph_keys
-from privileges import Failure, end_with_parent
+from . import ceph_keys
+from .privileges import Failure, end_with_parent
 
 FORMATS = ("raw", "qcow2", "qed", "vdi", "vhdx", "vmdk", "vpc")
 # After this many seconds a short command says what it may be waiting for.
@@ -20,12 +22,15 @@ PATIENCE = 15
 # A key in the name of an rbd image, the data of a secret object, and a password in a URL.
 SECRET = re.compile(r""":key=((?:\\.|[^:"])+)|^secret,(?:.*,)?data=((?:,,|[^,])+)|"data"\s*:\s*"([^"]+)|://[^/@]*?[:%]([^/@]+)@""")
 
+# Options of QEMU, or an answer, as in JSON.
+Options = dict[str, Any]
+
 
 class CommandError(Failure):
     """QEMU has answered a command with an error, and still runs."""
 
 
-def without_secrets(text):
+def without_secrets(text: str) -> str:
     """The text without the keys and passwords that the command line has."""
     words = (word.removeprefix("--object=") for word in sys.argv[1:])
     for secret in sorted({part for word in words for match in SECRET.findall(word) for part in match if part}, key=len, reverse=True):
@@ -33,12 +38,12 @@ def without_secrets(text):
     return text
 
 
-def say(text, file=None):
+def say(text: str, file: IO[str] | None = None) -> None:
     """Prints a line, or several."""
     print(without_secrets(text), file=file or sys.stdout, flush=True)
 
 
-def flattened(value, key=""):
+def flattened(value: object, key: str = "") -> Iterator[tuple[str, str]]:
     """Yields the dotted keys of nested options, each with its value as text."""
     if isinstance(value, (dict, list)):
         for name, part in value.items() if isinstance(value, dict) else enumerate(value):
@@ -49,7 +54,7 @@ def flattened(value, key=""):
         yield key, "" if value is None else str(value)
 
 
-def image_options(options):
+def image_options(options: Options) -> str:
     """Nested options as the text for --image-opts."""
     return ",".join(f"{key}={value.replace(',', ',,')}" for key, value in flattened(options))
 
@@ -57,13 +62,15 @@ def image_options(options):
 class Image:
     """`[FORMAT:]NAME` or `json:{OPTIONS}`. The format is never probed: a guest could forge it."""
 
-    def __init__(self, name):
-        self.name, self.format, self.filename, self.is_explicit = name, "raw", name, True
+    def __init__(self, name: str) -> None:
+        self.name, self.format, self.is_explicit = name, "raw", True
+        # Empty for json:{...}.
+        self.filename = name
         prefix, _, rest = name.partition(":")
         if prefix == "json":
-            self.filename = None
+            self.filename = ""
             try:
-                self.options = json.loads(rest)
+                self.options: Options = json.loads(rest)
                 self.format = self.options["driver"]
             except (ValueError, TypeError, KeyError):
                 raise Failure(f"{name}: expected a JSON object with a \"driver\"") from None
@@ -79,35 +86,35 @@ class Image:
             # Among options QEMU takes any "filename" for a file. blkdebug, which does nothing else here, has it parse a protocol's name.
             self.options = {"driver": "blkdebug", "x-image": self.filename, "image": {"driver": self.format}}
 
-    def __str__(self):
+    def __str__(self) -> str:
         return self.name
 
-    def is_local(self):
+    def is_local(self) -> bool:
         """Whether the image is a file or a device, which QEMU locks."""
-        return self.filename is not None and not re.match(r"[^/]*:", self.filename)
+        return not self.name.startswith("json:") and not re.match(r"[^/]*:", self.filename)
 
-    def is_public(self):
+    def is_public(self) -> bool:
         """Whether every user of this host has the same access to the image: it is an export of NBD over TCP."""
-        return bool(re.match(r"nbd(\+tcp)?://", self.filename or ""))
+        return bool(re.match(r"nbd(\+tcp)?://", self.filename))
 
-    def _values(self, *names):
+    def _values(self, *names: str) -> list[str]:
         return [value for key, value in flattened(self.options) if key.rpartition(".")[2] in names]
 
-    def files(self):
+    def files(self) -> list[str]:
         """The files and devices of this host that the name has."""
         names = (re.sub("^(file|host_device):", "", name) for name in self._values("filename", "x-image"))
         return [name for name in names if not re.match(r"[^/]*:", name)]
 
-    def configurations(self):
+    def configurations(self) -> list[str]:
         """The configuration files that Ceph reads for the image."""
         found = [ceph_keys.options_in(name).get("conf") for name in self._values("filename", "x-image") if name.startswith("rbd:")]
         found += self._values("conf") + [None] * (self._values("driver").count("rbd") - len(self._values("conf")))
         return list(filter(None, (path or ceph_keys.default_conf() for path in found)))
 
-    def is_regular_file(self):
+    def is_regular_file(self) -> bool:
         return self.is_local() and os.path.isfile(self.filename)
 
-    def identity(self):
+    def identity(self) -> object:
         """Equal for two names of one file or device."""
         if not self.is_local() or not os.path.exists(self.filename):
             return os.path.realpath(self.filename) if self.is_local() else self.filename or self.name
@@ -118,27 +125,28 @@ class Image:
 class Progress:
     """A percentage on standard error: one line on a terminal, else a line for each tenth. Use as a context."""
 
-    def __init__(self, title):
-        self.title, self.shown, self.is_terminal = title, None, sys.stderr.isatty()
+    def __init__(self, title: str) -> None:
+        self.title, self.is_terminal = title, sys.stderr.isatty()
+        self.shown: int | None = None
 
-    def show(self, percent):
+    def show(self, percent: float) -> None:
         step = int(percent) if self.is_terminal else int(percent) // 10 * 10
         if step != self.shown:
             self.shown = step
             print(without_secrets(f"{self.title}: {step:3}%"), end="\r" if self.is_terminal else "\n", file=sys.stderr, flush=True)
 
-    def __enter__(self):
+    def __enter__(self) -> "Progress":
         return self
 
-    def __exit__(self, *_):
+    def __exit__(self, *_: object) -> None:
         if self.is_terminal and self.shown is not None:
             print(file=sys.stderr)
 
 
-def explain(output, images):
+def explain(output: str, images: Sequence[Image]) -> str:
     """What a program has printed, with the names of the `images` in the place of children and nodes."""
 
-    def name(match):
+    def name(match: re.Match[str]) -> str:
         return str(images[int(match[1])]) if int(match[1]) < len(images) else match[0]
 
     text = re.sub(r"(?m)^qemu-[a-z-]+: (Could not open 'driver=.*?': |can't open(?: device .*?)?: )?", "", output.strip())
@@ -149,11 +157,11 @@ def explain(output, images):
 class Qemu:
     """Starts QEMU's programs, each with the user's --object options, and with `variables` in its environment."""
 
-    def __init__(self, objects=(), **variables):
+    def __init__(self, objects: Iterable[str] = (), **variables: str) -> None:
         self._variables = variables
         self._objects = [word for text in objects for word in ("--object", text)]
 
-    def start(self, command, *arguments, **popen):
+    def start(self, command: str, *arguments: str, **popen: Any) -> subprocess.Popen[str]:
         """Starts a program, which gets SIGTERM if this process dies. `command` includes the subcommand of qemu-img."""
         words = command.split()
         # A slow image is no reason to go on without it.
@@ -165,7 +173,7 @@ class Qemu:
         except FileNotFoundError:
             raise Failure(f"{words[0]} is missing; install qemu-utils (Debian 12: and qemu-system-common)") from None
 
-    def run(self, command, *arguments):
+    def run(self, command: str, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Runs a short command. Returns its CompletedProcess."""
         with running(self.start(command, *arguments)) as process:
             try:
@@ -175,18 +183,18 @@ class Qemu:
                 output = process.communicate()
         return subprocess.CompletedProcess(command, process.returncode, *output)
 
-    def must(self, what, images, command, *arguments):
+    def must(self, what: object, images: Sequence[Image], command: str, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Runs a short command that has to succeed. Returns its CompletedProcess."""
         done = self.run(command, *arguments)
         if done.returncode:
             raise Failure(f"{what}: {explain(done.stderr + done.stdout, images)}")
         return done
 
-    def run_with_progress(self, title, command, *arguments):
+    def run_with_progress(self, title: str, command: str, *arguments: str) -> tuple[int, str]:
         """Runs a command of qemu-img that has the option -p. Returns its exit status and its messages."""
         with tempfile.TemporaryFile("w+", errors="replace") as log, Progress(title) as progress:
             with running(self.start(command, "-p", *arguments, stderr=log)) as process:
-                for line in process.stdout:
+                for line in process.stdout or ():
                     for percent in re.findall(r"\((\d+)\.\d+/100%\)", line):
                         progress.show(int(percent))
                 process.wait()
@@ -194,7 +202,7 @@ class Qemu:
             return process.returncode, log.read()
 
     @contextlib.contextmanager
-    def daemon(self, images):
+    def daemon(self, images: Sequence[Image]) -> Iterator["Monitor"]:
         """A storage daemon that has the nodes "image0" and so on. Yields its Monitor.
 
         The daemon takes no file names or URIs, but only their parts, so a qemu-nbd opens each image.
@@ -218,7 +226,7 @@ class Qemu:
             yield stack.enter_context(self.monitor(nodes, log, images))
 
     @contextlib.contextmanager
-    def monitor(self, arguments, log, images=(), **popen):
+    def monitor(self, arguments: list[str], log: IO[Any], images: Sequence[Image] = (), **popen: Any) -> Iterator["Monitor"]:
         """A storage daemon with these arguments, whose messages go to the file `log`. Yields its Monitor."""
         with running(self.start("qemu-storage-daemon", *arguments, "--chardev", "stdio,id=m", "--monitor", "chardev=m",
                                 stdin=subprocess.PIPE, stderr=log, **popen)) as process:
@@ -226,7 +234,7 @@ class Qemu:
 
 
 @contextlib.contextmanager
-def running(process):
+def running(process: subprocess.Popen[str]) -> Iterator[subprocess.Popen[str]]:
     """Ends the process when the context ends. It gets some time to close its images."""
     try:
         yield process
@@ -239,7 +247,7 @@ def running(process):
             process.wait()
 
 
-def read_all(file):
+def read_all(file: IO[Any]) -> str:
     with open(file.name, encoding="utf-8", errors="replace") as again:
         return again.read()
 
@@ -247,24 +255,24 @@ def read_all(file):
 class Monitor:
     """QMP on the standard input and output of a storage daemon."""
 
-    def __init__(self, process, log, images):
+    def __init__(self, process: subprocess.Popen[str], log: IO[Any], images: Sequence[Image]) -> None:
         self._process, self._log, self._images = process, log, images
         self.pid = process.pid
         self._receive("QMP")
         self.command("qmp_capabilities", {})
 
-    def log(self):
+    def log(self) -> str:
         """What the daemon and the servers have printed."""
         return explain(read_all(self._log), self._images)
 
-    def command(self, name, arguments):
+    def command(self, name: str, arguments: Options) -> Any:
         """Returns the command's result."""
         with contextlib.suppress(BrokenPipeError):
             print(json.dumps({"execute": name, "arguments": arguments}), file=self._process.stdin, flush=True)
         return self._receive("return")
 
-    def _receive(self, key):
-        for message in map(json.loads, self._process.stdout):
+    def _receive(self, key: str) -> Any:
+        for message in map(json.loads, self._process.stdout or ()):
             if "error" in message:
                 raise CommandError(explain(message["error"]["desc"], self._images))
             if key in message:

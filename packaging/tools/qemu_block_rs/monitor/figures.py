@@ -13,7 +13,7 @@ import stat
 import struct
 import time
 
-import processes
+from .. import processes
 
 LINK, MAGIC, VERSION, SIZE = "/memfd:qemu-block-rs (deleted)", b"QBRSTATS", 1, 96560
 OPERATIONS = ("read", "write", "flush", "zero", "discard")

@@ -13,11 +13,10 @@ import re
 import tempfile
 import time
 
-import installation
-import processes
-from check_ceph import QUIET, TIMEOUTS
-from images import CommandError, Qemu, explain, image_options, running
-from privileges import Failure
+from .. import installation, processes
+from ..images import CommandError, Qemu, explain, image_options, running
+from ..privileges import Failure
+from .ceph import QUIET, TIMEOUTS
 
 # `warnings`: without the name of the image. `size`: in bytes.
 Node = collections.namedtuple("Node", "name warnings size is_encrypted")

@@ -6,7 +6,6 @@ has a limit, and a child process does the reading: a process can block a read of
 Each user has a share of the time and of the disks, so that no user can hide the VMs of another.
 """
 
-import collections
 import contextlib
 import multiprocessing
 import os
@@ -14,9 +13,12 @@ import re
 import signal
 import stat
 import time
+from collections.abc import Iterable
+from multiprocessing.connection import Connection
+from typing import Any, Callable, NamedTuple
 
-import installation as machine
-import privileges
+from . import installation as machine
+from . import privileges
 
 PROC = "/proc"
 PROGRAM_DIRECTORY = "/usr/bin"
@@ -35,32 +37,56 @@ MAX_DISKS, MAX_USER_DISKS, MAX_HOST_DISKS = 512, 2048, 4096
 # The user ids from here on count as one user: subordinate ids give a single account thousands of them.
 HIGH_IDS = 65536
 
-# `modules`: driver -> LoadedModule, or None if the process can't be inspected. `program` is None too if not even that is known.
-# `replaced_stamp`: the stamp of its binary, if an update has replaced that since.
-# `module_dir`: its QEMU_MODULE_DIR, or None. The process supplies this path, so it must not be opened.
-# `disks`: what figures.py has read, or None if the process can't be inspected. `is_foreign`: it has not, as another user can write the binary.
-# `user`: its real user id, at most HIGH_IDS.
-Process = collections.namedtuple("Process", "pid program name modules replaced_stamp module_dir disks is_foreign user", defaults=(None,) * 8)
-# `binary` is None if the file is not trusted, or can't be read.
-LoadedModule = collections.namedtuple("LoadedModule", "path binary")
 # The files that have been read. Hundreds of VMs share a few.
-BINARIES = {}
+BINARIES: dict[tuple[int, int, int], machine.Binary] = {}
 # The inspectors that have not been reaped.
-CHILDREN = []
+CHILDREN: list[int] = []
 
 
-def read_text(pid, name, limit):
+class LoadedModule(NamedTuple):
+    """A mapped module. `binary` is None if the file is not trusted, or can't be read."""
+
+    path: str
+    binary: machine.Binary | None
+
+
+class Process(NamedTuple):
+    """A running QEMU. It supplies all texts itself, so no path among them must be opened."""
+
+    pid: int
+    # None if not even this is known.
+    program: str | None = None
+    name: str | None = None
+    # By driver; None if the process can't be inspected.
+    modules: dict[str, LoadedModule] | None = None
+    # The stamp of its binary, if an update has replaced the binary since.
+    replaced_stamp: str | None = None
+    # Its QEMU_MODULE_DIR.
+    module_dir: str | None = None
+    # What monitor/figures.py has read; None if the process can't be inspected.
+    disks: list[Any] | None = None
+    # Whether no disk was read, as another user can write the binary.
+    is_foreign: bool = False
+    # Its real user id, at most HIGH_IDS.
+    user: int = HIGH_IDS
+
+
+# Gets a Process and the number of disks that it may read, and returns the Process with more fields. Raises OSError.
+Complete = Callable[[Process, int], Process]
+
+
+def read_text(pid: int, name: str, limit: int) -> str:
     """The first `limit` characters of a file of a process. Raises OSError."""
     with open(f"{PROC}/{pid}/{name}", encoding="utf-8", errors="replace", newline="") as file:
         return file.read(limit)
 
 
-def is_trusted(found):
+def is_trusted(found: os.stat_result) -> bool:
     """Whether a status is that of a regular file that only root or the caller can write."""
     return stat.S_ISREG(found.st_mode) and found.st_uid in (0, os.geteuid()) and not found.st_mode & 0o022
 
 
-def trusted_binary(link):
+def trusted_binary(link: str) -> machine.Binary | None:
     """The Binary behind a link of /proc, or None unless it is a regular file that only root or the caller can write. Raises OSError."""
     # O_PATH opens no device and no FIFO, and the process can't exchange the file after the check.
     handle = os.open(link, os.O_PATH)
@@ -77,7 +103,7 @@ def trusted_binary(link):
         os.close(handle)
 
 
-def mapped_binary(pid, addresses, path, is_deleted):
+def mapped_binary(pid: int, addresses: str, path: str, is_deleted: bool) -> machine.Binary | None:
     try:
         return trusted_binary(f"{PROC}/{pid}/map_files/{addresses}")
     except PermissionError:
@@ -85,12 +111,12 @@ def mapped_binary(pid, addresses, path, is_deleted):
         return machine.binary_at(path) if not is_deleted and path in machine.installed_modules() else None
 
 
-def loaded_modules(pid):
+def loaded_modules(pid: int) -> dict[str, LoadedModule] | None:
     """Driver -> LoadedModule; None if the process has too many mappings. Raises OSError."""
     maps = read_text(pid, "maps", MAX_MAPS)
     if len(maps) == MAX_MAPS:
         return None
-    modules = {}
+    modules: dict[str, LoadedModule] = {}
     for line in maps.split("\n"):
         if (found := MAPPED_MODULE.fullmatch(line)) and found[4] not in modules:
             begin, end, path, driver, deleted = found.groups()
@@ -98,20 +124,20 @@ def loaded_modules(pid):
     return modules
 
 
-def replaced_stamp(pid):
+def replaced_stamp(pid: int) -> str | None:
     """Raises OSError."""
     link = f"{PROC}/{pid}/exe"
     binary = re.fullmatch(rf"{PROGRAM_DIRECTORY}/[^/]* \(deleted\)", os.readlink(link)) and trusted_binary(link)
-    return binary and binary.stamp
+    return binary.stamp if binary else None
 
 
-def module_dir_of(pid):
+def module_dir_of(pid: int) -> str | None:
     """Raises OSError."""
     found = re.search(r"(?:^|\0)QEMU_MODULE_DIR=([^\0]*)", read_text(pid, "environ", MAX_COMMAND_LINE))
-    return found and found[1][:MAX_TEXT]
+    return found[1][:MAX_TEXT] if found else None
 
 
-def program_of(pid):
+def program_of(pid: int) -> str:
     """Raises OSError."""
     try:
         return os.path.basename(os.readlink(f"{PROC}/{pid}/exe").removesuffix(" (deleted)"))
@@ -120,15 +146,15 @@ def program_of(pid):
         return read_text(pid, "comm", MAX_TEXT).removesuffix("\n")
 
 
-def user_of(pid):
+def user_of(pid: int) -> int:
     """The real user id, at most HIGH_IDS. Raises OSError."""
     # The kernel escapes line breaks in the name of the process, which comes before.
     return min(int(read_text(pid, "status", 4096).partition("\nUid:")[2].split()[0]), HIGH_IDS)
 
 
-def by_user(pids):
+def by_user(pids: Iterable[int]) -> dict[int, list[int]]:
     """User -> the ids of the user's processes that are named like QEMU. No process can block these reads."""
-    found = {}
+    found: dict[int, list[int]] = {}
     for pid in pids:
         with contextlib.suppress(OSError):
             if PROGRAMS.fullmatch(program_of(pid)):
@@ -136,7 +162,7 @@ def by_user(pids):
     return found
 
 
-def identify(pid):
+def identify(pid: int) -> Process | None:
     """The Process of a running QEMU, without its modules; None for another program, or one that has ended."""
     try:
         program = program_of(pid)
@@ -149,12 +175,12 @@ def identify(pid):
     return Process(pid, program[:MAX_TEXT], names[-1][:MAX_TEXT] if names else None)
 
 
-def with_modules(process, _room):
+def with_modules(process: Process, _room: int) -> Process:
     """For running(). Raises OSError."""
     return process._replace(modules=loaded_modules(process.pid), replaced_stamp=replaced_stamp(process.pid), module_dir=module_dir_of(process.pid))
 
 
-def inspect(pid, complete, room):
+def inspect(pid: int, complete: Complete, room: int) -> Process | None:
     """The Process as `complete` returns it, or as identify() does if it can't be inspected."""
     process = identify(pid)
     try:
@@ -163,11 +189,11 @@ def inspect(pid, complete, room):
         return process if os.path.exists(f"{PROC}/{pid}") else None
 
 
-def disks_in(found):
+def disks_in(found: Iterable[Process | None]) -> int:
     return sum(bool(disk) for process in found if process for disk in process.disks or ())
 
 
-def start_inspector(pids, complete, room):
+def start_inspector(pids: list[int], complete: Complete, room: int) -> tuple[int, Connection]:
     """Fork a child that sends the result of inspect() for each of the processes. Its process id, and the connection."""
     results, sender = multiprocessing.Pipe(duplex=False)
     child = os.fork()
@@ -185,9 +211,9 @@ def start_inspector(pids, complete, room):
     return child, results
 
 
-def inspect_all(pids, complete, end, room):
+def inspect_all(pids: list[int], complete: Complete, end: float, room: int) -> list[Process | None]:
     """The results of inspect() for the first processes, as far as the time until `end` allows. They have `room` for disks together."""
-    found = []
+    found: list[Process | None] = []
     while len(found) < len(pids) and time.monotonic() < end:
         child, results = start_inspector(pids[len(found):], complete, room - disks_in(found))
         CHILDREN.append(child)
@@ -204,14 +230,14 @@ def inspect_all(pids, complete, end, room):
     return found
 
 
-def running(complete, pids=None):
+def running(complete: Complete, pids: list[int] | None = None) -> tuple[list[Process], list[str]]:
     """The list of QEMU processes among `pids`, or on the host; and a message for each user whose share was not enough.
 
-    `complete` runs in a child process. It gets a Process and the number of disks that it may read. It returns the Process with more
-    fields, or raises OSError.
+    `complete` runs in a child process.
     """
     users = by_user(pids or sorted(int(name) for name in os.listdir(PROC) if name.isdigit()))
-    found, problems, end = [], [], time.monotonic() + DEADLINE
+    found: list[Process] = []
+    problems, end = [], time.monotonic() + DEADLINE
     # An inspector is not waited for, as a hostile process can keep it from dying.
     CHILDREN[:] = [child for child in CHILDREN if not os.waitpid(child, os.WNOHANG)[0]]
     # Each user gets an equal share of what is left. The user with the most processes comes last, and so gets what the others haven't used.
@@ -226,6 +252,6 @@ def running(complete, pids=None):
     return sorted(found, key=lambda process: process.pid), problems
 
 
-def escaped(text):
+def escaped(text: str) -> str:
     """The text without a character that a terminal or a log would interpret."""
     return text if text.isprintable() else "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
