@@ -67,6 +67,7 @@ def quick(driver):
     yield Step("chaos-dev", QUICK, 1, f"{ABI} --dev --chaos 10 {driver or ''}", ("archive-dev",))
     yield Step("search", QUICK, 1, "scripts/test/rust.sh search", drivers=("quorum",))
     yield Step("shellcheck", QUICK, 1, "scripts/test/shellcheck.sh", drivers=())
+    yield Step("stats-layout", QUICK, 0.5, "scripts/build/stats-layout.py --check")
     yield Step("python", QUICK, 1, "scripts/test/python.sh", drivers=())
     for path in sorted(glob.glob("tests/scripts/test-*.py", root_dir=TOP)):
         name = os.path.basename(path).removeprefix("test-").removesuffix(".py")

@@ -11,9 +11,9 @@
 
 enum { MAX_DESCRIPTOR = 256, PRINTED_EVENTS = 40 };
 
-_Static_assert(sizeof(struct stats) == 96560, "the size of the layout");
+_Static_assert(sizeof(struct stats_layout) == STATS_SIZE, "the size of the layout");
 
-static struct stats copy;
+static struct stats_layout copy;
 
 /* Whether a file descriptor is of a node's statistics, which are copied then. */
 static bool read_copy(int descriptor)
@@ -46,21 +46,21 @@ int stats_descriptor(void)
     return descriptor;
 }
 
-const struct stats *stats_now(void)
+const struct stats_layout *stats_now(void)
 {
     stats_descriptor();
-    CHECK(!memcmp(copy.magic, "QBRSTATS", 8));
-    CHECK_INT(copy.version, 1);
+    CHECK(!memcmp(&copy.magic, "QBRSTATS", 8));
+    CHECK_INT(copy.version, STATS_VERSION);
     return &copy;
 }
 
-uint64_t stats_ended(enum stats_request kind)
+uint64_t stats_ended(enum stats_request_kind kind)
 {
-    const struct stats *stats = stats_now();
+    const struct stats_layout *stats = stats_now();
     uint64_t count = 0;
     unsigned i;
 
-    for (i = 0; i < 22; i++) {
+    for (i = 0; i < STATS_BUCKETS; i++) {
         count += stats->totals.requests[kind].buckets[i];
     }
     return count;
@@ -68,17 +68,17 @@ uint64_t stats_ended(enum stats_request kind)
 
 bool stats_has_event(const char *part)
 {
-    const struct stats *stats = stats_now();
+    const struct stats_layout *stats = stats_now();
 
     return memmem(stats->events, sizeof(stats->events), part, strlen(part));
 }
 
 bool stats_is_waiting(enum stats_wait wait)
 {
-    const struct stats *stats = stats_now();
+    const struct stats_layout *stats = stats_now();
     unsigned i;
 
-    for (i = 0; i < 256; i++) {
+    for (i = 0; i < STATS_SLOTS; i++) {
         if ((stats->in_flight[i] & 7) == wait + 1u) {
             return true;
         }
@@ -97,7 +97,7 @@ void stats_print_events(void)
         }
         for (number = copy.recorded > PRINTED_EVENTS ? copy.recorded - PRINTED_EVENTS : 0; number < copy.recorded; number++) {
             fprintf(stderr, "# %.16s node '%.32s': %.3f s ago: %.240s\n", copy.driver, copy.node,
-                    test_now() - copy.events[number % 256].time / 1e9, copy.events[number % 256].text);
+                    test_now() - copy.events[number % STATS_EVENTS].time / 1e9, copy.events[number % STATS_EVENTS].text);
         }
     }
 }

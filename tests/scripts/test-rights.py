@@ -27,6 +27,7 @@ STUBS = {
     "scripts/build/archive.sh": "",
     "scripts/build/qemu-source.sh": "",
     "scripts/build/c-modules.sh": "",
+    "scripts/build/stats-layout.py": "echo ok - a layout",
     "scripts/qemu.sh": "",
     "scripts/test/adapters.sh": "echo ok - an adapter",
     "tests/abi/run.sh": "echo ok - an export",

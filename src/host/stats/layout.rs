@@ -3,8 +3,8 @@
 
 //! The bytes that a node shares with `qemu-block-rs top`: 64-bit words in the host's byte order. Times are `CLOCK_MONOTONIC` in nanoseconds.
 //!
-//! `packaging/tools/qemu_block_rs/monitor/figures.py` reads them. A change of any offset or meaning needs a new [`VERSION`], and the command has to go on reading
-//! the old one, as VMs run for months.
+//! `scripts/build/stats-layout.py` generates the layout for the command and for the C tests from this file. The command has to go on reading
+//! old versions, as VMs run for months. So a new [`VERSION`] only appends fields, for which zeroes mean "unknown".
 
 use std::fmt::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,6 +12,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// The first eight bytes.
 pub(super) const MAGIC: u64 = u64::from_ne_bytes(*b"QBRSTATS");
 pub(super) const VERSION: u64 = 1;
+/// In bytes.
+pub(super) const SIZE: usize = 96_560;
 
 /// How many kinds of requests, of waits and of counts there are.
 pub(super) const KINDS: usize = 5;
@@ -118,8 +120,11 @@ pub(super) struct Layout {
     /// The image in its driver's spelling.
     pub(super) image: Text<32>,
     pub(super) state: Text<8>,
-    /// By [`Gauge`](super::Gauge).
-    pub(super) gauges: [Word; 4],
+    /// This and the next three are [`Gauge`](super::Gauge)s.
+    pub(super) dirty_bytes: Word,
+    pub(super) checkpoint: Word,
+    pub(super) degraded: Word,
+    pub(super) closed: Word,
     /// How many requests of each kind have begun.
     pub(super) begun: [Word; KINDS],
     /// Requests in flight: the time of the beginning times 8, plus the current [`Wait`](super::Wait) plus 1 if there is one. 0 is a free slot.
@@ -145,8 +150,7 @@ pub(super) struct Counters {
     pub(super) waits: [Word; WAITS],
     /// By [`Count`](super::Count).
     pub(super) counts: [Word; COUNTS],
-    /// For each child: the operations that have begun, those that have ended, and their nanoseconds.
-    pub(super) children: [[Word; 3]; CHILDREN],
+    pub(super) children: [ChildCounters; CHILDREN],
 }
 
 impl Counters {
@@ -155,7 +159,8 @@ impl Counters {
             .requests
             .iter()
             .flat_map(|one| [&one.errors, &one.bytes, &one.time].into_iter().chain(&one.buckets));
-        requests.chain(&self.waits).chain(&self.counts).chain(self.children.as_flattened())
+        let children = self.children.iter().flat_map(|one| [&one.begun, &one.ended, &one.time]);
+        requests.chain(&self.waits).chain(&self.counts).chain(children)
     }
 
     pub(super) fn copy_from(&self, other: &Self) {
@@ -172,6 +177,16 @@ pub(super) struct RequestCounters {
     pub(super) bytes: Word,
     pub(super) time: Word,
     pub(super) buckets: [Word; BUCKETS],
+}
+
+/// The operations on a child of a quorum.
+#[derive(Debug)]
+#[repr(C)]
+pub(super) struct ChildCounters {
+    pub(super) begun: Word,
+    pub(super) ended: Word,
+    /// Of those that have ended.
+    pub(super) time: Word,
 }
 
 #[derive(Debug)]
@@ -213,5 +228,4 @@ pub(super) struct EventRow {
     pub(super) text: Text<30>,
 }
 
-// `figures.py` and `tests/abi/stats.h` know this size.
-const _: () = assert!(size_of::<Layout>() == 96_560);
+const _: () = assert!(size_of::<Layout>() == SIZE);

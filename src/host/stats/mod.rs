@@ -136,7 +136,14 @@ impl Stats {
 
     /// Sets a gauge.
     pub fn set(&self, gauge: Gauge, value: u64) {
-        self.layout().and_then(|layout| layout.gauges.get(gauge as usize)).inspect(|word| word.set(value));
+        let Some(layout) = self.layout() else { return };
+        let word = match gauge {
+            Gauge::DirtyBytes => &layout.dirty_bytes,
+            Gauge::Checkpoint => &layout.checkpoint,
+            Gauge::Degraded => &layout.degraded,
+            Gauge::Closed => &layout.closed,
+        };
+        word.set(value);
     }
 
     /// Adds to a count.
@@ -170,17 +177,17 @@ impl Stats {
     /// Counts the beginning of an operation on the child in a row. Rows from [`CHILDREN`] on are ignored.
     #[inline]
     pub fn child_asked(&self, row: usize) {
-        if let Some([begun, ..]) = self.layout().and_then(|layout| layout.totals.children.get(row)) {
-            begun.add(1);
+        if let Some(child) = self.layout().and_then(|layout| layout.totals.children.get(row)) {
+            child.begun.add(1);
         }
     }
 
     /// Counts the end of that operation, after `latency` nanoseconds.
     #[inline]
     pub fn child_answered(&self, row: usize, latency: u64) {
-        if let Some([_, ended, time]) = self.layout().and_then(|layout| layout.totals.children.get(row)) {
-            ended.add(1);
-            time.add(latency);
+        if let Some(child) = self.layout().and_then(|layout| layout.totals.children.get(row)) {
+            child.ended.add(1);
+            child.time.add(latency);
         }
     }
 

@@ -7,10 +7,8 @@ use std::fs::File;
 use std::os::fd::{AsRawFd, FromRawFd};
 use std::ptr::{self, NonNull};
 
-use super::layout::Layout;
+use super::layout::{Layout, SIZE};
 use crate::range::as_u64;
-
-const SIZE: usize = size_of::<Layout>();
 
 /// A mapped [`Layout`].
 ///

@@ -95,7 +95,7 @@ void *archive_mmap(void *address, size_t length, int protection, int flags, int 
     if (!none_left) {
         memory = mmap(address, length, protection, flags, fd, offset);
     }
-    if (memory != MAP_FAILED && length != sizeof(struct stats)) {
+    if (memory != MAP_FAILED && length != sizeof(struct stats_layout)) {
         pthread_mutex_lock(&lock);
         mappings++;
         mapped += length;
@@ -115,7 +115,7 @@ int archive_munmap(void *address, size_t length)
 {
     int ret = munmap(address, length);
 
-    if (!ret && length != sizeof(struct stats)) {
+    if (!ret && length != sizeof(struct stats_layout)) {
         pthread_mutex_lock(&lock);
         mapped -= length;
         used -= length;
