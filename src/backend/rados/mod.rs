@@ -28,7 +28,7 @@ pub use op::{AllocHint, Answers, Compression, ReadOp, Replica, Replies, WriteOp}
 pub use payload::Payload;
 pub use pending::{Effect, Slow, Unanswered};
 pub use pool::PoolHandle;
-pub use probe::probe_space;
+pub use probe::{probe_object, probe_space};
 pub use read::ReadMode;
-pub use space::Space;
+pub use space::{Probe, Space};
 pub use watch::{Ack, Watch, Watcher};

@@ -600,24 +600,6 @@ impl PoolHandle {
         Ok(self.submit(rq, object, Effect::Read, op.into_call()))
     }
 
-    /// As [`PoolHandle::exists_in_order`], for no request; `ended` is as for [`PoolHandle::change_detached`].
-    ///
-    /// # Errors
-    /// The library's.
-    pub fn exists_in_order_detached(
-        &self,
-        object: &CStr,
-        ended: impl FnOnce(Result<(), Errno>) + Send + 'static,
-    ) -> Result<(), Errno> {
-        self.submit_detached(
-            object,
-            Effect::Read,
-            None,
-            ended,
-            ReadOp::new()?.in_order().assert_exists().into_call(),
-        )
-    }
-
     /// Submits a compound write.
     pub fn change(&self, rq: &Request, object: &CStr, op: WriteOp) -> Operation {
         self.submit(rq, object, Effect::Change, op.into_call())

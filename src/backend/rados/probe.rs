@@ -8,6 +8,7 @@
 //! questions about its object are sent: one that waits for space, and behind it one that doesn't. If the second question overtakes the first
 //! one, the pool is full until the first one is answered, and the operations in flight are cancelled.
 
+use std::ffi::CString;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -45,6 +46,15 @@ pub fn probe_space(space: &Space, cluster: &Arc<Cluster>, now: Instant) -> Resul
     }
     drop(probes);
     Ok(())
+}
+
+/// Sends a probe that cancels nothing, and only tells whether the pool of an object is full. Call [`PoolHandle::cancel_questions`] after the
+/// last time. Does not block.
+///
+/// # Errors
+/// The library's.
+pub fn probe_object(pool: &PoolHandle, object: CString) -> Result<Probe, Errno> {
+    send(pool.cluster(), Place { pool: pool.id(), namespace: pool.namespace().into(), object }, false)
 }
 
 /// Sends the two questions. The client knows the pool, so a handle needs no monitor.

@@ -29,7 +29,7 @@ pub(super) struct Place {
 
 /// Two questions about one object.
 #[derive(Debug)]
-pub(super) struct Probe {
+pub struct Probe {
     pub(super) place: Place,
     /// Waits for space.
     pub(super) waits: Arc<Question>,
@@ -45,12 +45,19 @@ fn answered(question: &Question) -> Option<Instant> {
 }
 
 impl Probe {
+    /// The name of the object.
+    #[must_use]
+    pub fn object(&self) -> &CStr {
+        &self.place.object
+    }
+
     pub(super) fn is_space_missing(&self) -> bool {
         self.is_full && answered(&self.waits).is_none()
     }
 
     /// Whether the probe still has something to find out.
-    pub(super) fn is_open(&self) -> bool {
+    #[must_use]
+    pub fn is_open(&self) -> bool {
         self.waits.ended().is_none() || self.is_space_missing()
     }
 
@@ -61,7 +68,8 @@ impl Probe {
     }
 
     /// Whether the second question has overtaken the first one.
-    pub(super) fn is_held_back(&self, now: Instant) -> bool {
+    #[must_use]
+    pub fn is_held_back(&self, now: Instant) -> bool {
         self.waits.ended().is_none()
             && answered(&self.overtakes).is_some_and(|at| now.saturating_duration_since(at) >= LEAD)
     }

@@ -93,14 +93,30 @@ TEST(rbd_stalled_writes_give_one_line_and_one_probe)
         writes[i] = rbd_start_write(&bs, i * OBJECT, qiov);
     }
     CHECK_CONTAINS(warning_wait(), "whose OSD does not answer");
-    /* The writes, the probe, and one round of samples. */
-    CHECK_INT(ceph_held(), 8 + 1 + 12);
+    /* The writes, the two questions of the probe, and one round of samples. */
+    CHECK_INT(ceph_held(), 8 + 2 + 12);
     go_on(writes[0]);
     for (i = 1; i < 8; i++) {
         CHECK_INT(rbd_finish(writes[i]), 0);
     }
     rbd_close(&bs);
     CHECK_INT(warnings_reported(), 0);
+    qiov_free(qiov);
+}
+
+/* A read overtakes a write that waits for a replica. */
+TEST(rbd_stalled_write_that_a_read_overtakes_does_not_wait_for_space)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(BLOCK, 0);
+    struct rbd_request *write;
+
+    open_impatient(&bs, CEPH_LAYERING);
+    ceph_mode(CEPH_WRITE, CEPH_WHEN_RELEASED);
+    write = rbd_start(loop_default(), (struct rbd_request) { .op = R_WRITE, .bs = &bs, .bytes = BLOCK, .qiov = qiov, .flags = QBR_REQ_FUA });
+    CHECK_CONTAINS(line_about(ceph_data(IMAGE, 0)), "whose OSD does not answer");
+    go_on(write);
+    rbd_close(&bs);
     qiov_free(qiov);
 }
 

@@ -5,21 +5,23 @@
 //! threads may be waiting, too. For the same reason the watchdog ends the wait for room in the cache. It also has the OSDs of slow operations
 //! looked up, for the statistics and for the log.
 //!
-//! librados does not tell that it holds a write back for a full pool. So the watchdog sends a *probe*: a read of the same object that is ordered
-//! with writes, and is sent in a full pool, too. An OSD that has got the write answers the probe only after it.
+//! librados does not tell that it holds a write back for a full pool. So the watchdog sends a [`Probe`] for the same object. A read alone would
+//! prove nothing: it overtakes a write that waits for a replica, even if it is ordered with writes.
 //!
 //! A slow write blames all OSDs of its placement group, and a slow read only the primary. So while only writes are slow, the watchdog sends
 //! *samples*: reads of some objects that no image has. Those that are slow, too, are looked up as any other read.
 
-use std::ffi::{CStr, CString};
+use std::ffi::CStr;
 use std::iter;
 use std::ops::Range;
 use std::sync::mpsc::{Sender, TryRecvError};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::exit;
-use crate::backend::rados::{probe_space, Canceller, Effect, PoolHandle, Replica, Unanswered};
+use crate::backend::rados::{
+    probe_object, probe_space, Canceller, Effect, PoolHandle, Probe, Replica, Unanswered,
+};
 use crate::driver::rbd::cluster::connect::text;
 use crate::driver::rbd::cluster::header::Header;
 use crate::driver::rbd::cluster::lookup::Kind;
@@ -31,7 +33,6 @@ use crate::driver::rbd::image::state::ImageState;
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::requests::{Cause, Io, SlowObjects, StallLog};
-use crate::errno::Errno;
 use crate::host::clock;
 use crate::host::stats::Gauge;
 use crate::range::as_u64;
@@ -59,13 +60,6 @@ enum LookUp {
     Running(Answers),
     /// The Ceph user may not ask.
     Denied,
-}
-
-struct Probe {
-    object: CString,
-    sent: Instant,
-    /// Set when the probe has ended: whether an OSD has answered it.
-    is_answered: Arc<OnceLock<bool>>,
 }
 
 impl Watchdog {
@@ -219,7 +213,7 @@ impl Watchdog {
         }
     }
 
-    /// Whether a probe has shown that librados has not sent an operation. Sends the probe if there is none for it.
+    /// Whether a probe has shown that librados has not sent an operation. Sends a probe unless one is in flight.
     fn is_held_back(&mut self, now: Instant, operation: Unanswered) -> bool {
         let (header, data) = (self.image.state.header(), self.image.state.data());
         let pool = match operation.effect {
@@ -227,23 +221,10 @@ impl Watchdog {
             Effect::Change if is_map(header, &operation.object) => &*header.pool,
             _ => return false,
         };
-        if let Some(probe) = &self.probe {
-            let is_for_it =
-                probe.object == operation.object && now.saturating_duration_since(probe.sent) < operation.age;
-            match probe.is_answered.get() {
-                None => return false,
-                Some(is_answered) if is_for_it => return *is_answered,
-                Some(_) => {}
-            }
+        if let Some(probe) = self.probe.as_ref().filter(|probe| probe.is_open()) {
+            return probe.object() == operation.object.as_c_str() && probe.is_held_back(now);
         }
-        let (is_answered, in_use) = (Arc::new(OnceLock::new()), self.in_use.clone());
-        let answer = Arc::clone(&is_answered);
-        let ended = move |result: Result<(), Errno>| {
-            answer.get_or_init(|| result.is_ok() || result == Err(Errno::ENOENT));
-            drop(in_use);
-        };
-        let sent = pool.exists_in_order_detached(&operation.object, ended);
-        self.probe = sent.ok().map(|()| Probe { object: operation.object, sent: now, is_answered });
+        self.probe = probe_object(pool, operation.object).ok();
         false
     }
 }
