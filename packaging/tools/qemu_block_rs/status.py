@@ -13,6 +13,15 @@ from typing import Any, NamedTuple
 from . import installation as machine
 from . import processes
 
+HELP = """usage: qemu-block-rs status [--json]
+
+Which drivers QEMU takes and why, and which the running programs have loaded.
+
+options:
+  -h, --help  show this help message and exit
+  --json      print JSON
+
+Exit status: 0 ok, 1 warning, 2 critical, 3 unknown."""
 STATES = ("ok", "warning", "critical", "unknown")
 OK, WARNING, CRITICAL, UNKNOWN = STATES
 # Who provides a driver.
@@ -213,8 +222,11 @@ def text(found: Entry) -> str:
 
 def main(words: list[str]) -> int:
     arguments = words[1:]
+    if arguments in (["-h"], ["--help"]):
+        print(HELP)
+        return 0
     if arguments not in ([], ["--json"]):
-        print("usage: qemu-block-rs status [--json]", file=sys.stderr)
+        print(HELP.partition("\n")[0], file=sys.stderr)
         return STATES.index(UNKNOWN)
     found = report_or_failure()
     try:
