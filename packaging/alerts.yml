@@ -9,7 +9,15 @@ groups:
           severity: critical
         annotations:
           summary: "A request of {{ $labels.vm }} has been waiting for {{ $value | humanizeDuration }}"
-          description: "On {{ $labels.instance }}, run: qemu-block-rs disk {{ $labels.pid }}/{{ $labels.node }}"
+          description: "On {{ $labels.instance }}, run: qemu-block-rs disk {{ or $labels.pid $labels.vm }}/{{ $labels.node }}"
+      - alert: QemuDiskFailing
+        expr: qemu_block_rs_disk_failing == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Requests of {{ $labels.vm }} fail, so the VM may be paused"
+          description: "On {{ $labels.instance }}, run: qemu-block-rs disk {{ or $labels.pid $labels.vm }}/{{ $labels.node }}"
       - alert: QemuQuorumDegraded
         expr: qemu_block_rs_quorum_degraded == 1
         for: 2m
@@ -17,7 +25,7 @@ groups:
           severity: warning
         annotations:
           summary: "A child of the quorum {{ $labels.node }} of {{ $labels.vm }} is missing or not in sync"
-          description: "On {{ $labels.instance }}, run: qemu-block-rs disk {{ $labels.pid }}/{{ $labels.node }}"
+          description: "On {{ $labels.instance }}, run: qemu-block-rs disk {{ or $labels.pid $labels.vm }}/{{ $labels.node }}"
       - alert: QemuDriverOutdated
         expr: qemu_block_rs_process_driver_info{provider="qemu-block-rs", state="warning"}
         for: 1d

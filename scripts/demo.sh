@@ -439,7 +439,8 @@ for _ in 1 2 3 4 5 6 7 8; do
     for drive in a b; do monitor web human-monitor-command "{\"command-line\": \"qemu-io $drive \\\"aio_read -q 0 1M\\\"\"}"; done
 done
 end=$((SECONDS + 10))
-until "$QBR_TOP/packaging/tools/main" top > "$DEMO/output" && grep -q '^web/data .*QoS limit' "$DEMO/output"; do
+# The status is 3 if another QEMU of this host can't be read.
+until { "$QBR_TOP/packaging/tools/main" top > "$DEMO/output" || (($? == 3)); } && grep -q '^web/data .*QoS limit' "$DEMO/output"; do
     ((SECONDS < end)) || die "top does not name the cause: $(< "$DEMO/output")"
 done
 shown here "qemu-block-rs top"

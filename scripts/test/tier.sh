@@ -17,7 +17,7 @@ runner=(python3 "$QBR_TOP/scripts/test/runner.py" "$tier" "$(host_suite)")
 # What the steps need on this machine. It is installed beforehand, as two apt-get can't run at the same time.
 packages() {
     archive_packages
-    echo flake8 g++ git make mypy python3 shellcheck valgrind
+    echo flake8 g++ git make mypy python3 shellcheck tmux valgrind
     [[ $tier != quick ]] || return 0
     source_packages
     qemu_packages 7.2

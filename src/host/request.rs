@@ -69,8 +69,12 @@ impl Request {
 
     /// Counts the time until the result is dropped as a wait in the node's statistics, if this is a guest's request.
     pub fn wait_for(&self, wait: Wait) -> Waiting<'_> {
+        Waiting::begin(self.meter(), wait)
+    }
+
+    fn meter(&self) -> Option<&Meter<'_>> {
         // SAFETY: `block_on_measured` borrows the meter for longer than the request and its sub-requests exist.
-        Waiting::begin(unsafe { self.meter.load(Ordering::Relaxed).as_ref() }, wait)
+        unsafe { self.meter.load(Ordering::Relaxed).as_ref() }
     }
 
     /// The parent, if this is a sub-request.
@@ -92,6 +96,7 @@ impl Request {
     pub(super) fn complete_operation(&self) {
         match &self.owner {
             Owner::Coroutine { co, ctx } => self.park.complete_operation(|| {
+                self.meter().inspect(|meter| meter.wake());
                 let task = QbrTask { co: co.load(Ordering::Relaxed), ctx: ctx.load(Ordering::Relaxed) };
                 // SAFETY: the coroutine wrote both fields before it parked, and stays suspended until this call wakes it.
                 unsafe { qbr_host_co_wake(task) }
@@ -163,6 +168,7 @@ impl Request {
                             break;
                         }
                     }
+                    self.meter().inspect(|meter| meter.resume());
                 }
             }
             Owner::Thread(_) => {

@@ -6,8 +6,8 @@
 
 #include <stdint.h>
 
-#define STATS_VERSION 1
-#define STATS_SIZE 96560
+#define STATS_VERSION 2
+#define STATS_SIZE 106888
 #define STATS_KINDS 5
 #define STATS_WAITS 6
 #define STATS_COUNTS 8
@@ -17,6 +17,7 @@
 #define STATS_SLOTS 256
 #define STATS_SNAPSHOTS 12
 #define STATS_EVENTS 256
+#define STATS_TICK_BITS 30
 #define STATS_MAX_TEXT 256
 
 enum stats_request_kind {
@@ -94,6 +95,12 @@ struct stats_event_row {
     char text[240];
 };
 
+struct stats_delays {
+    uint64_t tick;
+    uint64_t process;
+    uint64_t event_loop;
+};
+
 struct stats_layout {
     uint64_t magic;
     uint64_t version;
@@ -114,6 +121,12 @@ struct stats_layout {
     struct stats_slow_row slow[32];
     uint64_t recorded;
     struct stats_event_row events[256];
+    uint64_t failed[5];
+    uint64_t woken[256];
+    struct stats_delays delays[12];
+    uint64_t blocklisted;
+    uint64_t timer_due;
+    struct stats_slow_row fast[32];
 };
 
 #endif

@@ -300,7 +300,7 @@ class Life:
             disks = json.loads(self.tree.run("qemu-block-rs", "top", "--json", cwd="/").out)["disks"]
             check_equal([disk["image"] for disk in disks if disk["pid"] == domain.pid()], ["rbd/b"])
             metrics = self.tree.run("qemu-block-rs", "metrics", cwd="/").out
-            check(f'pid="{domain.pid()}",driver="rbd",provider="qemu-block-rs"' in metrics and 'image="rbd/b"' in metrics, metrics)
+            check('vm="vm",driver="rbd",provider="qemu-block-rs"' in metrics and 'image="rbd/b"' in metrics, metrics)
             domain.virsh("destroy", "vm")
             domain.virsh("undefine", "vm")
         check(self.tree.run("test", "-e", "/etc/systemd/system/timers.target.wants/qemu-block-rs-metrics.timer", cwd="/").status, "the timer is enabled")

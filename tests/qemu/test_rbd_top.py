@@ -1,22 +1,19 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""`qemu-block-rs top` names the reason why a disk is slow, and its figures are QEMU's."""
+"""`qemu-block-rs top` has the figures of QEMU, and costs little. test_rbd_causes.py has the causes."""
 
-import contextlib
 import json
 import os
 import signal
-import threading
 import timeit
 
 from lib import top
-from lib.harness import cases, check, check_equal, check_latency, test, wait_for
+from lib.harness import check, check_equal, check_latency, test, wait_for
 from lib.load import Load
 from lib.nbd import READ, Client
 from lib.qmp import Daemon, Machine, has_qtest
 from lib.rbd import MIB, Served, make, node, plain, some_bytes, spec
 
 SIZE = 64 * MIB
-CACHES = {"none": {"cache": {"direct": True}}, "writeback": {}}
 
 
 def filled(t, ceph, name="a"):
@@ -24,73 +21,10 @@ def filled(t, ceph, name="a"):
     ceph.load(spec(t, name), some_bytes(MIB) * (SIZE // MIB), "--object-size", "1M")
 
 
-@contextlib.contextmanager
-def stopping(pid):
-    """Within it a process is stopped for 1.5 of every 2 seconds."""
-    end = threading.Event()
-
-    def run():
-        while not end.is_set():
-            os.kill(pid, signal.SIGSTOP)
-            end.wait(1.5)
-            os.kill(pid, signal.SIGCONT)
-            end.wait(0.5)
-
-    thread = threading.Thread(target=run)
-    thread.start()
-    try:
-        yield
-    finally:
-        end.set()
-        thread.join()
-
-
-def stopping_osd_is_named(t, cache):
-    ceph = t.clusters.sturdy()
-    filled(t, ceph)
-    with Served(t, ceph=ceph, **cache) as client:
-        # Else the first write waits for the lock, and `top` names the lock for a second or two.
-        client.write(0, some_bytes(512))
-        client.flush()
-        with Load(client, SIZE), stopping(ceph.osd_pid(1)):
-            top.check_cause(t, client.daemon.pid, "r", "osd.1")
-
-
-def qos_limit_is_named(t, cache):
-    filled(t, plain(t))
-    plain(t).rbd("config", "image", "set", spec(t), "rbd_qos_iops_limit", "50")
-    with Served(t, **cache) as client, Load(client, SIZE):
-        top.check_cause(t, client.daemon.pid, "r", "QoS limit")
-
-
-def lock_that_a_second_client_takes_in_turn_is_named(t, cache):
-    filled(t, plain(t))
-    with Served(t, **cache) as client, Served(t, cell=t.stock, **cache) as other, Load(client, SIZE), Load(other, SIZE):
-        top.check_cause(t, client.daemon.pid, "r", "exclusive lock")
-
-
-def first_writes_to_a_clone_are_named(t, cache):
-    ceph, size = t.clusters.sturdy(), 512 * MIB
-    ceph.load(spec(t, "parent"), some_bytes(MIB) * (size // MIB), "--object-size", "1M")
-    ceph.rbd("snap", "create", "--no-progress", spec(t, "parent") + "@s")
-    ceph.rbd("clone", "--rbd-default-clone-format", "2", spec(t, "parent") + "@s", spec(t))
-    with Served(t, ceph=ceph, **cache) as client, Load(client, size, depth=4, pause=0.02):
-        top.check_cause(t, client.daemon.pid, "r", "copyup")
-    ceph.rbd("rm", "--no-progress", spec(t))
-    ceph.rbd("snap", "purge", "--no-progress", spec(t, "parent"))
-    ceph.rbd("rm", "--no-progress", spec(t, "parent"))
-
-
-cases("rbd_top", [(f"{function.__name__.replace('_', ' ')}, cache={name}", function, cache)
-                  for function in (stopping_osd_is_named, qos_limit_is_named, lock_that_a_second_client_takes_in_turn_is_named,
-                                   first_writes_to_a_clone_are_named)
-                  for name, cache in CACHES.items()], alone=True, only_in="debian13")
-
-
 @test(alone=True)
 def busy_disk_on_a_healthy_cluster_has_no_cause_and_no_look_up(t):
     filled(t, plain(t))
-    with Served(t, **CACHES["none"]) as client:
+    with Served(t, cache={"direct": True}) as client:
         with Load(client, SIZE):
             wait_for(lambda: top.disks(client.daemon.pid)["r"]["total"]["requests"]["read"]["count"] > 3000, 60, "the load", pause=1)
         disk = top.disks(client.daemon.pid)["r"]
@@ -136,7 +70,7 @@ def stall_is_shown_while_the_process_is_stopped_and_its_line_names_the_osd(t):
             os.kill(client.daemon.pid, signal.SIGCONT)
             ceph.cont_osds()
         client.receive()
-    check(disk["in_flight"]["count"] == 1 and disk["in_flight"]["oldest_seconds"] >= 4 and disk["cause"]["text"] == "osd.0", disk)
+    check(disk["in_flight"]["count"] == 1 and disk["in_flight"]["oldest_seconds"] >= 4 and disk["slow_operations"][0]["osds"] == [0], disk)
 
 
 @test(alone=True)

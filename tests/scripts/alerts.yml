@@ -8,6 +8,8 @@ tests:
     input_series:
       - { series: 'qemu_block_rs_oldest_request_age_seconds{vm="stalled"}', values: 45x1500 }
       - { series: 'qemu_block_rs_oldest_request_age_seconds{vm="busy"}', values: 2x1500 }
+      - { series: 'qemu_block_rs_disk_failing{vm="failing"}', values: 1x1500 }
+      - { series: 'qemu_block_rs_disk_failing{vm="one error"}', values: 1 0x1500 }
       - { series: 'qemu_block_rs_quorum_degraded{vm="degraded"}', values: 1x1500 }
       - { series: 'qemu_block_rs_quorum_degraded{vm="healthy"}', values: 0x1500 }
       - { series: 'qemu_block_rs_process_driver_info{vm="old",provider="qemu-block-rs",state="warning"}', values: 1x1500 }
@@ -26,11 +28,13 @@ tests:
         eval_time: 1m
         exp_samples:
           - { labels: '{alertname="QemuDiskStalled",vm="stalled"}', value: 1 }
+          - { labels: '{alertname="QemuDiskFailing",vm="failing"}', value: 1 }
           - { labels: '{alertname="QemuDriverRebuildFailed",vm="failed"}', value: 1 }
       - expr: count by (alertname, vm) (ALERTS{alertstate="firing"})
         eval_time: 1d1m
         exp_samples:
           - { labels: '{alertname="QemuDiskStalled",vm="stalled"}', value: 1 }
+          - { labels: '{alertname="QemuDiskFailing",vm="failing"}', value: 1 }
           - { labels: '{alertname="QemuQuorumDegraded",vm="degraded"}', value: 1 }
           - { labels: '{alertname="QemuDriverOutdated",vm="old"}', value: 1 }
           - { labels: '{alertname="QemuDriverNotReplaced",vm="stock"}', value: 1 }

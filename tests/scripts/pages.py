@@ -4,16 +4,18 @@
 import contextlib
 import os
 import shutil
-import struct
 import subprocess
 import sys
 import time
+import zlib
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 TOOLS = os.path.join(TOP, "packaging", "tools")
-SIZE, NOBODY = 96560, 65534
-# Byte offsets in src/host/stats/layout.rs.
-DRIVER, NODE, IMAGE, DEGRADED, IN_FLIGHT, CHILDREN, SLOW, EVENTS = 24, 40, 72, 408, 464, 22056, 23080, 31024
+sys.dont_write_bytecode = True
+sys.path.insert(0, TOOLS)
+from qemu_block_rs.monitor import layout  # noqa: E402
+
+SIZE, NOBODY = layout.SIZE, 65534
 PROCESS = """
 import ctypes, mmap, os, sys, threading
 if os.geteuid() == 0:
@@ -29,18 +31,49 @@ sys.stdin.read()
 """
 
 
-def page(driver="rbd", node="disk", *fields):
-    """The bytes of a node. `fields`: pairs of an offset and a number or bytes."""
-    data = bytearray(SIZE)
-    for offset, value in ((0, b"QBRSTATS"), (8, 1), (16, 1), (DRIVER, driver.encode()), (NODE, node.encode()), *fields):
-        value = value if isinstance(value, bytes) else struct.pack("=Q", value)
-        data[offset:offset + len(value)] = value
-    return bytes(data)
+def fill(structure, fields):
+    """Sets fields of a structure of the layout. A dictionary stands for a structure or for some elements of an array, and a list for the first ones."""
+    for key, value in fields.items() if isinstance(fields, dict) else enumerate(fields):
+        if isinstance(value, (dict, list)):
+            fill(structure[key] if isinstance(key, int) else getattr(structure, key), value)
+        elif isinstance(key, int):
+            structure[key] = value
+        else:
+            assert hasattr(structure, key), key
+            setattr(structure, key, value.encode() if isinstance(value, str) else value)
 
 
-def waiting(seconds):
-    """The field of a request that has been in flight for so long."""
-    return IN_FLIGHT, (time.monotonic_ns() - seconds * 10**9) << 3
+def page(driver="rbd", node="disk", **fields):
+    """The bytes of a node."""
+    structure = layout.Layout()
+    fill(structure, {"magic": int.from_bytes(b"QBRSTATS", sys.byteorder), "version": layout.VERSION, "opened": 1, "driver": driver, "node": node, **fields})
+    return bytes(structure)
+
+
+def garbage(driver, filling):
+    """A node whose bytes are those of `filling` from its name on."""
+    start = layout.Layout.node.offset
+    return page(driver)[:start] + filling[start:SIZE]
+
+
+def ago(seconds):
+    return time.monotonic_ns() - int(seconds * 10**9)
+
+
+def waiting(seconds, count=1):
+    """The fields of requests that have been in flight for so long."""
+    return {"in_flight": [ago(seconds) << 3] * count}
+
+
+def operations(seconds, *groups, kind="read", age=0):
+    """Rows of operations with this latency. Each of `groups` has the OSDs of one operation, such as "1,2,3"."""
+    return [{"seen": ago(age), "latency": int(seconds * 1e9), "kind": kind, "object": f"rbd_data.1.{number}", "group": osds.replace(",", ""),
+             "osds": osds, "suspects": osds.partition(",")[0] if kind == "read" else osds} for number, osds in enumerate(groups)]
+
+
+def slow_osd(**more):
+    """The fields of a disk whose reads single out osd.1."""
+    return {**waiting(2), "slow": operations(2, *["1,2,3", "1,0,2", "1,3,0"] * 2), "fast": operations(0.001, *["0,1,2", "2,3,1", "3,0,1"] * 3), **more}
 
 
 @contextlib.contextmanager
@@ -61,7 +94,8 @@ def process(folder, statements, name="vm", user=NOBODY):
 
 
 def publishing(folder, *pages, name="vm", user=NOBODY):
-    return process(folder, f"for data in {pages!r}: publish(data)", name, user)
+    packed = [zlib.compress(data) for data in pages]
+    return process(folder, f"import zlib\nfor data in {packed!r}: publish(zlib.decompress(data))", name, user)
 
 
 def run(*words, status=0):
@@ -70,5 +104,6 @@ def run(*words, status=0):
         done = subprocess.run([sys.executable, "-B", os.path.join(TOOLS, "main"), *words], capture_output=True, text=True, timeout=120, check=False)
     except subprocess.TimeoutExpired as error:
         raise AssertionError(f"{words} hangs") from error
-    assert done.returncode == status and "Traceback" not in done.stderr, f"{words}: {done.returncode}: {done.stderr}"
+    # `top` exits with status 3 if any process of the host can't be read.
+    assert (done.returncode == status or (words[0], status, done.returncode) == ("top", 0, 3)) and "Traceback" not in done.stderr, f"{words}: {done.returncode}: {done.stderr}"
     return done.stderr if status else done.stdout

@@ -1,9 +1,11 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The metrics and the alert rules, with Debian's promtool and node exporter. Usage: prometheus.py FOLDER_OF_THOSE_PROGRAMS"""
+"""The metrics, the alert rules and the dashboard, with Debian's Prometheus and node exporter. Usage: prometheus.py FOLDER_OF_THOSE_PROGRAMS"""
 
+import contextlib
 import os
 import random
+import re
 import socket
 import subprocess
 import sys
@@ -11,14 +13,14 @@ import tempfile
 import time
 import urllib.request
 
-from pages import CHILDREN, DEGRADED, SIZE, TOOLS, TOP, page, publishing, run, waiting
+from pages import SIZE, TOP, garbage, page, publishing, run, waiting
+from qemu_block_rs.monitor import metrics
+from qemu_block_rs.monitor.figures import Survey
 
-sys.path.insert(0, TOOLS)
-from qemu_block_rs.monitor import metrics  # noqa: E402
-
-STATUS = {"state": "warning", "rebuild_failed": True, "drivers": {"rbd": {"provider": "qemu", "version": None, "state": "warning"}},
-          "running": [{"pid": 7, "program": "kvm", "name": name, "drivers": {"rbd": {"provider": provider, "version": "0.1", "state": "warning"}}}
+STATUS = {"state": "warning", "rebuild_failed": True, "drivers": {"rbd": {"provider": "qemu", "version": "1", "state": "warning"}},
+          "running": [{"pid": len(name), "program": "kvm", "name": name, "drivers": {"rbd": {"provider": provider, "version": "0.1", "state": "warning"}}}
                       for name, provider in (("old", "qemu-block-rs"), ("stock", "qemu"))]}
+DEGRADED = page("quorum", "q", degraded=1, children=[{"node": "c", "state": "stale"}])
 
 
 def program(name):
@@ -32,14 +34,46 @@ def promtool(*words, text=None):
 
 def vm(folder):
     """A VM with a stalled disk, a degraded quorum, and a node of garbage for each driver."""
-    garbage = [page(driver, "", (40, random.Random(driver).randbytes(SIZE - 40))) for driver in ("rbd", "quorum", "replication")]
-    return publishing(folder, page("rbd", "a", waiting(1)), page("quorum", "q", (DEGRADED, 1), (CHILDREN + 40, b"stale")), *garbage, name='a"\\\n')
+    nodes = [garbage(driver, random.Random(driver).randbytes(SIZE)) for driver in ("rbd", "quorum", "replication")]
+    return publishing(folder, page("rbd", "a", **waiting(1)), DEGRADED, *nodes, name='a"\\\n')
+
+
+def get(address, path):
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/{path}") as answer:
+        return answer.read().decode()
+
+
+def eventually(condition, what):
+    end = time.monotonic() + 90
+    while True:
+        with contextlib.suppress(OSError):
+            if found := condition():
+                return found
+        assert time.monotonic() < end, what
+        time.sleep(0.2)
+
+
+@contextlib.contextmanager
+def server(name, *words):
+    """Yields its address, once it answers."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    with subprocess.Popen([program(name), *words, f"--web.listen-address={address}"], stderr=subprocess.DEVNULL) as process:
+        try:
+            eventually(lambda: get(address, "metrics"), f"{name} does not start")
+            yield address
+        finally:
+            process.kill()
+
+
+def exporter(folder):
+    return server("prometheus-node-exporter", "--collector.disable-defaults", "--collector.textfile", f"--collector.textfile.directory={folder}")
 
 
 def promtool_accepts_the_metrics(folder):
     with vm(folder):
         promtool("check", "metrics", text=run("metrics"))
-    promtool("check", "metrics", text=metrics.text({"disks": [], "problems": []}, STATUS) + "\n")
+    promtool("check", "metrics", text=metrics.text(Survey([], []), STATUS) + "\n")
 
 
 def rules_fire_as_their_tests_say(_):
@@ -48,31 +82,19 @@ def rules_fire_as_their_tests_say(_):
 
 def series_in_the_tests_of_the_rules_are_real(folder):
     with vm(folder):
-        real = run("metrics") + metrics.text({"disks": [], "problems": []}, STATUS)
+        real = run("metrics") + metrics.text(Survey([], []), STATUS)
     for part in ("qemu_block_rs_oldest_request_age_seconds{vm=", "qemu_block_rs_quorum_degraded{vm=", "qemu_block_rs_rebuild_failed 1",
-                 "qemu_block_rs_unread_processes 0",
-                 'process_driver_info{vm="old",pid="7",driver="rbd",provider="qemu-block-rs",version="0.1",state="warning"} 1'):
+                 "qemu_block_rs_unread_processes 0", "qemu_block_rs_disk_failing{vm=",
+                 'process_driver_info{vm="old",driver="rbd",provider="qemu-block-rs",version="0.1",state="warning"} 1'):
         assert part in real, part
 
 
 def node_exporter_serves_the_file(folder):
-    with vm(folder) as pid:
+    with vm(folder):
         run("metrics", "--output", f"{folder}/qemu-block-rs.prom")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
-    words = ["--collector.disable-defaults", "--collector.textfile", f"--collector.textfile.directory={folder}", f"--web.listen-address={address}"]
-    with subprocess.Popen([program("prometheus-node-exporter"), *words], stderr=subprocess.DEVNULL) as exporter:
-        try:
-            end, served = time.monotonic() + 60, None
-            while served is None:
-                try:
-                    served = urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/metrics").read().decode()
-                except OSError:
-                    assert exporter.poll() is None and time.monotonic() < end, "the node exporter does not start"
-                    time.sleep(0.05)
-        finally:
-            exporter.kill()
-    assert "node_textfile_scrape_error 0" in served and f'qemu_block_rs_quorum_degraded{{driver="quorum",node="q",pid="{pid}"' in served, served[-2000:]
+    with exporter(folder) as address:
+        served = get(address, "metrics")
+    assert "node_textfile_scrape_error 0" in served and re.search(r'qemu_block_rs_quorum_degraded{.*driver="quorum",node="q",', served), served[-2000:]
 
 
 def main():

@@ -9,12 +9,9 @@ import subprocess
 import sys
 import tempfile
 
-from pages import NOBODY, TOOLS
-
-sys.dont_write_bytecode = True
-sys.path.insert(0, TOOLS)
-from qemu_block_rs import privileges  # noqa: E402
-from qemu_block_rs.privileges import STRANGER, call, controllers, safe_user  # noqa: E402
+from pages import NOBODY
+from qemu_block_rs import privileges
+from qemu_block_rs.privileges import STRANGER, call, controllers, safe_user
 
 OTHER = 65533
 

@@ -6,11 +6,16 @@ import contextlib
 import json
 import os
 import random
+import re
+import shutil
+import subprocess
 import sys
 import tempfile
 import time
 
-from pages import EVENTS, IMAGE, NOBODY, SIZE, SLOW, page, process, publishing, run, waiting
+from pages import NOBODY, SIZE, TOOLS, ago, garbage, operations, page, process, publishing, run, slow_osd, waiting
+from qemu_block_rs.monitor import causes, figures, screens
+from qemu_block_rs.monitor.pages import Page
 
 ESCAPES = '\x1b[2J\n"\\\u202e'
 
@@ -27,52 +32,186 @@ def all_commands_work(pid):
     assert len(series) == len(set(series)) and all(name.startswith("qemu_block_rs_") for name in series)
 
 
-def slow(row, seconds, suspects, kind=b"read"):
-    """The fields of a slow operation."""
-    at = SLOW + 248 * row
-    return (at, time.monotonic_ns()), (at + 8, int(seconds * 1e9)), (at + 16, kind), (at + 184, suspects)
-
-
 def slowest_disk_comes_first_with_the_name_of_its_vm(folder):
-    with publishing(folder, page("rbd", "fast"), name="guest=web,debug-threads=on") as one, publishing(folder, page("rbd", "slow", waiting(5))) as other:
+    with publishing(folder, page("rbd", "fast"), name="guest=web,debug-threads=on") as one, publishing(folder, page("rbd", "slow", **waiting(5))) as other:
         assert [disk["name"] for disk in disks_of(one, other)] == ["vm/slow", "web/fast"]
 
 
-def osd_that_the_slow_operations_share_is_the_cause(folder):
-    rows = {"osd.2": (b"1,2,3", b"2,4,5"), "osd.1 or osd.2": (b"1,2", b"2,1"), "cluster, several OSDs": (b"1", b"2", b"3"), "cluster, OSD unknown": (b"",)}
-    pages = [page("rbd", text, *(field for row, osds in enumerate(suspects) for field in slow(row, 2, osds))) for text, suspects in rows.items()]
-    with publishing(folder, *pages) as pid:
-        assert {disk["node"]: disk["cause"]["text"] for disk in disks_of(pid)} == {text: text for text in rows}
+def each_field_has_its_own_key(folder):
+    """All values differ, so no two fields can change places."""
+    def counters(base):
+        requests = [{"errors": base + 10 * kind + 1, "bytes": base + 10 * kind + 2, "time": (base + 10 * kind + 3) * 10**9, "buckets": {kind: base + kind + 4}}
+                    for kind in range(5)]
+        return {"requests": requests, "waits": [(base + 60 + wait) * 10**9 for wait in range(6)], "counts": [base + 70 + count for count in range(8)],
+                "children": [{"begun": base + 85, "ended": base + 81, "time": (base + 82) * 10**9}]}
+
+    row = {"seen": ago(1000), "latency": 5 * 10**9, "kind": "write", "object": "o", "group": "2.a", "osds": "7,8", "suspects": "8"}
+    data = page("quorum", "n", opened=ago(3000), image="p/i", state="s", dirty_bytes=91, checkpoint=ago(2000), degraded=1, blocklisted=1, totals=counters(1000),
+                snapshots=[{"tick": ago(0) >> 30, "totals": counters(100)}], failed=[5, 28], slow=[row], fast=[{**row, "object": "f"}],
+                children=[{"node": "c", "state": "stale", "missing_bytes": 92}], in_flight=[ago(4000) << 3 | 2], woken=[ago(500)],
+                delays=[{"tick": ago(0) >> 30, "process": 3 * 10**9, "event_loop": 4 * 10**9}], recorded=1, events=[{"time": ago(600), "count": 93, "text": "e"}])
+    with publishing(folder, data) as pid:
+        disk = json.loads(run("disk", "--json", str(pid)), parse_float=lambda text: float(text) if float(text).is_integer() else float(text) // 100 * 100)
+    wanted = {"driver": "quorum", "node": "n", "image": "p/i", "state": "s", "open_seconds": 3000, "dirty_bytes": 91, "checkpoint_seconds_ago": 2000,
+              "degraded": True, "closed": False, "blocklisted": True, "failed": {"read": 5, "write": 28},
+              "delays": {"process_seconds": 3, "event_loop_seconds": 4, "event_loop_ticks": 1}, "events": [{"seconds_ago": 600, "count": 93, "text": "e"}],
+              "in_flight": {"count": 1, "oldest_seconds": 4000, "youngest_seconds": 4000, "ready_seconds": 500, "seconds": 4000, "wait_seconds": {"lock": 4000}},
+              "children": [{"node": "c", "state": "stale", "missing_bytes": 92, "in_flight": 4, "total": {"count": 1081, "seconds": 1082},
+                            "recent": {"count": 900, "seconds": 900}}],
+              "slow_operations": [{"seconds_ago": 1000, "seconds": 5, "kind": "write", "object": "o", "placement_group": "2.a", "osds": [7, 8], "suspects": [8]}]}
+    assert {key: disk[key] for key in wanted} == wanted and disk["fast_operations"][0]["object"] == "f", disk
+    total = disk["total"]
+    for kind, name in enumerate(("read", "write", "flush", "zero", "discard")):
+        found = total["requests"][name]
+        assert [found["errors"], found["bytes"], found["seconds"]] == [1000 + 10 * kind + field for field in (1, 2, 3)], found
+        assert found["count"] == found["histogram"][kind] == 1004 + kind and disk["recent"]["requests"][name]["bytes"] == 900, found
+    assert [total["wait_seconds"][name] for name in ("qos", "lock", "object-map", "copyup", "journal", "full-cache")] == list(range(1060, 1066)), total
+    names = ("cached_write_bytes", "cache_hit_bytes", "read_ahead_hit_bytes", "read_ahead_fetched_bytes", "parent_cache_hit_bytes", "copyups",
+             "lock_acquisitions", "restarts")
+    assert [total[name] for name in names] == list(range(1070, 1078)), total
 
 
-def osd_is_named_by_the_look_ups_of_the_last_minute_and_not_by_a_single_one(folder):
-    old = [field for row in range(1, 4) for field in (*slow(row, 1, b"5"), (SLOW + 248 * row, time.monotonic_ns() - 30 * 10**9))]
-    unplaced = [field for row in range(1, 4) for field in slow(row, 1, b"")]
-    with publishing(folder, page("rbd", "long", *slow(0, 1, b""), *old), page("rbd", "one", *slow(0, 1, b"5"), *unplaced), page("rbd", "over", *old)) as pid:
-        found = {disk["node"]: disk["cause"] and disk["cause"]["text"] for disk in disks_of(pid)}
-    assert found == {"long": "osd.5", "one": "cluster, OSD unknown", "over": None}, found
+def statistics_of_version_1_are_read(folder):
+    with publishing(folder, page(version=1, image="old", **waiting(5))[:96560]) as pid:
+        assert [(disk["image"], disk["cause"]["kind"]) for disk in disks_of(pid)] == [("old", "unclear")]
 
 
-def write_that_librados_holds_back_blames_no_osd(folder):
-    with publishing(folder, page("rbd", "a", waiting(3), *slow(0, 3, b"", b"held-back"), *slow(1, 3, b"7"))) as pid:
-        assert disks_of(pid)[0]["cause"]["kind"] == "full-pool"
+def cause_is_named_only_if_the_figures_exclude_the_others(_):
+    reads, others, tick = slow_osd()["slow"], slow_osd()["fast"], ago(0) >> 30
+    streaming = {"totals": {"requests": [{"bytes": 100 << 20, "buckets": {15: 100}}]}, "snapshots": [{"tick": tick}]}
+    rows = [("osd.1", slow_osd()),
+            ("osd.1", slow_osd(slow=operations(2, *["0,1,2", "2,3,1", "3,1,0"] * 3, kind="write"), fast=operations(0.001, *["0,2,3"] * 4, kind="write"))),
+            ("osd.1", slow_osd(slow=reads[:1] + operations(2, *["1,0,2", "1,3,0"] * 3, age=60))),
+            ("osd.1", slow_osd(slow=operations(2, *["0,1,2", "2,3,1", "3,1,0"] * 3), fast=operations(0.001, *["0,2,3"] * 4))),
+            # No comparison, too few operations, one placement group, a replica that may hang, and look-ups that are all old.
+            ("unclear: no answer", slow_osd(fast=[])),
+            ("unclear: partly slow", slow_osd(slow=reads[:2])),
+            ("unclear: pg 123 is slow", slow_osd(slow=reads[:1] * 6)),
+            ("unclear: partly slow", slow_osd(slow=operations(2, *["1,9,2", "1,9,3"] * 3))),
+            ("unclear: partly slow", slow_osd(slow=operations(2, "") + operations(2, *["1,0,2", "1,3,0"] * 3, age=60))),
+            # The OSD has the same share of the fast operations; another OSD is slow now.
+            ("unclear: partly slow", slow_osd(fast=others[:3] + operations(0.001, *["1,0,2"] * 9))),
+            ("unclear: pg 203 is slow", slow_osd(slow=operations(2, "2,0,3") + operations(2, *["1,0,2", "1,3,0"] * 6, age=60))),
+            # The VM's own queue, in bytes and in requests; a pause of the process.
+            ("unclear: much data queued", slow_osd(**streaming)),
+            ("unclear: much data queued", slow_osd(dirty_bytes=8 << 20)),
+            ("unclear: partly slow", slow_osd(**waiting(2, 200), fast=operations(0.01, *["0,1,2", "2,3,1", "3,0,1"] * 3))),
+            ("unclear: partly slow", slow_osd(slow=operations(0.6, *["1,2,3", "1,0,2"] * 3), delays=[{"tick": tick, "process": 6 * 10**8}])),
+            ("host: QEMU gets no CPU", slow_osd(timer_due=ago(3))),
+            ("QEMU's event loop", slow_osd(woken=[ago(3)])),
+            ("pg 1: only 1 OSD up", slow_osd(slow=operations(2, "1", kind="inactive") + reads)),
+            ("full pool", slow_osd(slow=operations(2, "", kind="held-back") + reads)),
+            ("write fails: ENOSPC", {"failed": [0, 28]}),
+            ("blocklisted", {"blocklisted": 1})]
+    now = ago(0)
+    for number, (text, fields) in enumerate(rows):
+        disk = figures.decode(Page(page(**fields), b"", b"", now))
+        assert causes.cause(disk, causes.Vm.of([disk])).text == text, f"row {number}: {causes.cause(disk, causes.Vm.of([disk]))}"
+
+
+def disks_are_filtered_and_sorted(folder):
+    def busy(node, count, size):
+        return page(node=node, image=f"{folder}/{node}", snapshots=[{"tick": ago(0) >> 30}], totals={"requests": [{"bytes": size, "buckets": [count]}]})
+
+    with publishing(folder, busy("a", 10, 2), busy("b", 30, 1), busy("c", 20, 3), page(node="d", image=f"{folder}/d", failed=[5]), page(node="other")):
+        for order, wanted in (("latency", "dabc"), ("iops", "bcad"), ("bandwidth", "cabd"), ("name", "abcd")):
+            assert "".join(disk["node"] for disk in json.loads(run("top", "--json", "--sort", order, folder))["disks"]) == wanted, order
+        text = run("top", "--interval", "0.01", "--count", "2", folder)
+    assert len(re.findall(r"(?m)^1 VM, 4 disks, \d+ IOPS, .*; 1 failing$", text)) == 2, text
+
+
+def top_fits_a_terminal_of_80x24_with_100_disks_and_quits_with_q(folder):
+    if not shutil.which("tmux"):
+        return "tmux is not installed"
+
+    def tmux(*words):
+        return subprocess.run(["tmux", "-S", f"{folder}/tmux", "-f", os.devnull, *words], capture_output=True, text=True, check=True).stdout
+
+    def screen_with(text):
+        end = time.monotonic() + 60
+        while text not in (screen := tmux("capture-pane", "-p")):
+            assert time.monotonic() < end, screen
+            time.sleep(0.05)
+        return screen.splitlines()
+
+    pool = f"volumes-{os.getpid()}"
+    disks = [page(node=f"libvirt-{number}-storage", image=f"{pool}/volume-0b5c2f7e-52d1-4c8e-9a41-{number:012}", **waiting(number + 1)) for number in range(100)]
+    with publishing(folder, *disks, name="guest=instance-0000a3f1,debug-threads=on"):
+        command = f"stty -g > {folder}/before; {sys.executable} -B {TOOLS}/main top {pool}; echo status $?; stty -g | cmp - {folder}/before; echo ended; read x"
+        tmux("new-session", "-d", "-x", "80", "-y", "24", command, ";", "set", "status", "off", ";", "resize-window", "-x", "80", "-y", "24")
+        try:
+            lines = [line for line in screen_with("by latency. s: sort, q: quit") if not line.startswith("!")]
+            assert lines[0].startswith("1 VM, 100 disks, ") and lines[1].split() == "DISK IMAGE IOPS MIB/S LATENCY QUEUE CAUSE".split(), lines
+            assert re.fullmatch(r"inst\S*99-storage vol\S*0099 .* unclear: no answer", lines[2]) and lines[-1].startswith(f"{103 - len(lines)} more disks"), lines
+            tmux("send-keys", "s")
+            screen_with("by iops")
+            tmux("resize-window", "-x", "160", "-y", "10")
+            assert len(screen_with("WRITE/S")) == 10
+            tmux("send-keys", "q")
+            assert screen_with("ended")[:2] == ["status 0", "ended"]
+        finally:
+            tmux("kill-server")
+    return None
+
+
+def user_who_may_not_inspect_a_vm_is_told_so(folder):
+    if os.geteuid():
+        return "needs root"
+    shutil.copytree(TOOLS, f"{folder}/tools")
+    os.chmod(folder, 0o755)
+    with publishing(folder, page()) as pid:
+        done = subprocess.run(["/usr/bin/python3", "-B", f"{folder}/tools/main", "top"], user=65533, cwd="/", capture_output=True, text=True, check=False)
+    assert done.returncode == 3 and f"process {pid} (vm) can't be inspected without root" in done.stdout and "No QEMU" not in done.stdout, done
+    return None
+
+
+def named_vm_has_the_same_series_after_a_restart_and_namesakes_have_their_own(folder):
+    def series():
+        return {line.rpartition(" ")[0] for line in run("metrics").splitlines() if f'vm="{name}"' in line}
+
+    name, seen = os.path.basename(folder), []
+    for _ in range(2):
+        with publishing(folder, page(), name=name):
+            seen.append(series())
+    with publishing(folder, page(), name=name), publishing(folder, page(), name=name):
+        assert seen[0] == seen[1] and len(series()) == 2 * len(seen[0]) > 0, (seen[0] ^ seen[1], len(seen[0]), len(series()))
+
+
+def completion_offers_commands_options_and_harmless_names_of_disks(folder):
+    with open(f"{TOOLS}/qemu-block-rs", encoding="utf-8") as source, open(f"{folder}/qemu-block-rs", "w", encoding="utf-8") as file:
+        file.write(source.read().replace("/usr/lib/qemu-block-rs", TOOLS).replace('run_with_loader "$tools', 'exec "$tools'))
+    os.chmod(file.name, 0o755)
+
+    def offered(*words):
+        script = f'. {TOOLS}/completion.bash; COMP_WORDS=("$@") COMP_CWORD=$(($# - 1)); _qemu_block_rs; echo "${{COMPREPLY[@]}}"'
+        return subprocess.run(["bash", "-c", script, "bash", file.name, *words], cwd=folder, capture_output=True, text=True, check=True).stdout.split()
+
+    commands = [word for word in offered("") if not word.startswith("-")]
+    assert commands == "check disk help metrics quorum rebuild run select status top".split(), commands
+    for words in (["-h"], *(words for command in commands for words in ([command, "--help"], [command, "-h"], ["help", command]))):
+        done = subprocess.run([file.name, *words], capture_output=True, text=True, check=False)
+        assert done.returncode == 0 and done.stdout.startswith("usage: qemu-block-rs "), done
+    assert offered("top", "--in") == ["--interval"] and offered("top", "--sort", "") == sorted(screens.ORDERS)
+    assert offered("quorum", "cr") == ["create"] and offered("quorum", "create", "--si") == ["--size"]
+    name = os.path.basename(folder)
+    with publishing(folder, page(node="a"), page(node="$(:>hit)"), name=name):
+        assert offered("disk", name) == [f"{name}/a"] and not os.path.exists(f"{folder}/hit")
 
 
 def name_of_several_disks_lists_them(folder):
-    with publishing(folder, page("rbd", "a"), page("rbd", "b", (IMAGE, b"pool/only-here"))) as pid:
+    with publishing(folder, page("rbd", "a"), page("rbd", "b", image="pool/only-here")) as pid:
         assert f"{pid}/b" in run("disk", str(pid), status=1)
         assert json.loads(run("disk", "--json", "pool/only-here"))["node"] == "b"
     assert "no disk is named" in run("disk", str(pid), status=1)
 
 
 def events_are_shown_the_oldest_first(folder):
-    rows = [(EVENTS + 256 * row + offset, value) for row, text in ((0, b"last"), (1, b"first")) for offset, value in ((8, 1), (16, text))]
-    with publishing(folder, page("rbd", "a", (EVENTS - 8, 257), *rows)) as pid:
+    with publishing(folder, page(recorded=257, events=[{"count": 1, "text": text} for text in ("last", "first")])) as pid:
         assert [event["text"] for event in json.loads(run("disk", "--json", str(pid)))["events"]] == ["first", "last"]
 
 
 def wrong_sizes_and_later_versions_are_reported_and_hide_no_disk(folder):
-    pages = (b"", b"QBRSTATS", page()[:4097], page() + b"x", page("rbd", "later", (8, 2)), page("rbd", "good"))
+    pages = (b"", b"QBRSTATS", page()[:4097], page() + b"x", page("rbd", "later", version=99), page("rbd", "good"))
     with process(folder, f"for data in {pages!r}: publish(data)\nos.ftruncate(publish(b'QBRSTATS'), 1 << 50)") as pid:
         assert [disk["node"] for disk in disks_of(pid)] == ["good"]
         assert f"! process {pid} (vm) has statistics that this version can't read" in run("top")
@@ -81,15 +220,15 @@ def wrong_sizes_and_later_versions_are_reported_and_hide_no_disk(folder):
 def garbage_crashes_no_command(folder):
     chance = random.Random(1)
     for driver in ("rbd", "quorum", "replication"):
-        for filling in (chance.randbytes(SIZE - 40), b"\xff" * (SIZE - 40), bytes(chance.choices(b"\0\0\0\1,19", k=SIZE - 40))):
-            with publishing(folder, page(driver, "", (40, filling))) as pid:
+        for filling in (chance.randbytes(SIZE), b"\xff" * (SIZE), bytes(chance.choices(b"\0\0\0\1,19", k=SIZE))):
+            with publishing(folder, garbage(driver, filling)) as pid:
                 assert len(disks_of(pid)) == 1
                 all_commands_work(pid)
 
 
 def escapes_reach_no_terminal(folder):
-    text = ESCAPES.encode()
-    with publishing(folder, page("rbd", ESCAPES, (IMAGE, text), (EVENTS + 8, 1), (EVENTS + 16, text), *slow(0, 2, text, text)), name=ESCAPES) as pid:
+    data = page("rbd", ESCAPES, image=ESCAPES, events=[{"count": 1, "text": ESCAPES}], slow=operations(2, ESCAPES, kind="inactive", age=-60), **waiting(2))
+    with publishing(folder, data, name=ESCAPES) as pid:
         all_commands_work(pid)
 
 
@@ -129,6 +268,7 @@ def many(count):
 
 
 def series_of(text, *pids):
+    """The processes need a namesake, or no name."""
     return [line for line in text.splitlines() if any(f',pid="{pid}",' in line for pid in pids)]
 
 
@@ -148,17 +288,17 @@ def disks_beyond_the_limit_have_only_the_series_for_alerts(folder):
         pids = [stack.enter_context(process(folder, many(512))) for _ in range(4)]
         text = run("metrics")
     series = series_of(text, *pids)
-    assert 20000 < len(series) < 32000 and "qemu_block_rs_brief_disks 0" not in text, len(series)
+    assert 20000 < len(series) < 33000 and "qemu_block_rs_brief_disks 0" not in text, len(series)
     assert sum("_oldest_request_age_seconds" in line for line in series) == sum("_disk_info" in line for line in series) > 1000
 
 
 def binary_that_root_has_not_installed_is_reported_and_read_only_on_request(folder):
-    with publishing(folder, page()) as pid:
+    with publishing(folder, page(), name="") as pid:
         binary = os.path.join(folder, "qemu-system-x86_64")
         os.chmod(binary, 0o777) if os.geteuid() else os.chown(binary, NOBODY, NOBODY)
         text = run("metrics")
         assert not series_of(text, pid) and "qemu_block_rs_unread_processes 0" not in text, text
-        assert f"! process {pid} (vm) runs a binary that root has not installed" in run("top")
+        assert f"! process {pid} (qemu-system-x86_64) runs a binary that root has not installed" in run("top")
         assert series_of(run("metrics", "--any-binary"), pid)
 
 
@@ -197,9 +337,11 @@ def metrics_replace_their_file_and_no_other_kind_of_file(folder):
     assert "can't write" in run("metrics", "--output", f"{path}/missing/a.prom", status=1)
 
 
-TESTS = [slowest_disk_comes_first_with_the_name_of_its_vm, osd_that_the_slow_operations_share_is_the_cause,
-         osd_is_named_by_the_look_ups_of_the_last_minute_and_not_by_a_single_one, disks_of_one_user_have_a_limit,
-         write_that_librados_holds_back_blames_no_osd, name_of_several_disks_lists_them, events_are_shown_the_oldest_first,
+TESTS = [slowest_disk_comes_first_with_the_name_of_its_vm, each_field_has_its_own_key, statistics_of_version_1_are_read,
+         cause_is_named_only_if_the_figures_exclude_the_others, disks_are_filtered_and_sorted, disks_of_one_user_have_a_limit,
+         top_fits_a_terminal_of_80x24_with_100_disks_and_quits_with_q, user_who_may_not_inspect_a_vm_is_told_so,
+         named_vm_has_the_same_series_after_a_restart_and_namesakes_have_their_own, completion_offers_commands_options_and_harmless_names_of_disks,
+         name_of_several_disks_lists_them, events_are_shown_the_oldest_first,
          wrong_sizes_and_later_versions_are_reported_and_hide_no_disk, garbage_crashes_no_command, escapes_reach_no_terminal,
          nodes_with_one_name_give_no_series_twice, bytes_that_change_while_they_are_read_crash_no_command, too_many_nodes_are_reported,
          other_user_sees_no_figures, metrics_replace_their_file_and_no_other_kind_of_file,

@@ -169,6 +169,11 @@ impl Cluster {
         self.pending.take_slow(is_wanted)
     }
 
+    /// Has [`Cluster::take_slow`] return the next few fast operations, too.
+    pub fn keep_fast(&self) {
+        self.pending.keep_fast();
+    }
+
     /// Whether reads from replicas are safe: the cluster requires OSDs of Ceph 15 or later. Does not block once a pool has been opened.
     #[must_use]
     pub fn has_replica_reads(&self) -> bool {

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::ffi::{CStr, CString};
 use std::ops::Deref;
 use std::ptr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,8 +20,12 @@ use crate::sys::rados::{rados_aio_is_complete, rados_completion_t};
 const NAME_SIZE: usize = 64;
 /// An operation is slow from this latency on, in nanoseconds.
 const SLOW: u64 = 200_000_000;
-/// How many slow operations are kept after their end.
+/// From this latency on an operation is kept after its end, as it may be slow in comparison with others.
+const NOTABLE: u64 = 20_000_000;
+/// How many of those operations are kept, and how many faster ones.
 const KEPT: usize = 64;
+/// How many faster operations are kept on one request.
+const WANTED: usize = 16;
 
 /// What an operation does to its object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,9 +108,11 @@ impl Entry {
 
     /// Takes an operation out of the table that has ended at this time, by [`clock::coarse`]. Does not allocate.
     pub(super) fn end(self, ended: u64) {
-        if ended.saturating_sub(self.begun) >= SLOW {
+        let (table, is_notable) = (&self.entry.table().0, ended.saturating_sub(self.begun) >= NOTABLE);
+        let count_down = |wanted: usize| wanted.checked_sub(1);
+        if is_notable || table.wanted.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count_down).is_ok() {
             self.entry.update(|record| {
-                let mut kept = self.entry.table().0.ended.lock();
+                let mut kept = if is_notable { &table.notable } else { &table.fast }.lock();
                 if kept.len() == KEPT {
                     kept.pop_front();
                 }
@@ -119,18 +126,23 @@ impl Entry {
 #[derive(Debug, Clone)]
 pub(super) struct PendingOperations(Arc<Table>);
 
-/// Lock order: first `in_flight`, then `ended`.
+/// Lock order: first `in_flight`, then `notable` or `fast`.
 #[derive(Debug)]
 struct Table {
     in_flight: InFlight<Record>,
-    ended: Mutex<VecDeque<Slow>>,
+    notable: Mutex<VecDeque<Slow>>,
+    fast: Mutex<VecDeque<Slow>>,
+    /// How many more operations go to `fast`.
+    wanted: AtomicUsize,
 }
 
 impl Default for PendingOperations {
     fn default() -> Self {
         Self(Arc::new(Table {
             in_flight: InFlight::default(),
-            ended: Mutex::new(VecDeque::with_capacity(KEPT)),
+            notable: Mutex::new(VecDeque::with_capacity(KEPT)),
+            fast: Mutex::new(VecDeque::with_capacity(KEPT)),
+            wanted: AtomicUsize::new(0),
         }))
     }
 }
@@ -143,7 +155,7 @@ impl Deref for PendingOperations {
     }
 }
 
-/// An operation that has taken 200 ms or longer.
+/// An operation that has taken 20 ms, or has waited for 200 ms; or a faster one for comparison.
 #[derive(Debug, Clone, Copy)]
 pub struct Slow {
     name: [u8; NAME_SIZE],
@@ -236,12 +248,19 @@ impl PendingOperations {
                 slow.push(record.slow(now, false));
             }
         });
-        self.0.ended.lock().retain(|ended| {
-            let is_taken = is_wanted(ended.object());
-            slow.extend(is_taken.then_some(*ended));
-            !is_taken
-        });
+        for kept in [&self.0.notable, &self.0.fast] {
+            kept.lock().retain(|ended| {
+                let is_taken = is_wanted(ended.object());
+                slow.extend(is_taken.then_some(*ended));
+                !is_taken
+            });
+        }
         slow
+    }
+
+    /// See [`Cluster::keep_fast`](super::Cluster::keep_fast).
+    pub(super) fn keep_fast(&self) {
+        self.0.wanted.store(WANTED, Ordering::Relaxed);
     }
 
     /// See [`Cluster::oldest_unanswered`](super::Cluster::oldest_unanswered).

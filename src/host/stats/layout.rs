@@ -9,11 +9,13 @@
 use std::fmt::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::range::as_len;
+
 /// The first eight bytes.
 pub(super) const MAGIC: u64 = u64::from_ne_bytes(*b"QBRSTATS");
-pub(super) const VERSION: u64 = 1;
-/// In bytes.
-pub(super) const SIZE: usize = 96_560;
+pub(super) const VERSION: u64 = 2;
+/// In bytes. Version 1 ends with the events.
+pub(super) const SIZE: usize = 106_888;
 
 /// How many kinds of requests, of waits and of counts there are.
 pub(super) const KINDS: usize = 5;
@@ -23,11 +25,13 @@ const COUNTS: usize = 8;
 pub(super) const BUCKETS: usize = 22;
 /// How many children of a quorum are shown.
 pub const CHILDREN: usize = 16;
-/// How many slow operations are shown.
+/// How many slow operations are shown, and how many fast ones.
 pub const SLOW_OPERATIONS: usize = 32;
 pub(super) const SLOTS: usize = 256;
 pub(super) const SNAPSHOTS: usize = 12;
 pub(super) const EVENTS: usize = 256;
+/// A *tick* is the time shifted right by so many bits.
+pub(super) const TICK_BITS: u32 = 30;
 /// The most bytes of a [`Text`].
 const MAX_TEXT: usize = 256;
 
@@ -130,7 +134,7 @@ pub(super) struct Layout {
     /// Requests in flight: the time of the beginning times 8, plus the current [`Wait`](super::Wait) plus 1 if there is one. 0 is a free slot.
     pub(super) in_flight: [Word; SLOTS],
     pub(super) totals: Counters,
-    /// The totals at the beginning of a tick, which is the time shifted right by 30, at the index of the tick modulo [`SNAPSHOTS`]. A tick in
+    /// The totals at the beginning of a tick, at the index of the tick modulo [`SNAPSHOTS`]. A tick in
     /// which no request has ended has none. So one look tells what has happened in the last ten seconds, and no thread is needed for that.
     pub(super) snapshots: [Snapshot; SNAPSHOTS],
     pub(super) children: [ChildRow; CHILDREN],
@@ -138,6 +142,43 @@ pub(super) struct Layout {
     /// How many events there were. Each is at the index of its number modulo [`EVENTS`].
     pub(super) recorded: Word,
     pub(super) events: [EventRow; EVENTS],
+    /// For each kind of request, the errno of the last one; 0 if it has succeeded. Zero writes count as writes.
+    pub(super) failed: [Word; KINDS],
+    /// For each slot of `in_flight`, since when the request has been ready to go on, and has waited for its event loop; or 0.
+    pub(super) woken: [Word; SLOTS],
+    /// At the index of the tick modulo [`SNAPSHOTS`].
+    pub(super) delays: [Delays; SNAPSHOTS],
+    /// This and the next one are [`Gauge`](super::Gauge)s.
+    pub(super) blocklisted: Word,
+    pub(super) timer_due: Word,
+    /// Operations that were fast at the time of the slow ones.
+    pub(super) fast: [SlowRow; SLOW_OPERATIONS],
+}
+
+impl Layout {
+    /// The delays of the tick that has the time `now`. Two callers in the first moment of a tick may lose a delay.
+    #[cold]
+    pub(super) fn delays_at(&self, now: u64) -> Option<&Delays> {
+        let tick = now >> TICK_BITS;
+        let delays = self.delays.get(as_len(tick) % SNAPSHOTS)?;
+        if delays.tick.get() < tick {
+            delays.process.set(0);
+            delays.event_loop.set(0);
+            delays.tick.set(tick);
+        }
+        Some(delays)
+    }
+}
+
+/// The nanoseconds that were lost on this host, in delays that have ended in one tick.
+#[derive(Debug)]
+#[repr(C)]
+pub(super) struct Delays {
+    pub(super) tick: Word,
+    /// By how much the node's timer was late, as the whole process did not run.
+    pub(super) process: Word,
+    /// For how long requests have waited for their event loop.
+    pub(super) event_loop: Word,
 }
 
 /// Numbers that only grow.

@@ -5,10 +5,13 @@
 
 use std::sync::atomic::AtomicU64;
 
-use super::layout::{Layout, Word, BUCKETS, SLOTS, SNAPSHOTS, WAITS};
+use super::layout::{Layout, Word, BUCKETS, SLOTS, SNAPSHOTS, TICK_BITS, WAITS};
 use crate::errno::Errno;
 use crate::host::clock;
 use crate::range::as_len;
+
+/// A wait for the event loop counts from so many nanoseconds on. Any busy loop causes shorter ones.
+const LATE: u64 = 50_000_000;
 
 /// The requests that are counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +59,7 @@ pub enum Wait {
     FullCache,
 }
 
-/// A request in flight. Only its own coroutine uses this.
+/// A request in flight. Only its own coroutine uses this, and whoever wakes the coroutine.
 #[derive(Debug)]
 pub struct Meter<'a> {
     layout: &'a Layout,
@@ -65,6 +68,8 @@ pub struct Meter<'a> {
     begun: u64,
     /// `None` if an older request has the slot, which is the one that a reader looks for.
     slot: Option<&'a Word>,
+    /// The slot's word of [`Layout::woken`].
+    woken: Option<&'a Word>,
     /// How many waits are open. They nest, and those of sub-requests overlap; the first one gets the time.
     depth: Word,
     /// The first open wait, and since when it is open.
@@ -86,8 +91,27 @@ impl<'a> Meter<'a> {
         // The kinds use different slots, also if their numbers are alike.
         let index = as_len(number).wrapping_add((kind as usize).wrapping_mul(51)) % SLOTS;
         let slot = layout.in_flight.get(index).filter(|slot| slot.replace(0, begun << 3));
+        let woken = slot.and(layout.woken.get(index));
         let waited = std::array::from_fn(|_| zero());
-        Self { layout, kind, bytes, begun, slot, depth: zero(), wait: zero(), since: zero(), waited }
+        Self { layout, kind, bytes, begun, slot, woken, depth: zero(), wait: zero(), since: zero(), waited }
+    }
+
+    /// Records that the request can go on as soon as its event loop runs it. Any thread, while the request's coroutine sleeps.
+    #[inline]
+    pub(in crate::host) fn wake(&self) {
+        self.woken.inspect(|woken| woken.set(clock::coarse()));
+    }
+
+    /// Records that the request goes on.
+    #[inline]
+    pub(in crate::host) fn resume(&self) {
+        let Some(woken) = self.woken.filter(|woken| woken.get() != 0) else { return };
+        let now = clock::coarse();
+        let delay = now.saturating_sub(woken.get());
+        woken.set(0);
+        if delay >= LATE {
+            self.layout.delays_at(now).map(|delays| delays.event_loop.add(delay));
+        }
     }
 
     /// Counts the request. After `ENOTSUP` it doesn't count, as the block layer sends other requests in its place.
@@ -100,6 +124,7 @@ impl<'a> Meter<'a> {
             return;
         }
         self.snapshot_if_due(now);
+        self.set_failed(result.err().map_or(0, |errno| errno.code().unsigned_abs().into()));
         let (Some(counters), latency) = (totals.requests.get(kind), now.saturating_sub(self.begun)) else {
             return;
         };
@@ -116,10 +141,19 @@ impl<'a> Meter<'a> {
         }
     }
 
+    #[inline]
+    fn set_failed(&self, errno: u64) {
+        // A guest may never write zeroes again, so any write ends that failure.
+        let kind = if self.kind == RequestKind::Zero { RequestKind::Write } else { self.kind };
+        if let Some(failed) = self.layout.failed.get(kind as usize).filter(|failed| failed.get() != errno) {
+            failed.set(errno);
+        }
+    }
+
     /// The first request that ends in a tick keeps the totals.
     #[inline]
     fn snapshot_if_due(&self, now: u64) {
-        let tick = now >> 30;
+        let tick = now >> TICK_BITS;
         let Some(snapshot) = self.layout.snapshots.get(as_len(tick) % SNAPSHOTS) else { return };
         let old = snapshot.tick.get();
         // A reader ignores the snapshot until it is complete.

@@ -57,6 +57,10 @@ pub enum Gauge {
     Degraded,
     /// 1 once QEMU has closed the node. Its driver may go on in the background.
     Closed,
+    /// rbd: 1 while the client is known to be blocklisted.
+    Blocklisted,
+    /// rbd: when the node's timer is to run next, by [`clock::now`]; 0 if never.
+    TimerDue,
 }
 
 /// The state of a quorum's child.
@@ -70,14 +74,14 @@ pub struct ChildState<'a> {
     pub missing_bytes: u64,
 }
 
-/// An operation of rbd that has taken long, or is still waiting.
+/// An operation of rbd that has taken long, or is still waiting; or a fast one for comparison.
 #[derive(Debug, Clone, Copy)]
 pub struct SlowOperation<'a> {
     /// When it ended, or was last seen waiting, by [`clock::coarse`].
     pub seen: u64,
     /// In nanoseconds.
     pub latency: u64,
-    /// "read", "write", or "held-back" for a write that librados has not sent.
+    /// "read" or "write"; "held-back" for a write that librados has not sent; "inactive" if its placement group has too few OSDs.
     pub kind: &'a str,
     /// The name of the object.
     pub object: &'a str,
@@ -142,6 +146,8 @@ impl Stats {
             Gauge::Checkpoint => &layout.checkpoint,
             Gauge::Degraded => &layout.degraded,
             Gauge::Closed => &layout.closed,
+            Gauge::Blocklisted => &layout.blocklisted,
+            Gauge::TimerDue => &layout.timer_due,
         };
         word.set(value);
     }
@@ -200,10 +206,23 @@ impl Stats {
         row.state.set(&Line::new(child.state));
     }
 
-    /// Replaces the slow operations with the first [`SLOW_OPERATIONS`] of these.
-    pub fn set_slow<'a>(&self, mut operations: impl Iterator<Item = SlowOperation<'a>>) {
+    /// Records that the process has not run for so many nanoseconds, up to now.
+    pub fn add_pause(&self, length: u64) {
+        self.layout()
+            .and_then(|layout| layout.delays_at(clock::now()))
+            .map(|delays| delays.process.add(length));
+    }
+
+    /// Replaces the slow operations, or else the fast ones, with the first [`SLOW_OPERATIONS`] of these.
+    pub fn set_operations<'a>(
+        &self,
+        are_slow: bool,
+        mut operations: impl Iterator<Item = SlowOperation<'a>>,
+    ) {
         let list = |osds: &[u32]| Line::new(osds.iter().map(u32::to_string).collect::<Vec<_>>().join(","));
-        for row in self.layout().into_iter().flat_map(|layout| &layout.slow) {
+        for row in
+            self.layout().into_iter().flat_map(|layout| if are_slow { &layout.slow } else { &layout.fast })
+        {
             row.seen.set(0);
             let Some(operation) = operations.next() else { continue };
             row.latency.set(operation.latency);

@@ -94,7 +94,7 @@ TEST(rbd_stalled_writes_give_one_line_and_one_probe)
     }
     CHECK_CONTAINS(warning_wait(), "whose OSD does not answer");
     /* The writes, the two questions of the probe, and one round of samples. */
-    CHECK_INT(ceph_held(), 8 + 2 + 12);
+    CHECK_INT(ceph_held(), 8 + 2 + 16);
     go_on(writes[0]);
     for (i = 1; i < 8; i++) {
         CHECK_INT(rbd_finish(writes[i]), 0);

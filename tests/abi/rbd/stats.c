@@ -199,13 +199,45 @@ TEST(rbd_slow_read_is_shown_with_its_placement_and_blames_the_primary)
     struct rbd_request *read;
 
     open_with(&bs, CEPH_LAYERING);
+    /* The samples wait, too. */
+    ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
     read = start_held_read(&bs, qiov);
     WAIT_UNTIL(!strcmp(stats_now()->slow[0].suspects, "4"));
+    /* Two objects, each with its pool's min_size. */
+    CHECK(ceph_count(CEPH_MON_COMMAND) <= 4);
     CHECK_TEXT(stats_now()->slow[0].object, ceph_data(IMAGE, 0));
     CHECK_TEXT(stats_now()->slow[0].group, "2.1f");
     CHECK_TEXT(stats_now()->slow[0].osds, "4,1,2");
-    CHECK_INT(ceph_count(CEPH_MON_COMMAND), 1);
     finish_and_close(&bs, read, qiov);
+}
+
+TEST(rbd_read_that_waits_is_compared_with_samples)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(BLOCK);
+    struct rbd_request *read;
+
+    open_with(&bs, CEPH_LAYERING);
+    ceph_hold_object(ceph_data(IMAGE, 0));
+    read = rbd_start(loop_default(), (struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = BLOCK, .qiov = qiov });
+    WAIT_UNTIL(!strcmp(stats_now()->fast[0].suspects, "4"));
+    finish_and_close(&bs, read, qiov);
+}
+
+TEST(rbd_stats_show_a_failure_until_a_request_of_its_kind_succeeds)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(BLOCK, 0);
+
+    open_with(&bs, CEPH_LAYERING);
+    ceph_fail_object("data", CEPH_READ, 0, 1, EIO);
+    CHECK_INT(rbd_read(&bs, 0, qiov), -EIO);
+    CHECK_INT(rbd_write(&bs, 0, qiov), 0);
+    CHECK(stats_now()->failed[STATS_READ] == EIO && !stats_now()->failed[STATS_WRITE]);
+    CHECK_INT(rbd_read(&bs, 0, qiov), 0);
+    CHECK_INT(stats_now()->failed[STATS_READ], 0);
+    rbd_close(&bs);
+    qiov_free(qiov);
 }
 
 TEST(rbd_slow_write_is_followed_by_reads_that_blame_one_osd)
@@ -218,7 +250,8 @@ TEST(rbd_slow_write_is_followed_by_reads_that_blame_one_osd)
     ceph_mode(CEPH_WRITE, CEPH_WHEN_RELEASED);
     ceph_mode(CEPH_READ_OP, CEPH_WHEN_RELEASED);
     write = rbd_start(loop_default(), (struct rbd_request) { .op = R_WRITE, .bs = &bs, .bytes = BLOCK, .qiov = qiov, .flags = QBR_REQ_FUA });
-    WAIT_UNTIL(!strcmp(stats_now()->slow[0].suspects, "4"));
+    WAIT_UNTIL(!strcmp(stats_now()->slow[1].suspects, "4"));
+    CHECK_TEXT(stats_now()->slow[0].suspects, "4,1,2");
     ceph_mode(CEPH_READ_OP, CEPH_ON_THREAD);
     finish_and_close(&bs, write, qiov);
 }

@@ -3,10 +3,11 @@
 /*
  * Gives a client's TCP connections on loopback a fixed round trip time, as a real cluster has:
  *
- *     LD_PRELOAD=latency.so LATENCY_US=1000 COMMAND
+ *     LD_PRELOAD=latency.so LATENCY_US=1000 [LATENCY_PORT=6800] [LINK_BYTES_PER_SECOND=12000000] COMMAND
  *
  * Each connection goes through a relay in the same process, which holds the server's bytes back. The relay's threads count as the client's
- * processor time.
+ * processor time. With LATENCY_PORT, only the connections to that port do. With LINK_BYTES_PER_SECOND,
+ * the connections take turns on one link of that speed.
  *
  * With LATENCY_ROUNDS=FILE the first long of that file counts the round trips that follow one another. The count is a logical clock, so a slow
  * host adds nothing to a chain of single requests: what the client sends belongs to the round after the last one that it has received, and an
@@ -28,7 +29,7 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { SLOTS = 512, CHUNK = 1 << 18 };
+enum { SLOTS = 512, CHUNK = 1 << 18, TURN = 1 << 15 };
 
 /* Bytes of the server, and when the client gets them. No bytes: the server has closed the connection. */
 struct chunk {
@@ -70,11 +71,34 @@ static void reach_round(long round)
     }
 }
 
+/* Waits until the link has carried the first of `length` bytes. Returns how many those are. */
+static ssize_t take_turn(ssize_t length)
+{
+    static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
+    static long long free_ns;
+    const char *speed = getenv("LINK_BYTES_PER_SECOND");
+    struct timespec time;
+    long long now_ns;
+
+    if (!speed) {
+        return length;
+    }
+    length = length < TURN ? length : TURN;
+    clock_gettime(CLOCK_MONOTONIC, &time);
+    now_ns = time.tv_sec * 1000000000LL + time.tv_nsec;
+    pthread_mutex_lock(&lock);
+    free_ns = (free_ns > now_ns ? free_ns : now_ns) + length * 1000000000LL / atol(speed);
+    time = (struct timespec) { free_ns / 1000000000, free_ns % 1000000000 };
+    pthread_mutex_unlock(&lock);
+    clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &time, NULL);
+    return length;
+}
+
 static void send_all(int fd, const char *bytes, ssize_t length)
 {
     ssize_t sent;
 
-    while (length > 0 && (sent = send(fd, bytes, length, MSG_NOSIGNAL)) > 0) {
+    while (length > 0 && (sent = send(fd, bytes, take_turn(length), MSG_NOSIGNAL)) > 0) {
         bytes += sent;
         length -= sent;
     }
@@ -164,9 +188,12 @@ int connect(int fd, const struct sockaddr *to, socklen_t to_length)
     struct sockaddr_in here = { .sin_family = AF_INET, .sin_addr.s_addr = htonl(INADDR_LOOPBACK) };
     socklen_t length = sizeof(here);
     struct relay *relay;
+    const struct sockaddr_in *there = (const struct sockaddr_in *)to;
+    const char *port = getenv("LATENCY_PORT");
     int server;
 
-    if (to->sa_family != AF_INET || ((const struct sockaddr_in *)to)->sin_addr.s_addr != here.sin_addr.s_addr || !getenv("LATENCY_US")) {
+    if (to->sa_family != AF_INET || there->sin_addr.s_addr != here.sin_addr.s_addr || !getenv("LATENCY_US") ||
+        (port && atoi(port) != ntohs(there->sin_port))) {
         return syscall(SYS_connect, fd, to, to_length);
     }
     server = socket(AF_INET, SOCK_STREAM, 0);

@@ -394,10 +394,16 @@ int rados_mon_command(rados_t cluster, const char **cmd, size_t cmdlen, const ch
     (void)cluster, (void)inbuf, (void)inbuflen, (void)outs, (void)outslen;
     ceph_blocks("a callback asks a monitor");
     ret = ceph_begin(CEPH_MON_COMMAND);
-    if (ret || cmdlen != 1 || !strstr(cmd[0], "\"prefix\":\"osd map\"")) {
+    if (ret || cmdlen != 1) {
         return ret ? ret : -EINVAL;
     }
-    *outbuf = strdup("{\"pgid\":\"2.1f\",\"acting\":[4,1,2],\"acting_primary\":4}");
+    if (strstr(cmd[0], "\"prefix\":\"osd map\"")) {
+        *outbuf = strdup("{\"pgid\":\"2.1f\",\"acting\":[4,1,2],\"acting_primary\":4}");
+    } else if (strstr(cmd[0], "\"prefix\":\"osd pool get\"")) {
+        *outbuf = strdup("{\"min_size\":2}");
+    } else {
+        return -EINVAL;
+    }
     *outbuflen = strlen(*outbuf);
     ceph_acquire();
     ceph_count_alive(1);

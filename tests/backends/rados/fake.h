@@ -27,7 +27,7 @@ enum ceph_call {
     CEPH_WATCH,
     CEPH_UNWATCH,
     CEPH_BLOCKLIST,
-    /* A command for a monitor. It knows `osd map`, and has every object on the OSDs 4, 1 and 2. */
+    /* A command for a monitor. `osd map` has every object on the OSDs 4, 1 and 2, and `osd pool get` a min_size of 2. */
     CEPH_MON_COMMAND,
     CEPH_COMPLETION,
     /* From here on asynchronous. */

@@ -38,6 +38,9 @@ class Clusters:
                 if FEATURES is not None:
                     path = os.path.join(os.path.dirname(ceph.env["CEPH_CONF"]), "clients.conf")
                     ceph.conf = ceph.with_settings(path, rbd_default_features=sum(BITS[name] for name in FEATURES))
+                if kind == "wide":
+                    # Each OSD is to be the primary of several placement groups.
+                    ceph.command("osd pool create", pool=POOL, pg_num=64, pgp_num=64)
                 ceph.pool(POOL)
                 ceph.namespace(POOL, SPACE)
                 if kind == "sturdy":
@@ -53,6 +56,10 @@ class Clusters:
 
     def sturdy(self):
         return self._get("sturdy", osds=3, store="bluestore", mgr=True)
+
+    def wide(self):
+        """A cluster with more OSDs than replicas. Its daemons can be stopped, but not killed."""
+        return self._get("wide", osds=4)
 
     def fragile(self, pools):
         """A cluster for outages, with a manager. Each of `pools` has one of its two replicas, so `min_size` 2 stops it."""

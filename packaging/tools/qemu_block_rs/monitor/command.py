@@ -8,23 +8,37 @@ import argparse
 import contextlib
 import errno
 import functools
+import itertools
 import json
+import math
 import os
 import shutil
 import signal
 import stat
 import sys
 import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 from .. import privileges, processes, status
 from ..privileges import Failure
-from . import causes, figures, metrics, screens
+from . import causes, domains, figures, metrics, pages, screens, terminal
+from .figures import Disk, Survey
 
 REFRESH_SECONDS = 2
-CLEAR_SCREEN = "\x1b[H\x1b[2J"
+# The exit status of `top` if disks may be missing, as that of `status` and `check`.
+INCOMPLETE = 3
 
 
-def problem(process):
+class Collected(NamedTuple):
+    """What needs the caller's rights."""
+
+    running: list[processes.Process]
+    problems: list[str]
+    domains: dict[int, domains.Domain]
+
+
+def problem(process: processes.Process) -> str | None:
     """Why disks of a process are missing; None if none is."""
     name = f"process {process.pid} ({process.name or process.program or 'unknown'})"
     if process.is_foreign:
@@ -32,82 +46,111 @@ def problem(process):
     if process.disks is None:
         return f"{name} can't be inspected" + (" without root" if os.geteuid() else "")
     if None in process.disks:
-        return f"{name} has statistics that this version can't read, or too many disks"
+        return f"{name} has statistics that this version can't read, too many disks, or an unknown clock"
     return None
 
 
-def collect(options, pids=None, with_events=False):
-    """The arguments of survey()."""
-    running, unfinished = processes.running(functools.partial(figures.with_disks, with_events=with_events, any_binary=options.any_binary), pids)
-    return running, [*unfinished, *filter(None, map(problem, running))]
+def collect(options: argparse.Namespace, pids: list[int] | None = None, with_events: bool = False) -> Collected:
+    running, unfinished = processes.running(functools.partial(pages.with_disks, with_events=with_events, any_binary=options.any_binary), pids)
+    return Collected(running, [*unfinished, *filter(None, map(problem, running))], domains.running())
 
 
-def survey(running, problems):
-    """What `top --json` prints. Not for root."""
-    disks = {}
-    for process in running:
-        # A node that has closed may have the name of a newer one.
-        for disk in sorted((figures.decode(*copy) for copy in process.disks or () if copy), key=lambda disk: -disk["open_seconds"]):
-            cause = causes.cause(disk)
-            known = {"name": f"{process.name or process.pid}/{disk['node']}", "vm": process.name or process.program, "pid": process.pid,
-                     "user": process.user}
-            disks[process.pid, processes.escaped(disk["node"])] = {**known, "cause": cause and cause._asdict(), **disk}
-    return {"disks": sorted(disks.values(), key=lambda disk: (-causes.slowness(disk), disk["name"])), "problems": problems}
+def disks_of(process: processes.Process, domain: domains.Domain | None) -> list[Disk]:
+    # A node that has closed may have the name of a newer one.
+    decoded = sorted((figures.decode(page) for page in process.disks or () if page), key=lambda disk: -disk.open_seconds)
+    disks = list({processes.escaped(disk.node): disk for disk in decoded}.values())
+    name, vm = domain.name if domain else process.name, causes.Vm.of(disks)
+    for disk in disks:
+        disk.vm, disk.pid, disk.user = name or process.program or "", process.pid, process.user
+        if domain:
+            disk.domain, disk.target = domain.name, domain.targets.get(disk.node)
+        disk.name, disk.cause = f"{name or process.pid}/{disk.target or disk.node}", causes.cause(disk, vm)
+    return disks
 
 
-def evaluate(function, collected):
-    """What `function` makes of the survey, without privileges."""
-    return privileges.call(lambda: function(survey(*collected)))
+def evaluate(function: Callable[[Survey], object], collected: Collected) -> Any:
+    """What `function` makes of the disks, without privileges."""
+    def run() -> object:
+        disks = [disk for process in collected.running for disk in disks_of(process, collected.domains.get(process.pid))]
+        return function(Survey(sorted(disks, key=lambda disk: disk.name), collected.problems))
+
+    return privileges.call(run)
 
 
-def lines_of(function, collected):
+def lines_of(function: Callable[[Survey], list[str]], collected: Collected) -> list[str]:
     """The same for a function that returns lines."""
     return list(map(processes.escaped, evaluate(function, collected)))
 
 
-def top(options):
-    if options.json:
-        print(*lines_of(lambda found: [json.dumps(found)], collect(options)))
-    elif options.once or not sys.stdout.isatty():
-        print("\n".join(lines_of(screens.top, collect(options))))
-    else:
-        while True:
-            lines = lines_of(functools.partial(screens.top, is_live=True), collect(options))
-            height = max(2, shutil.get_terminal_size().lines - 2)
-            more = f"{len(lines) - height} more with --once. " if len(lines) > height else ""
-            print(CLEAR_SCREEN + "\n".join([*lines[:height], f"{more}Means of the last ten seconds. Ctrl-C ends."]), flush=True)
-            time.sleep(REFRESH_SECONDS)
+def as_json(value: object) -> list[str]:
+    return [json.dumps(value, default=figures.for_json)]
 
 
-def names(disk):
-    return disk["name"], f"{disk['pid']}/{disk['node']}", disk["vm"], str(disk["pid"]), disk["node"], disk["image"]
+def selected(survey: Survey, pattern: str, order: str) -> Survey:
+    disks = [disk for disk in survey.disks if any(pattern in text for text in (disk.name, disk.image, screens.remarks(disk)))]
+    return Survey(sorted(disks, key=screens.ORDERS[order], reverse=True), survey.problems)
 
 
-def only_match(name, found):
+def live_top(options: argparse.Namespace) -> int:
+    orders, keys = list(screens.ORDERS), ""
+    order = options.sort
+    with terminal.full_screen() as screen:
+        while "q" not in keys:
+            order = orders[(orders.index(order) + keys.count("s")) % len(orders)]
+            size = shutil.get_terminal_size()
+            screen.show(lines_of(lambda survey: screens.screen(selected(survey, options.filter, order), options.filter, order, *size), collect(options)))
+            keys = screen.wait(options.interval or REFRESH_SECONDS)
+    return 0
+
+
+def top(options: argparse.Namespace) -> int:
+    def lines(survey: Survey) -> list[str]:
+        survey = selected(survey, options.filter, options.sort)
+        return as_json(survey) if options.json else screens.top(survey, options.filter)
+
+    if sys.stdout.isatty() and not (options.json or options.count):
+        return live_top(options)
+    for number in itertools.count(1):
+        collected = collect(options)
+        print("\n".join(lines_of(lines, collected)), flush=True)
+        if number == options.count or not (options.count or options.interval):
+            break
+        print(end="" if options.json else "\n")
+        time.sleep(options.interval or REFRESH_SECONDS)
+    return INCOMPLETE if collected.problems else 0
+
+
+def names(disk: Disk) -> list[str | None]:
+    parts = [disk.node, disk.target] if disk.target else [disk.node]
+    return [*(f"{vm}/{part}" for vm in (disk.vm, disk.pid) for part in parts), disk.vm, str(disk.pid), *parts, disk.image]
+
+
+def only_match(name: str, survey: Survey) -> tuple[int, str]:
     """The process id and the node of the one disk that has this name. Raises Failure."""
-    matches = [disk for disk in found["disks"] if name in names(disk)]
+    matches = [disk for disk in survey.disks if name in names(disk)]
     if not matches:
-        raise Failure(f"no disk is named '{name}'; `qemu-block-rs top` lists the disks", *found["problems"])
+        raise Failure(f"no disk is named '{name}'; `qemu-block-rs top` lists the disks", *survey.problems)
     if len(matches) > 1:
-        rows = [[f"{disk['pid']}/{disk['node']}", disk["name"], disk["driver"], disk["image"]] for disk in matches]
+        rows = [[f"{disk.pid}/{disk.node}", disk.name, disk.driver, disk.image] for disk in matches]
         raise Failure(f"'{name}' fits {len(matches)} disks; name one of them:", *screens.table("<<<<", rows))
-    return matches[0]["pid"], matches[0]["node"]
+    return matches[0].pid, matches[0].node
 
 
-def one_disk(options):
+def one_disk(options: argparse.Namespace) -> int:
     pid, node = evaluate(functools.partial(only_match, options.name), collect(options))
 
-    def details(found):
-        for disk in found["disks"]:
-            if disk["node"] == node:
-                return [json.dumps(disk)] if options.json else screens.details(disk)
-        raise Failure(f"no disk is named '{options.name}' any more", *found["problems"])
+    def details(survey: Survey) -> list[str]:
+        for disk in survey.disks:
+            if disk.node == node:
+                return as_json(disk) if options.json else screens.details(disk)
+        raise Failure(f"no disk is named '{options.name}' any more", *survey.problems)
 
     # Only this disk's process is read again, as the events of all disks would take long.
     print("\n".join(lines_of(details, collect(options, [int(pid)], with_events=True))))
+    return 0
 
 
-def replace_file(directory, name, text):
+def replace_file(directory: int, name: str, text: str) -> None:
     """A reader gets the old text or the new one. The node exporter ignores the temporary file. `directory`: a descriptor."""
     with contextlib.suppress(FileNotFoundError):
         if not stat.S_ISREG(os.lstat(name, dir_fd=directory).st_mode):
@@ -124,30 +167,47 @@ def replace_file(directory, name, text):
         raise
 
 
-def all_metrics(options):
-    running, problems = collect(options)
-    report, read = status.report_or_failure(), {process.pid for process in running if not process.is_foreign}
+def all_metrics(options: argparse.Namespace) -> int:
+    collected = collect(options)
+    report, read = status.report_or_failure(), {process.pid for process in collected.running if not process.is_foreign}
     report["running"] = [entry for entry in report.get("running", ()) if entry["pid"] in read]
-    text = "\n".join(lines_of(lambda found: metrics.text(found, report, options.detailed).split("\n"), (running, problems)))
+    text = "\n".join(lines_of(lambda survey: metrics.text(survey, report, options.detailed).split("\n"), collected))
     if options.output is None:
         print(text)
-        return
+        return 0
     directory, name = os.path.split(options.output)
     try:
         replace_file(privileges.open_directory(directory), name or ".", f"{text}\n")
     except OSError as error:
         raise Failure(f"can't write {options.output}: {error.strerror}") from error
+    return 0
 
 
-def parser():
+def positive(kind: Callable[[str], float]) -> Callable[[str], float]:
+    """For argparse, whose message has the function's name."""
+    def positive_number(text: str) -> float:
+        if not 0 < kind(text) < math.inf:
+            raise ValueError
+        return kind(text)
+
+    return positive_number
+
+
+def parser() -> argparse.ArgumentParser:
     whole = argparse.ArgumentParser(prog="qemu-block-rs")
     commands = whole.add_subparsers(required=True)
-    command = commands.add_parser("top", description="All disks of all VMs in the last ten seconds, the slowest first, and why each is slow.")
-    command.add_argument("--once", action="store_true", help="don't refresh; the default if the output is no terminal")
-    command.add_argument("--json", action="store_true", help="print all figures once, as JSON")
+    command = commands.add_parser("top", description="All disks of all VMs in the last ten seconds, the slowest first, and why each is slow.",
+                                  epilog=f"Keys: s changes the order, q quits. The exit status is {INCOMPLETE} if a printed table may lack disks.")
+    command.add_argument("filter", nargs="?", default="", metavar="FILTER", help="show only disks that have this text in their name, image or cause")
+    command.add_argument("-d", "--interval", type=positive(float), metavar="SECONDS",
+                         help=f"the time between two tables (default: {REFRESH_SECONDS}); repeats also if the output is no terminal")
+    command.add_argument("-n", "--count", type=positive(int), metavar="N", help="print so many tables, each with all disks and columns")
+    command.add_argument("--once", dest="count", action="store_const", const=1, help="the same as --count 1; the default if the output is no terminal")
+    command.add_argument("-s", "--sort", choices=screens.ORDERS, default="latency", help="the order of the disks (default: %(default)s)")
+    command.add_argument("--json", action="store_true", help="print all figures as JSON, in one line for each table")
     command.set_defaults(run=top)
     command = commands.add_parser("disk", description="One disk in full, with its slow operations and its events.")
-    command.add_argument("name", metavar="NAME", help="VM/NODE as `top` shows it, or PID/NODE; or a VM, PID, node or image that has one disk")
+    command.add_argument("name", metavar="NAME", help="VM/DISK as `top` shows it, or PID/NODE; or a VM, PID, disk, node or image that only one disk has")
     command.add_argument("--json", action="store_true", help="print JSON")
     command.set_defaults(run=one_disk)
     command = commands.add_parser("metrics", description="The figures of `top` and the result of `status`, for Prometheus.")
@@ -160,12 +220,11 @@ def parser():
     return whole
 
 
-def main(words):
+def main(words: list[str]) -> int:
     for number in (signal.SIGINT, signal.SIGPIPE):
         signal.signal(number, signal.SIG_DFL)
     options = parser().parse_args(words)
     try:
-        options.run(options)
+        return int(options.run(options))
     except Failure as failure:
         sys.exit("qemu-block-rs: " + "\n".join(map(processes.escaped, failure.args)))
-    return 0

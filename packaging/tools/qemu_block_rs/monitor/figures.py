@@ -1,176 +1,274 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""The statistics that the nodes of a running QEMU publish, each in a memfd. src/host/stats/layout.rs defines the bytes.
+"""The figures of a disk, from the bytes of its node. No I/O. docs/monitoring.md describes them as JSON; times are in seconds.
 
-The process is hostile, and changes the bytes at any time. So they are copied once, every value is possible, and no value is an index or a length.
-Root only copies them, in with_disks(). decode() needs no privileges.
+The process is hostile. So every value is possible, and no value is an index or a length.
 """
 
 import array
 import collections
-import itertools
-import os
-import stat
-import struct
-import time
+import dataclasses
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any
 
-from .. import processes
+from . import layout
+from .pages import Page
 
-LINK, MAGIC, VERSION, SIZE = "/memfd:qemu-block-rs (deleted)", b"QBRSTATS", 1, 96560
-OPERATIONS = ("read", "write", "flush", "zero", "discard")
-WAITS = ("qos", "lock", "object-map", "copyup", "journal", "full-cache")
-COUNTS = ("cached_write_bytes", "cache_hit_bytes", "read_ahead_hit_bytes", "read_ahead_fetched_bytes", "parent_cache_hit_bytes", "copyups",
-          "lock_acquisitions", "restarts")
-# The upper limits of a histogram's buckets in seconds. One more bucket has all other latencies.
-BUCKETS = tuple((32 << bucket) / 1e6 for bucket in range(21))
-SLOTS, SNAPSHOTS, CHILDREN, SLOW_OPERATIONS, EVENTS = 256, 12, 16, 32, 256
-COUNTERS = len(OPERATIONS) * (4 + len(BUCKETS)) + len(WAITS) + len(COUNTS) + 3 * CHILDREN
-# A node keeps its totals once in a tick. The recent figures cover the current tick and so many before it, which is 9.7 to 10.7 seconds.
-TICK_BITS, RECENT_TICKS = 30, 9
-# Of one process.
-MAX_DESCRIPTORS = 1 << 16
-# The events come last, with the number of the next one before them.
-EVENT_BYTES = 8 + 256 * EVENTS
-
-# The bytes of a node, with or without its events; and CLOCK_MONOTONIC in nanoseconds when they were read.
-Copy = collections.namedtuple("Copy", "data now")
+OPERATIONS = layout.REQUEST_KIND_NAMES
+WAITS = tuple(name.replace("_", "-") for name in layout.WAIT_NAMES)
+COUNTS = tuple(name.replace("fetched", "read_ahead_fetched") for name in layout.COUNT_NAMES)
+# The upper limits of a histogram's buckets. One more bucket has all other latencies.
+BUCKETS = tuple((32 << bucket) / 1e6 for bucket in range(layout.BUCKETS - 1))
+# The recent figures cover the current tick and so many before it, which is 9.7 to 10.7 seconds.
+RECENT_TICKS = 9
+# The same for the latest figures.
+LATEST_TICKS = 3
 
 
-class Words:
-    """Reads 64-bit words one after the other."""
+@dataclass
+class Timed:
+    """Requests or operations that have ended, and their time."""
 
-    def __init__(self, data):
-        self.data, self.words, self.at = data, array.array("Q", data), 0
+    count: int
+    seconds: float
 
-    def numbers(self, count):
-        self.at += count
-        return self.words[self.at - count:self.at]
-
-    def number(self):
-        return self.numbers(1)[0]
-
-    def text(self, count):
-        self.at += count
-        return self.data[8 * (self.at - count):8 * self.at].partition(b"\0")[0].decode(errors="replace")
+    def latency(self) -> float:
+        return self.seconds / self.count if self.count else 0
 
 
-def counters(numbers):
-    """The dictionary of a `Counters`, and for each child its operations that have begun, those that have ended, and their seconds."""
-    numbers = iter(numbers)
-    requests = {}
-    for operation in OPERATIONS:
-        errors, size, nanoseconds, *buckets = itertools.islice(numbers, 4 + len(BUCKETS))
-        requests[operation] = {"count": sum(buckets), "errors": errors, "bytes": size, "seconds": nanoseconds / 1e9, "histogram": buckets}
-    found = {"requests": requests, "wait_seconds": {wait: next(numbers) / 1e9 for wait in WAITS}, **{count: next(numbers) for count in COUNTS}}
-    return found, [(begun, ended, nanoseconds / 1e9) for begun, ended, nanoseconds in zip(numbers, numbers, numbers)]
+@dataclass
+class Requests(Timed):
+    """The requests of one kind."""
+
+    errors: int
+    bytes: int
+    histogram: list[int]
 
 
-def growth(totals, snapshots, now):
-    """By how much the counters have grown in the recent ticks."""
-    tick = now >> TICK_BITS
-    before = min(((taken, numbers) for taken, numbers in snapshots if tick - RECENT_TICKS <= taken <= tick), default=(0, totals))[1]
-    return [max(0, new - old) for new, old in zip(totals, before)]
+@dataclass
+class Counters:
+    """What has happened in a period of so many `seconds`. `counts` has the keys COUNTS."""
+
+    seconds: float
+    requests: dict[str, Requests]
+    wait_seconds: dict[str, float]
+    counts: dict[str, int]
+
+    def all_requests(self) -> Timed:
+        return Timed(sum(kind.count for kind in self.requests.values()), sum(kind.seconds for kind in self.requests.values()))
+
+    def errors(self) -> int:
+        return sum(kind.errors for kind in self.requests.values())
+
+    def iops(self) -> float:
+        """Without flushes, as in iostat."""
+        return (self.all_requests().count - self.requests["flush"].count) / self.seconds
+
+    def bandwidth(self) -> float:
+        """Bytes per second."""
+        return (self.requests["read"].bytes + self.requests["write"].bytes) / self.seconds
 
 
-def in_flight(slots, count, age):
-    """`count` requests are in flight, of which the slots have the oldest."""
-    ages, waits = [], collections.Counter()
-    for slot in filter(None, slots):
-        ages.append(age(slot >> 3))
-        if wait := dict(enumerate(WAITS, 1)).get(slot & 7):
-            waits[wait] += ages[-1]
-    return {"count": max(count, len(ages)), "oldest_seconds": max(ages, default=0), "seconds": sum(ages), "wait_seconds": dict(waits)}
+@dataclass
+class InFlight:
+    """The requests in flight. `ready_seconds`: the longest time for which one of them has been waiting for its event loop."""
+
+    count: int
+    oldest_seconds: float
+    youngest_seconds: float
+    ready_seconds: float
+    seconds: float
+    wait_seconds: dict[str, float]
 
 
-def children(words, totals, recent):
-    for (begun, ended, seconds), (_, recent_count, recent_seconds) in zip(totals, recent):
-        node, state, missing_bytes = words.text(5), words.text(2), words.number()
-        if state:
-            yield {"node": node, "state": state, "missing_bytes": missing_bytes, "in_flight": max(0, begun - ended),
-                   "total": {"count": ended, "seconds": seconds}, "recent": {"count": recent_count, "seconds": recent_seconds}}
+@dataclass
+class Delays:
+    """The recent time that was lost on this host: in which the process did not run, and in which requests waited for their event loop."""
+
+    process_seconds: float
+    event_loop_seconds: float
+    # In how many ticks they did.
+    event_loop_ticks: int
 
 
-def slow_operations(words, age):
-    def osds(text):
-        return list(dict.fromkeys(int(osd) for osd in text.split(",") if osd.isascii() and osd.isdigit()))
+@dataclass
+class Child:
+    """A child of a quorum."""
 
-    for _ in range(SLOW_OPERATIONS):
-        seen, latency = words.numbers(2)
-        kind, name, group, acting, suspects = (words.text(count) for count in (2, 8, 3, 8, 8))
-        if seen:
-            yield {"seconds_ago": age(seen), "seconds": latency / 1e9, "kind": kind, "object": name, "placement_group": group or None,
-                   "osds": osds(acting), "suspects": osds(suspects)}
-
-
-def events(words, age):
-    """The oldest first."""
-    following, rows = words.number() % EVENTS, [(words.number(), words.number(), words.text(30)) for _ in range(EVENTS)]
-    return [{"seconds_ago": age(when), "count": count, "text": text} for when, count, text in rows[following:] + rows[:following] if count]
+    node: str
+    state: str
+    missing_bytes: int
+    in_flight: int
+    total: Timed
+    recent: Timed
 
 
-def decode(data, now):
-    """The dictionary of a Copy. docs/monitoring.md describes it."""
-    def age(when):
-        return max(0, now - when) / 1e9
+@dataclass
+class Operation:
+    """An operation of rbd. `osds`: those of its placement group, the primary first. `suspects`: those that the operation has needed."""
 
-    words = Words(data)
-    _, _, opened = words.numbers(3)
-    disk = {"driver": words.text(2), "node": words.text(4), "image": words.text(32), "state": words.text(8), "open_seconds": age(opened)}
-    dirty_bytes, checkpoint, degraded, closed = words.numbers(4)
-    disk.update(dirty_bytes=dirty_bytes, degraded=bool(degraded), closed=bool(closed),
-                checkpoint_seconds_ago=age(checkpoint) if checkpoint else None)
-    begun, slots, totals = words.numbers(len(OPERATIONS)), words.numbers(SLOTS), words.numbers(COUNTERS)
-    snapshots = [(words.number(), words.numbers(COUNTERS)) for _ in range(SNAPSHOTS)]
-    disk["total"], child_totals = counters(totals)
-    disk["recent"], child_growth = counters(growth(totals, snapshots, now))
-    disk["recent"]["seconds"] = max(0.001, age(max(opened, ((now >> TICK_BITS) - RECENT_TICKS) << TICK_BITS)))
-    disk["in_flight"] = in_flight(slots, sum(begun) - sum(kind["count"] for kind in disk["total"]["requests"].values()), age)
-    disk["children"] = list(children(words, child_totals, child_growth))
-    disk["slow_operations"] = sorted(slow_operations(words, age), key=lambda operation: -operation["seconds"])
-    return {**disk, "events": events(words, age)} if len(data) == SIZE else disk
+    seconds_ago: float
+    seconds: float
+    kind: str
+    object: str
+    placement_group: str | None
+    osds: list[int]
+    suspects: list[int]
 
 
-def memfd_device():
-    descriptor = os.memfd_create("probe")
-    try:
-        return os.fstat(descriptor).st_dev
-    finally:
-        os.close(descriptor)
+@dataclass
+class Event:
+    seconds_ago: float
+    count: int
+    text: str
 
 
-def read_memfd(link, device):
-    """The first bytes of the memfd behind a link of /proc; none if the link is of another file. Raises OSError."""
-    if os.readlink(link) != LINK:
-        return b""
-    # O_PATH opens no device and no FIFO, and the process can't exchange the file after the check.
-    handle = os.open(link, os.O_PATH)
-    try:
-        found = os.fstat(handle)
-        if not stat.S_ISREG(found.st_mode) or found.st_dev != device:
-            return b""
-        descriptor = os.open(f"/proc/self/fd/{handle}", os.O_RDONLY | os.O_NONBLOCK)
-        try:
-            return os.pread(descriptor, SIZE + 1, 0)
-        finally:
-            os.close(descriptor)
-    finally:
-        os.close(handle)
+@dataclass
+class Cause:
+    """Why a disk is slow, or fails. `osd`: the number of the OSD, if the cause is one."""
+
+    kind: str
+    text: str
+    osd: int | None = None
 
 
-def with_disks(process, room, with_events=False, any_binary=False):
-    """For processes.running(). Each disk is a Copy, or None if its layout is unknown or it is beyond a limit. Raises OSError."""
-    if not any_binary and not processes.is_trusted(os.stat(f"{processes.PROC}/{process.pid}/exe")):
-        return process._replace(is_foreign=True)
-    disks, device = [], memfd_device()
-    with os.scandir(f"{processes.PROC}/{process.pid}/fd") as links:
-        for link in itertools.islice(links, MAX_DESCRIPTORS):
-            try:
-                data = read_memfd(link.path, device)
-            except FileNotFoundError:
-                continue
-            if not data.startswith(MAGIC):
-                continue
-            if len(disks) >= room:
-                return process._replace(disks=[*disks, None])
-            is_known = len(data) == SIZE and data.startswith(struct.pack("=Q", VERSION), len(MAGIC))
-            disks.append(Copy(data if with_events else data[:-EVENT_BYTES], time.monotonic_ns()) if is_known else None)
-    return process._replace(disks=disks)
+@dataclass
+class Disk:
+    """A node of one of the four drivers."""
+
+    driver: str
+    node: str
+    image: str
+    state: str
+    open_seconds: float
+    closed: bool
+    blocklisted: bool
+    # Operation -> the errno of the last such request, if that request has failed.
+    failed: dict[str, int]
+    total: Counters
+    recent: Counters
+    latest: Counters
+    in_flight: InFlight
+    delays: Delays
+    dirty_bytes: int
+    slow_operations: list[Operation]
+    fast_operations: list[Operation]
+    degraded: bool
+    children: list[Child]
+    checkpoint_seconds_ago: float | None
+    # The oldest first; None unless they were copied.
+    events: list[Event] | None
+    # The rest is not in the node's bytes.
+    name: str = ""
+    vm: str = ""
+    pid: int = 0
+    user: int = 0
+    # libvirt's names.
+    domain: str | None = None
+    target: str | None = None
+    cause: Cause | None = None
+
+    def slowness(self) -> float:
+        """The mean latency of the recent requests, or the age of the oldest request in flight."""
+        return max(self.recent.all_requests().latency(), self.in_flight.oldest_seconds)
+
+    def is_failing(self) -> bool:
+        return bool(self.blocklisted or self.failed or self.recent.errors())
+
+
+@dataclass
+class Survey:
+    """The disks of the host, and why others are missing."""
+
+    disks: list[Disk]
+    problems: list[str]
+
+
+def for_json(value: Any) -> dict[str, Any]:
+    """For the parameter `default` of json.dumps()."""
+    fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    fields.update(fields.pop("counts", {}))
+    return {name: value for name, value in fields.items() if (name, value) != ("events", None)}
+
+
+def _text(data: bytes) -> str:
+    return data.decode(errors="replace")
+
+
+class _Decoder:
+    """The fields of the generated structures have no types for mypy."""
+
+    def __init__(self, page: Page) -> None:
+        self.raw, self.now = layout.Layout.from_buffer_copy(page.whole()), page.now
+        self.tick = page.now >> layout.TICK_BITS
+
+    def age(self, when: int) -> float:
+        return max(0, self.now - when) / 1e9
+
+    def recent(self, rows: Iterable[Any], ticks: int = RECENT_TICKS) -> list[Any]:
+        return [row for row in rows if 0 <= self.tick - row.tick <= ticks]
+
+    def seconds(self, ticks: int) -> float:
+        return self.age(max(self.raw.opened, (self.tick - ticks) << layout.TICK_BITS))
+
+    def growth(self, ticks: int) -> layout.Counters:
+        """By how much the counters have grown in the current tick and so many before it."""
+        snapshots = sorted(self.recent(self.raw.snapshots, ticks), key=lambda snapshot: int(snapshot.tick))
+        now, before = (array.array("Q", bytes(row.totals)) for row in (self.raw, snapshots[0] if snapshots else self.raw))
+        return layout.Counters.from_buffer_copy(array.array("Q", [max(0, new - old) for new, old in zip(now, before)]))
+
+    @staticmethod
+    def counters(raw: layout.Counters, seconds: float) -> Counters:
+        requests = {name: Requests(count=sum(kind.buckets), seconds=kind.time / 1e9, errors=kind.errors, bytes=kind.bytes, histogram=kind.buckets[:])
+                    for name, kind in zip(OPERATIONS, raw.requests)}
+        return Counters(max(0.001, seconds), requests, {name: time / 1e9 for name, time in zip(WAITS, raw.waits)}, dict(zip(COUNTS, raw.counts)))
+
+    def in_flight(self, ended: int) -> InFlight:
+        """The slots have the oldest requests."""
+        ages = []
+        waits: dict[str, float] = collections.defaultdict(float)
+        slots: list[int] = self.raw.in_flight[:]
+        for slot in filter(None, slots):
+            ages.append(self.age(slot >> 3))
+            if wait := dict(enumerate(WAITS, 1)).get(slot & 7):
+                waits[wait] += ages[-1]
+        return InFlight(count=max(sum(self.raw.begun) - ended, len(ages)), oldest_seconds=max(ages, default=0), youngest_seconds=min(ages, default=0),
+                        ready_seconds=self.age(min(filter(None, self.raw.woken[:]), default=self.now)), seconds=sum(ages), wait_seconds=dict(waits))
+
+    def delays(self) -> Delays:
+        rows, overdue = self.recent(self.raw.delays), self.age(self.raw.timer_due or self.now)
+        return Delays(process_seconds=sum(row.process for row in rows) / 1e9 + overdue, event_loop_seconds=sum(row.event_loop for row in rows) / 1e9,
+                      event_loop_ticks=sum(bool(row.event_loop) for row in rows))
+
+    def children(self, growth: layout.Counters) -> list[Child]:
+        return [Child(node=_text(row.node), state=_text(row.state), missing_bytes=row.missing_bytes, in_flight=max(0, total.begun - total.ended),
+                      total=Timed(total.ended, total.time / 1e9), recent=Timed(recent.ended, recent.time / 1e9))
+                for row, total, recent in zip(self.raw.children, self.raw.totals.children, growth.children) if row.state]
+
+    def operations(self, rows: Iterable[layout.SlowRow]) -> list[Operation]:
+        """The slowest first."""
+        def osds(text: bytes) -> list[int]:
+            return list(dict.fromkeys(int(osd) for osd in text.split(b",") if osd.isdigit()))
+
+        found = (Operation(seconds_ago=self.age(row.seen), seconds=row.latency / 1e9, kind=_text(row.kind), object=_text(row.object),
+                           placement_group=_text(row.group) or None, osds=osds(row.osds), suspects=osds(row.suspects)) for row in rows if row.seen)
+        return sorted(found, key=lambda operation: -operation.seconds)
+
+    def events(self) -> list[Event]:
+        rows, following = self.raw.events[:], self.raw.recorded % layout.EVENTS
+        return [Event(self.age(row.time), row.count, _text(row.text)) for row in rows[following:] + rows[:following] if row.count]
+
+
+def decode(page: Page) -> Disk:
+    decoder = _Decoder(page)
+    raw, growth = decoder.raw, decoder.growth(RECENT_TICKS)
+    total = decoder.counters(raw.totals, decoder.age(raw.opened))
+    return Disk(driver=_text(raw.driver), node=_text(raw.node), image=_text(raw.image), state=_text(raw.state), open_seconds=decoder.age(raw.opened),
+                closed=bool(raw.closed), blocklisted=bool(raw.blocklisted), failed={name: errno for name, errno in zip(OPERATIONS, raw.failed)
+                                                                                    if errno and name != "discard"},
+                total=total, recent=decoder.counters(growth, decoder.seconds(RECENT_TICKS)),
+                latest=decoder.counters(decoder.growth(LATEST_TICKS), decoder.seconds(LATEST_TICKS)),
+                in_flight=decoder.in_flight(total.all_requests().count), delays=decoder.delays(), dirty_bytes=raw.dirty_bytes,
+                slow_operations=decoder.operations(raw.slow), fast_operations=decoder.operations(raw.fast), degraded=bool(raw.degraded),
+                children=decoder.children(growth), checkpoint_seconds_ago=decoder.age(raw.checkpoint) if raw.checkpoint else None,
+                events=decoder.events() if page.events else None)

@@ -3,8 +3,8 @@
 
 from ctypes import Structure, c_char, c_uint64
 
-VERSION = 1
-SIZE = 96560
+VERSION = 2
+SIZE = 106888
 KINDS = 5
 WAITS = 6
 COUNTS = 8
@@ -14,6 +14,7 @@ SLOW_OPERATIONS = 32
 SLOTS = 256
 SNAPSHOTS = 12
 EVENTS = 256
+TICK_BITS = 30
 MAX_TEXT = 256
 REQUEST_KIND_NAMES = (
     "read",
@@ -103,6 +104,14 @@ class EventRow(Structure):
     ]
 
 
+class Delays(Structure):
+    _fields_ = [
+        ("tick", c_uint64),
+        ("process", c_uint64),
+        ("event_loop", c_uint64),
+    ]
+
+
 class Layout(Structure):
     _fields_ = [
         ("magic", c_uint64),
@@ -124,4 +133,10 @@ class Layout(Structure):
         ("slow", SlowRow * 32),
         ("recorded", c_uint64),
         ("events", EventRow * 256),
+        ("failed", c_uint64 * 5),
+        ("woken", c_uint64 * 256),
+        ("delays", Delays * 12),
+        ("blocklisted", c_uint64),
+        ("timer_due", c_uint64),
+        ("fast", SlowRow * 32),
     ]

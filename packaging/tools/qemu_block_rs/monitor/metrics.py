@@ -6,20 +6,24 @@ The node exporter drops a file with one wrong line. So no value of a hostile pro
 
 import collections
 import itertools
+from collections.abc import Iterable, Iterator
+from typing import Any
 
 from .. import processes
 from . import figures
+from .figures import Disk, Survey
 
 PREFIX = "qemu_block_rs_"
-# Characters of a label, and OSDs of a disk.
-MAX_LABEL, MAX_OSDS = 100, 8
+# Characters of a label.
+MAX_LABEL = 100
 # So many disks of a user have all their series by default, and HOST_FACTOR times as many of the host. The others have only these families.
 DETAILED_DISKS, HOST_FACTOR = 256, 4
-BRIEF = ("disk_info", "oldest_request_age_seconds", "quorum_degraded")
+BRIEF = ("disk_info", "disk_failing", "oldest_request_age_seconds", "quorum_degraded")
 # Name: type and help.
 FAMILIES = {
     "disk_info": ("gauge", "A node of one of the four drivers, with its image and state."),
-    "disk_cause": ("gauge", "Why the disk was slow in the last ten seconds. Absent if nothing stands out."),
+    "disk_failing": ("gauge", "1 while the client is blocklisted or its last read, write or flush has failed, and for ten seconds after any failure."),
+    "disk_cause": ("gauge", "Why the disk fails, or was slow in the last ten seconds. Absent if nothing stands out."),
     "requests_total": ("counter", "Requests that have ended."),
     "request_errors_total": ("counter", "Requests that have failed."),
     "request_bytes_total": ("counter", "Bytes of the requests that have succeeded."),
@@ -36,7 +40,7 @@ FAMILIES = {
     "rbd_copyups_total": ("counter", "Objects that were copied up."),
     "rbd_lock_acquisitions_total": ("counter", "Acquisitions of the exclusive lock."),
     "rbd_restarts_total": ("counter", "Requests that have started again."),
-    "rbd_slow_operation_seconds": ("gauge", "The longest slow operation of the last minute that an OSD can have delayed."),
+    "rbd_slow_operation_seconds": ("gauge", "The longest slow operation on the OSD that is named as the cause. Absent otherwise."),
     "quorum_degraded": ("gauge", "1 if a child is missing or not in sync."),
     "quorum_child_info": ("gauge", "A child of a quorum, with its state."),
     "quorum_child_missing_bytes": ("gauge", "What a child lacks."),
@@ -50,97 +54,110 @@ FAMILIES = {
     "process_driver_info": ("gauge", "Who provides a driver that a running QEMU has loaded."),
     "rebuild_failed": ("gauge", "1 if the modules for the installed QEMU could not be built."),
 }
+# The name of a series without PREFIX, its labels, and its value.
+Samples = Iterator[tuple[str, str, float]]
 
 
-def labels_text(**labels):
-    def quoted(value):
-        return processes.escaped("" if value is None else str(value))[:MAX_LABEL].replace("\\", "\\\\").replace('"', '\\"')
+def labels_text(**labels: object) -> str:
+    """Prometheus treats an empty label as a missing one."""
+    def quoted(value: object) -> str:
+        return processes.escaped(str(value))[:MAX_LABEL].replace("\\", "\\\\").replace('"', '\\"')
 
-    return "".join(f',{name}="{quoted(value)}"' for name, value in labels.items())
+    return "".join(f',{name}="{quoted(value)}"' for name, value in labels.items() if value not in (None, ""))
 
 
-def request_samples(disk):
-    for operation, requests in disk["total"]["requests"].items():
+def process_labels(names: dict[int, str]) -> dict[int, str]:
+    """Process id -> its labels, given its name. A process id would make new series at each restart, so a named VM gets it only beside a namesake."""
+    counts = collections.Counter(labels_text(vm=name) for name in names.values())
+    return {pid: labels_text(vm=name, pid=pid if counts[labels_text(vm=name)] > 1 or processes.PROGRAMS.fullmatch(name) else None)
+            for pid, name in names.items()}
+
+
+def request_samples(disk: Disk) -> Samples:
+    for operation, requests in disk.total.requests.items():
         labels = labels_text(operation=operation)
-        yield "requests_total", labels, requests["count"]
-        yield "request_errors_total", labels, requests["errors"]
+        yield "requests_total", labels, requests.count
+        yield "request_errors_total", labels, requests.errors
         if operation != "flush":
-            yield "request_bytes_total", labels, requests["bytes"]
+            yield "request_bytes_total", labels, requests.bytes
         if operation in ("read", "write", "flush"):
-            for limit, count in zip((*figures.BUCKETS, "+Inf"), itertools.accumulate(requests["histogram"])):
+            for limit, count in zip((*figures.BUCKETS, "+Inf"), itertools.accumulate(requests.histogram)):
                 yield "request_duration_seconds_bucket", f'{labels},le="{limit}"', count
-            yield "request_duration_seconds_sum", labels, requests["seconds"]
-            yield "request_duration_seconds_count", labels, requests["count"]
-    yield "requests_in_flight", "", disk["in_flight"]["count"]
-    yield "oldest_request_age_seconds", "", disk["in_flight"]["oldest_seconds"]
+            yield "request_duration_seconds_sum", labels, requests.seconds
+            yield "request_duration_seconds_count", labels, requests.count
+    yield "requests_in_flight", "", disk.in_flight.count
+    yield "oldest_request_age_seconds", "", disk.in_flight.oldest_seconds
 
 
-def rbd_samples(disk):
-    for wait, seconds in disk["total"]["wait_seconds"].items():
+def rbd_samples(disk: Disk) -> Samples:
+    for wait, seconds in disk.total.wait_seconds.items():
         yield "rbd_wait_seconds_total", labels_text(wait=wait), seconds
-    yield "rbd_dirty_bytes", "", disk["dirty_bytes"]
-    for count in figures.COUNTS:
-        yield f"rbd_{count}_total", "", disk["total"][count]
-    # The slowest operation comes first, and the first sample of a series is kept.
-    slow = ((osd, operation["seconds"]) for operation in disk["slow_operations"] if operation["seconds_ago"] <= 60 for osd in operation["suspects"])
-    for osd, seconds in itertools.islice(slow, MAX_OSDS):
-        yield "rbd_slow_operation_seconds", labels_text(osd=osd), seconds
+    yield "rbd_dirty_bytes", "", disk.dirty_bytes
+    for name, count in disk.total.counts.items():
+        yield f"rbd_{name}_total", "", count
+    if disk.cause and (osd := disk.cause.osd) is not None:
+        yield "rbd_slow_operation_seconds", labels_text(osd=osd), max(one.seconds for one in disk.slow_operations if osd in one.suspects)
 
 
-def quorum_samples(disk):
-    yield "quorum_degraded", "", int(disk["degraded"])
-    for child in disk["children"]:
-        labels = labels_text(child=child["node"])
-        yield "quorum_child_info", labels + labels_text(state=child["state"]), 1
-        yield "quorum_child_missing_bytes", labels, child["missing_bytes"]
-        yield "quorum_child_operations_total", labels, child["total"]["count"]
-        yield "quorum_child_operation_seconds_total", labels, child["total"]["seconds"]
+def quorum_samples(disk: Disk) -> Samples:
+    yield "quorum_degraded", "", int(disk.degraded)
+    for child in disk.children:
+        labels = labels_text(child=child.node)
+        yield "quorum_child_info", labels + labels_text(state=child.state), 1
+        yield "quorum_child_missing_bytes", labels, child.missing_bytes
+        yield "quorum_child_operations_total", labels, child.total.count
+        yield "quorum_child_operation_seconds_total", labels, child.total.seconds
 
 
-def replication_samples(disk):
-    if disk["checkpoint_seconds_ago"] is not None:
-        yield "replication_checkpoint_age_seconds", "", disk["checkpoint_seconds_ago"]
+def replication_samples(disk: Disk) -> Samples:
+    if disk.checkpoint_seconds_ago is not None:
+        yield "replication_checkpoint_age_seconds", "", disk.checkpoint_seconds_ago
 
 
-def disk_samples(disk):
-    yield "disk_info", labels_text(image=disk["image"], state=disk["state"]), 1
-    if disk["cause"]:
-        yield "disk_cause", labels_text(cause=disk["cause"]["kind"], text=disk["cause"]["text"]), 1
+def disk_samples(disk: Disk) -> Samples:
+    yield "disk_info", labels_text(image=disk.image, state=disk.state), 1
+    yield "disk_failing", "", int(disk.is_failing())
+    if disk.cause:
+        yield "disk_cause", labels_text(cause=disk.cause.kind, text=disk.cause.text), 1
     yield from request_samples(disk)
-    if of_driver := {"rbd": rbd_samples, "quorum": quorum_samples, "replication": replication_samples}.get(disk["driver"]):
+    if of_driver := {"rbd": rbd_samples, "quorum": quorum_samples, "replication": replication_samples}.get(disk.driver):
         yield from of_driver(disk)
 
 
-def status_samples(status):
+def status_samples(status: dict[str, Any]) -> Samples:
     for state in ("ok", "warning", "critical", "unknown"):
         yield "status", labels_text(state=state), int(status["state"] == state)
     if "rebuild_failed" in status:
         yield "rebuild_failed", "", int(status["rebuild_failed"])
     for driver, entry in status.get("drivers", {}).items():
         yield "driver_info", labels_text(driver=driver, provider=entry["provider"], version=entry["version"], state=entry["state"]), 1
-    for process in status.get("running", ()):
-        for driver, entry in (process["drivers"] or {}).items():
-            labels = labels_text(vm=process["name"] or process["program"], pid=process["pid"], driver=driver)
-            yield "process_driver_info", labels + labels_text(provider=entry["provider"], version=entry["version"], state=entry["state"]), 1
+    running = [process for process in status.get("running", ()) if process["drivers"]]
+    labels = process_labels({process["pid"]: process["name"] or process["program"] for process in running})
+    for process in running:
+        for driver, entry in process["drivers"].items():
+            more = labels_text(driver=driver, provider=entry["provider"], version=entry["version"], state=entry["state"])
+            yield "process_driver_info", labels[process["pid"]] + more, 1
 
 
-def text(found, status, detailed=DETAILED_DISKS):
-    """`found`: what `top --json` prints. `status`: what `status --json` prints. `detailed`: how many disks of a user have all series."""
-    series = {family: {} for family in FAMILIES}
+def text(survey: Survey, status: dict[str, Any], detailed: int = DETAILED_DISKS) -> str:
+    """`status`: what `status --json` prints. `detailed`: how many disks of a user have all series."""
+    series: dict[str, dict[str, float]] = {family: {} for family in FAMILIES}
 
-    def add(samples, common=""):
+    def add(samples: Iterable[tuple[str, str, float]], common: str = "") -> None:
         for name, labels, value in samples:
             labels = (common + labels)[1:]
             series[name if name in series else name.rpartition("_")[0]].setdefault(f"{name}{{{labels}}}" if labels else name, value)
 
-    counts = collections.Counter()
+    counts: collections.Counter[int] = collections.Counter()
+    # The label `domain` tells a domain of libvirt from its namesakes.
+    labels = process_labels({disk.pid: disk.vm for disk in survey.disks if not disk.domain})
     # In an order that lasts, so that a disk keeps its series.
-    for disk in sorted(found["disks"], key=lambda disk: (disk["user"], disk["pid"], disk["node"])):
-        is_detailed = counts[disk["user"]] < detailed and counts.total() < HOST_FACTOR * detailed
-        counts[disk["user"]] += is_detailed
-        add((sample for sample in disk_samples(disk) if is_detailed or sample[0] in BRIEF),
-            labels_text(vm=disk["vm"], pid=disk["pid"], node=disk["node"], driver=disk["driver"]))
-    add([("unread_processes", "", len(found["problems"])), ("brief_disks", "", len(found["disks"]) - counts.total()), *status_samples(status)])
+    for disk in sorted(survey.disks, key=lambda disk: (disk.user, disk.pid, disk.node)):
+        is_detailed = counts[disk.user] < detailed and counts.total() < HOST_FACTOR * detailed
+        counts[disk.user] += is_detailed
+        own = labels_text(node=disk.node, driver=disk.driver, domain=disk.domain, target_device=disk.target)
+        add((sample for sample in disk_samples(disk) if is_detailed or sample[0] in BRIEF), labels.get(disk.pid, labels_text(vm=disk.vm)) + own)
+    add([("unread_processes", "", len(survey.problems)), ("brief_disks", "", len(survey.disks) - counts.total()), *status_samples(status)])
     lines = []
     for family, (kind, description) in FAMILIES.items():
         if series[family]:

@@ -13,6 +13,7 @@ pub(crate) use crypto::{ChainCrypto, Crypto};
 use std::ffi::CString;
 use std::sync::Arc;
 
+use super::cluster::placement::Address;
 use super::format::header::Identity;
 use super::format::striping::{Layout, ObjectRange};
 use crate::backend::rados::{Canceller, Operation, PoolHandle, ReadMode, ReadOp, Replica};
@@ -169,6 +170,11 @@ impl DataObjects {
             Err(errno) if errno == Errno::ENOENT => Ok(None),
             found => found.map(|_| Some(stat.version())),
         }
+    }
+
+    /// Where an object is, for a look-up of its OSDs.
+    pub(crate) fn address(&self, object: u64) -> Address {
+        Address::new(&self.pool, self.identity.names.name(object).as_c_str().to_owned())
     }
 
     /// Asks whether an object exists, for no request. A thread of the library calls `ended`, unless this fails.

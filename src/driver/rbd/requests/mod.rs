@@ -11,7 +11,7 @@ mod throttle;
 mod timestamps;
 
 pub(crate) use io::{Io, Kind};
-pub(crate) use slow::SlowObjects;
+pub(crate) use slow::{Observation, SlowObjects};
 pub(crate) use stalls::{Cause, StallLog};
 
 use std::time::{Duration, Instant};

@@ -34,8 +34,11 @@ impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Object(name, placement) => {
-                write!(f, "the object {name}, whose OSD does not answer")?;
-                let Some(Placement { group, osds }) = placement else { return Ok(()) };
+                let is_inactive = placement.as_ref().is_some_and(|placement| placement.is_inactive);
+                let reason =
+                    if is_inactive { "which has too few OSDs up" } else { "whose OSD does not answer" };
+                write!(f, "the object {name}, {reason}")?;
+                let Some(Placement { group, osds, .. }) = placement else { return Ok(()) };
                 write!(f, " (placement group {group}, on")?;
                 osds.iter().try_for_each(|osd| write!(f, " osd.{osd}"))?;
                 f.write_str(if osds.is_empty() { " no OSD)" } else { ")" })

@@ -8,13 +8,12 @@
 //! librados does not tell that it holds a write back for a full pool. So the watchdog sends a [`Probe`] for the same object. A read alone would
 //! prove nothing: it overtakes a write that waits for a replica, even if it is ordered with writes.
 //!
-//! A slow write blames all OSDs of its placement group, and a slow read only the primary. So while only writes are slow, the watchdog sends
-//! *samples*: reads of some objects that no image has. Those that are slow, too, are looked up as any other read.
+//! An OSD is slow only in comparison with others, but a guest that waits sends no more operations to compare with. So the watchdog then
+//! sends *samples*: reads of some objects that no image has. It also measures how late it runs: a process that is paused makes any OSD look slow.
 
 use std::ffi::CStr;
 use std::iter;
-use std::ops::Range;
-use std::sync::mpsc::{Sender, TryRecvError};
+use std::sync::mpsc::{channel, Receiver, Sender, TryRecvError};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -32,15 +31,22 @@ use crate::driver::rbd::image::chain::Parents;
 use crate::driver::rbd::image::state::ImageState;
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::owner::lock::State as Lock;
-use crate::driver::rbd::requests::{Cause, Io, SlowObjects, StallLog};
+use crate::driver::rbd::requests::{Cause, Io, Observation, SlowObjects, StallLog};
+use crate::errno::Errno;
 use crate::host::clock;
 use crate::host::stats::Gauge;
 use crate::range::as_u64;
 
 /// The longest pause between two checks, which is how late a line may be.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The numbers of the sampled objects, far behind the end of any image.
-const SAMPLED: Range<u64> = 1 << 47..(1 << 47) + 12;
+/// The longest pause between two ticks while operations are slow. It is no fraction of a usual period, so it meets pauses that have one.
+const PULSE: Duration = Duration::from_millis(130);
+/// From this many nanoseconds on, a late tick counts as a pause of the process.
+const LATE: u64 = 20_000_000;
+/// The number of the first sampled object, far behind the end of any image; how many there are; and the least time between two rounds.
+const FIRST_SAMPLED: u64 = 1 << 47;
+const SAMPLES: usize = 16;
+const SAMPLE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The watchdog of one image.
 pub(super) struct Watchdog {
@@ -48,7 +54,13 @@ pub(super) struct Watchdog {
     log: StallLog,
     probe: Option<Probe>,
     /// The last samples. The callback of each one has a clone until it has ended.
-    samples: Vec<Arc<Canceller>>,
+    samples: [Arc<Canceller>; SAMPLES],
+    sampled: Option<Instant>,
+    answered_samples: (Sender<Observation>, Receiver<Observation>),
+    /// When the next check is due.
+    next_check: Option<Instant>,
+    /// When the next tick is due, by [`clock::now`].
+    due: Option<u64>,
     slow: SlowObjects,
     look_up: LookUp,
     /// The connection stays until all clones of this are dropped.
@@ -68,15 +80,38 @@ impl Watchdog {
             image,
             log: StallLog::default(),
             probe: None,
-            samples: Vec::new(),
+            samples: Default::default(),
+            sampled: None,
+            answered_samples: channel(),
+            next_check: None,
+            due: None,
             slow: SlowObjects::default(),
             look_up: LookUp::Idle,
             in_use,
         }
     }
 
-    /// One check. Returns the pause until the next one.
+    /// Records how late it is called, and checks the image if that is due. Returns the pause until the next call.
     pub(super) fn tick(&mut self, now: Instant) -> Duration {
+        let time = clock::now();
+        if let Some(late) = self.due.map(|due| time.saturating_sub(due)).filter(|late| *late >= LATE) {
+            self.image.state.stats().add_pause(late);
+        }
+        let mut pause = self.next_check.map_or(Duration::ZERO, |next| next.saturating_duration_since(now));
+        if pause.is_zero() {
+            pause = self.check(now);
+            self.next_check = now.checked_add(pause);
+        }
+        if !self.slow.is_empty() {
+            pause = pause.min(PULSE);
+        }
+        let due = self.due.insert(time.saturating_add(pause.as_nanos().try_into().unwrap_or(u64::MAX)));
+        self.image.state.stats().set(Gauge::TimerDue, *due);
+        pause
+    }
+
+    /// One check. Returns the pause until the next one.
+    fn check(&mut self, now: Instant) -> Duration {
         if exit::has_begun() {
             return PAUSE;
         }
@@ -86,6 +121,8 @@ impl Watchdog {
         let threshold = self.image.state.config().stall_threshold;
         let part = |divisor| threshold.checked_div(divisor).unwrap_or_default();
         self.image.state.stats().set(Gauge::DirtyBytes, as_u64(self.image.cache.bytes()));
+        let is_blocklisted = self.image.state.header().readiness.has(Reason::Blocklisted);
+        self.image.state.stats().set(Gauge::Blocklisted, is_blocklisted.into());
         let had_slow = !self.slow.is_empty();
         let is_waiting = self.find_slow();
         let oldest = self.image.state.requests().oldest(now);
@@ -96,9 +133,9 @@ impl Watchdog {
             self.slow.prune(clock::coarse());
             self.look_up();
             if is_waiting {
-                self.sample();
+                self.sample(now);
             }
-            self.slow.publish(self.image.state.stats());
+            self.slow.publish(self.image.state.stats(), clock::coarse());
         }
         let line = match suspect {
             Some((io, age)) if age >= threshold => {
@@ -121,25 +158,30 @@ impl Watchdog {
         }
     }
 
-    /// Collects the slow operations of the image and its parents. Returns whether any of them still waits.
+    /// Collects the operations of the image and its parents that are slow, or were kept for comparison. Returns whether any still waits.
     fn find_slow(&mut self) -> bool {
         let (state, parents) = (&self.image.state, self.image.chain.ancestry().parents);
         let home = |name: &CStr| home(state, parents.as_deref(), name);
-        let (slow, policy) = (
-            state.header().pool.cluster().take_slow(|name| home(name).is_some()),
-            state.config().read_policy,
-        );
+        let (cluster, policy) = (state.header().pool.cluster(), state.config().read_policy);
         let has_replica_reads = [policy.head, policy.snapshot, policy.parent] != [Replica::Primary; 3];
-        for operation in &slow {
-            let Some((pool, is_data_pool)) = home(operation.object()) else { continue };
-            // A separate data pool may have erasure coding.
-            self.slow.add(
-                Address::new(pool, operation.object().to_owned()),
-                operation,
-                !is_data_pool && !has_replica_reads,
-            );
+        let found = cluster.take_slow(|name| home(name).is_some());
+        let operations = found.iter().filter_map(|operation| {
+            let (pool, is_data_pool) = home(operation.object())?;
+            Some(Observation {
+                address: Address::new(pool, operation.object().to_owned()),
+                seen: operation.seen,
+                latency: operation.latency,
+                has_change: operation.effect == Effect::Change,
+                // A separate data pool may have erasure coding.
+                needs_only_primary: !is_data_pool && !has_replica_reads,
+                is_answered: operation.is_answered,
+                is_sample: false,
+            })
+        });
+        if self.slow.add(self.answered_samples.1.try_iter().chain(operations).collect()) {
+            cluster.keep_fast();
         }
-        slow.iter().any(|operation| !operation.is_answered)
+        found.iter().any(|operation| !operation.is_answered)
     }
 
     /// Takes the answers of the running look-up, or starts the next one.
@@ -170,20 +212,30 @@ impl Watchdog {
         }
     }
 
-    /// Sends the samples if they can name an OSD, unless earlier ones are in flight.
-    fn sample(&mut self) {
-        let is_useful = !matches!(self.look_up, LookUp::Denied) && self.slow.lacks_reads(clock::coarse());
-        if !is_useful || self.samples.iter().any(|sample| Arc::strong_count(sample) > 1) {
+    /// Sends those samples that are not in flight, if they are due.
+    fn sample(&mut self, now: Instant) {
+        if matches!(self.look_up, LookUp::Denied)
+            || self.sampled.is_some_and(|at| now.saturating_duration_since(at) < SAMPLE_PERIOD)
+        {
             return;
         }
-        let (header, data) = (self.image.state.header(), self.image.state.data());
-        let start = |object| {
-            let sample = Arc::new(Canceller::default());
-            let held = (Arc::clone(&sample), self.in_use.clone());
-            header.ignore("a sample", data.exists_detached(object, &sample, |_| drop(held)));
-            sample
-        };
-        self.samples = SAMPLED.map(start).collect();
+        self.sampled = Some(now);
+        let (header, data, sent) = (self.image.state.header(), self.image.state.data(), clock::coarse());
+        for (object, sample) in
+            (FIRST_SAMPLED..).zip(&mut self.samples).filter(|(_, sample)| Arc::strong_count(sample) == 1)
+        {
+            *sample = Arc::default();
+            let (held, answered) =
+                ((Arc::clone(sample), self.in_use.clone()), self.answered_samples.0.clone());
+            let address = data.address(object);
+            let ended = move |result| {
+                if result == Err(Errno::ENOENT) {
+                    answered.send(Observation::sample(address, sent, clock::coarse())).unwrap_or_default();
+                }
+                drop(held);
+            };
+            header.ignore("a sample", data.exists_detached(object, sample, ended));
+        }
     }
 
     /// The cause that the oldest operation is, and its age, if it has been unanswered for `patience`. Other images may share the connection.
@@ -234,6 +286,7 @@ impl Drop for Watchdog {
     fn drop(&mut self) {
         let line = self.log.going_on(Instant::now(), Duration::ZERO);
         self.report(line);
+        self.image.state.stats().set(Gauge::TimerDue, 0);
         // A sample may wait for an OSD that has no object of the image.
         self.samples.iter().for_each(|sample| self.image.state.data().pool.cancel(sample));
     }
