@@ -1,17 +1,18 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# Test the metrics and the alert rules with Debian's promtool and node exporter. Their packages start services, so they are only unpacked.
+# Test the metrics, the alert rules and the dashboard with Debian's Prometheus and node exporter. Their packages start services, so they are only unpacked.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 
 folder=$QBR_BUILD/tools/prometheus
-if [[ ! -e $folder/complete ]]; then
+if [[ ! -e $folder/complete || ! -e $folder/usr/bin/prometheus ]]; then
     rm -rf "$folder"
     mkdir -p "$folder"
     cd "$folder"
     # Debian 13 has promtool in a package of its own.
-    packages=(prometheus-node-exporter "$(apt-cache show promtool 2> /dev/null | grep -q '^Package' && echo promtool || echo prometheus)")
+    packages=(prometheus prometheus-node-exporter)
+    if apt-cache show promtool 2> /dev/null | grep '^Package' > /dev/null; then packages+=(promtool); fi
     run_logged prometheus apt-get -o Acquire::Retries=3 download "${packages[@]}" || cannot "${packages[*]} can't be downloaded"
     for package in ./*.deb; do dpkg-deb -x "$package" .; done
     rm ./*.deb

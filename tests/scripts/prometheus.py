@@ -3,6 +3,7 @@
 """The metrics, the alert rules and the dashboard, with Debian's Prometheus and node exporter. Usage: prometheus.py FOLDER_OF_THOSE_PROGRAMS"""
 
 import contextlib
+import json
 import os
 import random
 import re
@@ -11,12 +12,20 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.parse
 import urllib.request
 
-from pages import SIZE, TOP, garbage, page, publishing, run, waiting
+from pages import SIZE, TOOLS, TOP, garbage, page, publishing, run, slow_osd, waiting
 from qemu_block_rs.monitor import metrics
 from qemu_block_rs.monitor.figures import Survey
 
+# `metrics --output`, with the last argument in the place of the result of `status`, which needs the package.
+WITH_PACKAGE = """
+import json, sys
+from qemu_block_rs import command, status
+status.report_or_failure = lambda report=json.loads(sys.argv.pop()): report
+sys.exit(command.main())
+"""
 STATUS = {"state": "warning", "rebuild_failed": True, "drivers": {"rbd": {"provider": "qemu", "version": "1", "state": "warning"}},
           "running": [{"pid": len(name), "program": "kvm", "name": name, "drivers": {"rbd": {"provider": provider, "version": "0.1", "state": "warning"}}}
                       for name, provider in (("old", "qemu-block-rs"), ("stock", "qemu"))]}
@@ -97,9 +106,42 @@ def node_exporter_serves_the_file(folder):
     assert "node_textfile_scrape_error 0" in served and re.search(r'qemu_block_rs_quorum_degraded{.*driver="quorum",node="q",', served), served[-2000:]
 
 
+def each_query_of_the_dashboard_returns_data(folder):
+    def export(requests):
+        """The VM is restarted each time, which must not end its series."""
+        busy = page("rbd", "a", **slow_osd(totals={"requests": [{"time": requests * 10**8, "buckets": {12: requests}}]}))
+        with publishing(folder, busy, DEGRADED, page("gluster", "g", failed=[5], **waiting(40)), name="dashboard") as pid:
+            status = {**STATUS, "running": [{**STATUS["running"][0], "pid": pid}]}
+            subprocess.run([sys.executable, "-B", "-c", WITH_PACKAGE, "metrics", "--output", f"{folder}/qemu-block-rs.prom", json.dumps(status)],
+                           cwd=TOOLS, check=True)
+
+    def query(expression):
+        return json.loads(get(address, f"api/v1/query?{urllib.parse.urlencode({'query': expression.replace('$host', '.*')})}"))["data"]["result"]
+
+    with open(os.path.join(TOP, "packaging", "dashboard.json"), encoding="utf-8") as file:
+        dashboard = json.load(file)
+    with exporter(folder) as target:
+        with open(f"{folder}/prometheus.yml", "w", encoding="utf-8") as file:
+            json.dump({"scrape_configs": [{"job_name": "node", "scrape_interval": "1s", "static_configs": [{"targets": [target]}]}]}, file)
+        with server("prometheus", f"--config.file={file.name}", f"--storage.tsdb.path={folder}/data") as address:
+            for requests in (100, 200):
+                export(requests)
+                eventually(lambda: query(f'qemu_block_rs_requests_total{{vm="dashboard"}} == {requests}'), "Prometheus does not scrape")
+            for panel in dashboard["panels"]:
+                for one in panel["targets"]:
+                    labels = {label for series in query(one["expr"]) for label in (*series["metric"], "Value")}
+                    shown = {*re.findall("{{(.*?)}}", one.get("legendFormat", "")),
+                             *(name for step in panel.get("transformations", ()) for name in step["options"]["renameByName"])}
+                    # Only the disks of libvirt have that label.
+                    assert labels and shown - {"target_device"} <= labels, f"{panel['title']}: {labels}"
+            series, label = re.fullmatch(r"label_values\((\w+), (\w+)\)", dashboard["templating"]["list"][1]["query"]).groups()
+            assert query(series)[0]["metric"][label] == target
+
+
 def main():
     failed = 0
-    for test in (promtool_accepts_the_metrics, rules_fire_as_their_tests_say, series_in_the_tests_of_the_rules_are_real, node_exporter_serves_the_file):
+    for test in (promtool_accepts_the_metrics, rules_fire_as_their_tests_say, series_in_the_tests_of_the_rules_are_real, node_exporter_serves_the_file,
+                 each_query_of_the_dashboard_returns_data):
         name = f"prometheus: {test.__name__.replace('_', ' ')}"
         with tempfile.TemporaryDirectory() as folder:
             try:
