@@ -141,10 +141,11 @@ def others(driver, host):
 
 
 def packages():
-    """The Debian packages: the roll-out to a fleet, attacks of local users, and those for arm64 under qemu-user."""
+    """The Debian packages: the roll-out to a fleet, attacks of local users, libvirt's domains, and those for arm64 under qemu-user."""
     yield Step("deb-trixie", SETUP, 1, "scripts/deb.sh trixie", ("tree-trixie",))
     yield Step("fleet", ALL, 1, "python3 tests/packages/fleet.py", ("deb-trixie",), drivers=("quorum", "rbd"))
     yield Step("security", ALL, 1, "python3 tests/packages/security.py", ("deb-trixie",), drivers=("rbd",))
+    yield Step("domains", ALL, 1, "python3 tests/packages/domains.py", ("deb-trixie",), drivers=("rbd",))
     yield Step("build@debian13-arm64", SETUP, 1, "scripts/test/cell.sh --prepare-only debian13-arm64")
     for driver in ("rbd", "quorum"):
         yield qemu_tests(f"{driver}-core", EXTRA, 1.5, "debian13-arm64", driver, "trixie", "--core --jobs 2", "QBR_QUORUM_TABLE=quick")

@@ -170,7 +170,7 @@ def check_finds_the_disks_of_running_vms(domain, stranger):
     tree.shell("rbd", "--conf", ceph.conf, "migration", "prepare", "--import-only", "--source-spec", source, "rbd/import")
     domain.start(sda=("rbd", "rbd/tuned"), sdb=("gluster", "vol/a.img"))
     check(all("/qemu-block-rs/" not in module for module in domain.modules()), domain.modules())
-    wanted = {("gluster", "sdb", "vol/a.img"), *((kind, "sda", "rbd/tuned") for kind in ("setting", "read-ahead", "disk-usage"))}
+    wanted = {("gluster", "sdb", "vol/a.img"), *((kind, "sda", "rbd/tuned") for kind in ("setting", "read-ahead"))}
     check_equal(findings(3), wanted)
 
     snapshot = domain.disk("rbd", "rbd/base", "sdd", "<readonly/>").replace("</source>", "<snapshot name='s'/></source>")
@@ -179,8 +179,7 @@ def check_finds_the_disks_of_running_vms(domain, stranger):
     # Below an overlay, the image is only read.
     domain.virsh("snapshot-create-as", "vm", "--disk-only", "--no-metadata", "--diskspec", "sda,file=/repo/overlay.qcow2",
                  *(word for target in ("sdb", "sdc", "sdd") for word in ("--diskspec", f"{target},snapshot=no")))
-    wanted = {("gluster", "sdb", "vol/a.img"), ("disk-usage", "sda", "rbd/tuned"), ("refused", "sdc", "rbd/import"),
-              ("snapshot", "sdd", "rbd/base@s"), ("disk-usage", "sdd", "rbd/base@s")}
+    wanted = {("gluster", "sdb", "vol/a.img"), ("refused", "sdc", "rbd/import")}
     check_equal(findings(2, "--compare", "newest"), wanted)
 
     domain.is_secret_private = True

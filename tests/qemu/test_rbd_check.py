@@ -19,7 +19,7 @@ from test_rbd_formats import KINDS
 TOOLS = os.path.join(TOP, "packaging", "tools")
 JOURNALED = ("layering", "exclusive-lock", "object-map", "fast-diff", "journaling")
 # The differences of an image with the default features, and of one without features.
-USUAL, BARE = {"read-ahead", "disk-usage"}, {"no-lock", "block-status"}
+USUAL, BARE = {"read-ahead"}, {"no-lock"}
 # The version of an object rises with each change, also with a lock that is taken and released again. A watch leaves it as it is.
 VERSIONS = """
 pool.set_namespace(rados.LIBRADOS_ALL_NSPACES)
@@ -136,8 +136,10 @@ def images_that_open(pool):
     pool.make("tuned", rbd_readahead_disable_after_bytes="0")
     pool.make("one writer")
     pool.rbd("config", "image", "set", "@/one writer", "rbd_default_map_options", "exclusive")
+    pool.make("one writer and a user lock", rbd_default_map_options="exclusive")
     pool.make("user lock")
-    pool.rbd("lock", "add", "@/user lock", "mine")
+    for name in ("user lock", "one writer and a user lock"):
+        pool.rbd("lock", "add", pool.spec(name), "mine")
     with open(pool.t.path("passphrase"), "w", encoding="utf-8") as file:
         file.write("correct horse")
     for name in ("luks1", "luks2"):
@@ -149,11 +151,12 @@ def images_that_open(pool):
         pool.make(name)
         pool.rbd("mirror", "image", "enable", pool.spec(name), mode)
     pool.make("name\n\x1b[2J, with: all=kinds\\")
-    more = {"parent": (), "clone": (), "clone with snapshots": ["copyup"], "copy on read": ["copy-on-read"], "parent cache": ["parent-cache"],
-            "journal": ["journal"], "limited": ["qos"], "unlimited": (), "cached": ["setting"], "tuned": ["setting"], "user lock": ["user-lock"],
+    more = {"parent": (), "clone": (), "clone with snapshots": ["copyup"], "copy on read": (), "parent cache": ["parent-cache"],
+            "journal": (), "limited": (), "unlimited": (), "cached": ["setting"], "tuned": ["setting"], "user lock": ["user-lock"],
             "luks1": ["encryption"], "luks2": ["encryption"], "target": ["migration"], "mirrored": ["mirror-snapshots"],
-            "mirrored by journal": ["journal"], "one writer": ["map-options"], "name\n\x1b[2J, with: all=kinds\\": ()}
-    return wanted | {name: USUAL.union(kinds) for name, kinds in more.items()} | {"lock alone": {"read-ahead", "block-status"}, "uncached": {"disk-usage"}}
+            "mirrored by journal": (), "one writer": ["map-options"], "one writer and a user lock": ["map-options", "one-writer"],
+            "name\n\x1b[2J, with: all=kinds\\": ()}
+    return wanted | {name: USUAL.union(kinds) for name, kinds in more.items()} | {"lock alone": USUAL, "uncached": set()}
 
 
 def images_that_are_read_only(pool):
@@ -192,7 +195,7 @@ def pool_with_an_image_of_each_kind_is_reported_exactly_and_unchanged_beside_run
     pool = Pool(t, "kinds")
     pool.rbd("mirror", "pool", "enable", pool.name, "image")
     wanted, read_only, refused = images_that_open(pool), images_that_are_read_only(pool), images_that_are_refused(pool)
-    wanted |= {name: {"read-only", "disk-usage"} for name in read_only} | {name: {"refused"} for name in refused}
+    wanted |= {name: {"read-only"} for name in read_only} | {name: {"refused"} for name in refused}
     with contextlib.ExitStack() as vms:
         # The VMs change their data, but not the times in their headers.
         busy = []
@@ -200,7 +203,7 @@ def pool_with_an_image_of_each_kind_is_reported_exactly_and_unchanged_beside_run
             name = t.image(f"vm{number}")
             pool.make(name, wanted=JOURNALED if journal else None, rbd_atime_update_interval="0", rbd_mtime_update_interval="0")
             pool.rbd("snap", "create", f"@/{name}@s")
-            wanted[name] = USUAL | journal
+            wanted[name] = USUAL
             busy.append(pool.id(name))
             client = vms.enter_context(Served(t, f"vm{number}", pool=pool.name, cell=cell, user="vm", cache={"direct": True}))
             client.write(0, b"x" * 4096)
@@ -219,7 +222,7 @@ def pool_with_an_image_of_each_kind_is_reported_exactly_and_unchanged_beside_run
         check(quiet_objects() != before, "the versions don't show a lock that was released again")
     found = pool.kinds(report)
     check_equal({name: kinds for name, kinds in found.items() if kinds != wanted.get(name)}, {})
-    check_equal((sorted(found), report["images"], report["snapshots"]), (sorted(wanted), len(wanted), 7))
+    check_equal((sorted(found), report["images"], report["snapshots"]), (sorted(filter(wanted.get, wanted)), len(wanted), 7))
     check_texts(report, "refused", refused)
     check_texts(report, "read-only", read_only)
     check_texts(report, "setting", {"cached": "the image's setting rbd_cache=true is not followed", "tuned": "rbd_readahead_disable_after_bytes=0"})
@@ -253,13 +256,17 @@ def settings_of_the_client_and_the_pool_are_reported_once_for_all_images(t):
 
 
 @test()
-def user_that_may_not_blocklist_is_critical_and_nobody_is_blocklisted(t):
+def user_that_may_not_blocklist_is_critical_only_where_the_drivers_differ_and_nobody_is_blocklisted(t):
     pool = Pool(t, "users")
+    pool.make("bare", wanted=("layering",))
+    check("client.nobl may not blocklist." in pool.text(0, user="nobl").out, "the user is not named")
     pool.make("a")
-    for user, status in (("nobl", 2), ("vm", 0), ("admin", 0)):
+    for user, status in (("nobl", 1), ("vm", 0), ("admin", 0)):
         report = pool.check(status, user=user)
         check_equal(report["users"], [{"user": f"client.{user}", "may_blocklist": not status}])
-        check_texts(report, "no-blocklist", {"client.nobl": "may not blocklist"} if status else {})
+        check_texts(report, "no-blocklist", {"a": "with either driver"} if status else {})
+    report = pool.check(2, user="nobl", conf=pool.ceph.with_settings(t.path("conf"), rbd_blocklist_on_break_lock="false"))
+    check_texts(report, "no-blocklist", {"a": "our driver ignores"})
     # Other tests blocklist clients, whose nonce is not 0.
     blocklisted = pool.ceph.command("osd dump")["blocklist"]
     check(not any(address.endswith("/0") for address in blocklisted), blocklisted)
@@ -276,8 +283,8 @@ def permissions_of_the_user_decide_what_is_read_only_and_what_is_not_checked(t):
         pool.ceph.add_user(user, caps)
         with open(t.path("key ring"), "a", encoding="utf-8") as file:
             file.write(f"[client.{user}]\nkey = {pool.ceph.key(user)}\n")
-    report = pool.check(1, "--keyring", t.path("key ring"), f"{pool.name}/", user="check-reader")
-    check_equal(pool.kinds(report), {"a": {"read-only", "disk-usage"}})
+    report = pool.check(0, "--keyring", t.path("key ring"), f"{pool.name}/", user="check-reader")
+    check_equal(pool.kinds(report), {"a": {"read-only"}})
     report = pool.check(2, "--keyring", t.path("key ring"), pool.name, pool.spec("tenant"), user="check-tenant")
     check_equal(pool.kinds(report), {pool.name: {"not-checked"}, "tenant/b": USUAL, "tenant/data elsewhere": {"refused"}})
 
@@ -379,6 +386,21 @@ ours.close(), qemus.close()
 """
     done = t.stock.run("python3", "-B", "-c", script, cwd=TOOLS)
     check(done.out == f"Content mismatch at offset {5 * MIB}!\nthe size is {9 * MIB} bytes with qemu-block-rs, and {10 * MIB} with QEMU's driver\n", done)
+
+
+@test()
+def comparison_of_an_image_with_a_qos_limit_ends_after_the_timeout(t):
+    pool = Pool(t, "limited")
+    for name in "ab":
+        pool.ceph.load(pool.spec(name), b"x" * (16 * MIB))
+        pool.rbd("snap", "create", f"@/{name}@s")
+    # The comparison would take five minutes.
+    pool.rbd("config", "image", "set", "@/a", "rbd_qos_bps_limit", "50000")
+    done = pool.text(3, "--json", "--compare", "all", "--timeout", "5", pool.name)
+    check_texts(json.loads(done.out), "not-checked", {"a": "has a QoS limit"})
+    check_equal(json.loads(done.out)["snapshots"], 1)
+    t.note(f"{done.seconds:.0f} s")
+    check_latency(done.seconds < 35, done)
 
 
 @test()

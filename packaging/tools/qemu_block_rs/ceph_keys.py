@@ -67,7 +67,7 @@ def _settings(access: Access, user: str) -> dict[str, str]:
         # For Ceph's variable $home.
         os.environ["HOME"] = home
         with copy_of(access) as path:
-            return dict(file_settings(path, user))
+            return file_settings(path, user)
 
     try:
         return dict(privileges.call(ask, timeout=privileges.READ_SECONDS))

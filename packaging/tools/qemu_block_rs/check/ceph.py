@@ -5,25 +5,27 @@ librbd opens images read-only, which takes neither a watch nor a lock. It runs i
 Root imports this module too, so only a process that uses the libraries loads them.
 """
 
-import collections
 import concurrent.futures
 import contextlib
 import errno
 import functools
+import importlib
 import importlib.util
 import json
 import multiprocessing
 import os
 import signal
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple, TypeVar
 
 from ..privileges import Failure, end_with_parent
+from .disks import Client
 
-rados = rbd = None
+Result = TypeVar("Result")
+# The modules of Ceph, after _load().
+rados: Any = None
+rbd: Any = None
 
-# `features`: names as in FEATURES. `snapshots`: the names of the user snapshots, the oldest first. `settings`: name -> Setting, as for librbd.
-Properties = collections.namedtuple("Properties", "features is_clone snapshots has_mirror_snapshots has_user_lock settings")
-# `level`: client, pool or image.
-Setting = collections.namedtuple("Setting", "value level")
 FEATURES = ("exclusive_lock", "object_map", "fast_diff", "journaling", "migrating")
 LEVELS = ("client", "pool", "image")
 # Settings that librbd lists for neither a pool nor an image.
@@ -35,19 +37,38 @@ QUIET = {"admin_socket": "", "log_file": ""}
 NO_ADDRESS = "qemu-block-rs-check/0"
 
 
-def check_libraries():
+class Setting(NamedTuple):
+    """`level`: one of LEVELS."""
+
+    value: str
+    level: str
+
+
+class Properties(NamedTuple):
+    """What librbd says of an image."""
+
+    # Names as in FEATURES.
+    features: set[str]
+    is_clone: bool
+    # The names of the user snapshots, the oldest first.
+    snapshots: list[str]
+    has_mirror_snapshots: bool
+    has_user_lock: bool
+    settings: dict[str, Setting]
+
+
+def check_libraries() -> None:
     """Raises Failure if they are missing."""
     if not all(map(importlib.util.find_spec, ("rados", "rbd"))):
         raise Failure("check needs the packages python3-rados and python3-rbd")
 
 
-def _load():
+def _load() -> None:
     global rados, rbd
-    import rados
-    import rbd
+    rados, rbd = map(importlib.import_module, ("rados", "rbd"))
 
 
-def file_settings(conf, user):
+def file_settings(conf: str, user: str) -> dict[str, str]:
     """Where a configuration has the key of a user, and where this Ceph has its plugins by default. Doesn't connect. Raises Failure."""
     _load()
     try:
@@ -62,7 +83,7 @@ def file_settings(conf, user):
 class Connection:
     """A connection of librados. Only the child process has one."""
 
-    def __init__(self, client, timeout):
+    def __init__(self, client: Client, timeout: int) -> None:
         settings = {**QUIET, "client_mount_timeout": str(timeout)}
         if client.monitors:
             settings["mon_host"] = ",".join((f"[{host}]" if ":" in host else host) + ("" if port == "0" else f":{port}")
@@ -78,18 +99,18 @@ class Connection:
         for name in TIMEOUTS:
             self._cluster.conf_set(name, str(timeout))
 
-    def _pool(self, pool, namespace):
+    def _pool(self, pool: str, namespace: str) -> Any:
         context = self._cluster.open_ioctx(pool)
         context.set_namespace(namespace)
         return context
 
     @functools.cache
-    def _pool_settings(self, pool):
+    def _pool_settings(self, pool: str) -> dict[str, Setting]:
         """Unlike an image's settings, these include those for new images."""
         with self._pool(pool, "") as context:
             return settings_of(rbd.RBD().config_list(context))
 
-    def may_blocklist(self):
+    def may_blocklist(self) -> bool:
         command = {"prefix": "osd blocklist", "blocklistop": "add", "addr": NO_ADDRESS}
         code, _, text = self._cluster.mon_command(json.dumps(command), b"")
         if -code in (errno.EACCES, errno.EPERM):
@@ -98,11 +119,11 @@ class Connection:
             raise Failure(f"the monitor doesn't say whether the user may blocklist: {text or os.strerror(-code)}")
         return True
 
-    def namespaces(self, pool):
+    def namespaces(self, pool: str) -> list[str]:
         with self._pool(pool, "") as context:
             return sorted(rbd.RBD().namespace_list(context))
 
-    def images(self, pool, namespace):
+    def images(self, pool: str, namespace: str) -> list[str]:
         with self._pool(pool, namespace) as context:
             names = sorted(rbd.RBD().list(context))
         if namespace and not names:
@@ -112,7 +133,7 @@ class Connection:
                     raise Failure("there is no such namespace")
         return names
 
-    def properties(self, pool, namespace, name):
+    def properties(self, pool: str, namespace: str, name: str) -> Properties:
         with self._pool(pool, namespace) as context, rbd.Image(context, name, read_only=True) as image:
             bits, snapshots, lock = image.features(), list(image.list_snaps()), image.list_lockers()
             try:
@@ -127,24 +148,24 @@ class Connection:
                               settings=self._settings | self._pool_settings(pool) | settings_of(image.config_list()))
 
 
-def settings_of(entries):
+def settings_of(entries: Iterable[dict[str, Any]]) -> dict[str, Setting]:
     return {entry["name"]: Setting(entry["value"], LEVELS[entry["source"]]) for entry in entries}
 
 
-def reason(error):
-    return os.strerror(abs(error.errno)) if getattr(error, "errno", None) else str(error)
+def reason(error: Exception) -> str:
+    return os.strerror(abs(code)) if (code := getattr(error, "errno", None)) else str(error)
 
 
-# In the child process: Client -> Connection.
-_connections = {}
+# In the child process.
+_connections: dict[Client, Connection] = {}
 
 
-def _begin():
+def _begin() -> None:
     end_with_parent(signal.SIGKILL)
     _load()
 
 
-def _call(client, timeout, method, arguments):
+def _call(client: Client, timeout: int, method: Callable[..., Result], arguments: tuple[str, ...]) -> Result:
     try:
         if client not in _connections:
             _connections[client] = Connection(client, timeout)
@@ -156,10 +177,11 @@ def _call(client, timeout, method, arguments):
 class Ceph:
     """The child process."""
 
-    def __init__(self, timeout):
-        self._timeout, self._child = timeout, None
+    def __init__(self, timeout: int) -> None:
+        self._timeout = timeout
+        self._child: concurrent.futures.ProcessPoolExecutor | None = None
 
-    def ask(self, client, method, *arguments):
+    def ask(self, client: Client, method: Callable[..., Result], *arguments: str) -> Result:
         """The result of a method of Connection. Raises Failure."""
         self._child = self._child or concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("fork"), _begin)
         try:
@@ -168,7 +190,7 @@ class Ceph:
             self._child = None
             raise Failure("librbd has crashed") from None
 
-    def close(self):
+    def close(self) -> None:
         """The child has nothing to clean up, and may be waiting for the cluster."""
         for child in multiprocessing.active_children():
             child.kill()

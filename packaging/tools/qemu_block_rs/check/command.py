@@ -6,6 +6,7 @@ The caller's process only lists the VMs, and prints the report. Each configurati
 
 import argparse
 import contextlib
+import dataclasses
 import errno
 import functools
 import json
@@ -14,6 +15,8 @@ import signal
 import sys
 import textwrap
 import traceback
+from collections.abc import Generator, Iterable, Iterator
+from typing import Any, NoReturn
 
 from .. import ceph_keys, privileges
 from ..images import CommandError, Progress
@@ -21,65 +24,71 @@ from ..privileges import Failure
 from ..processes import escaped
 from . import drivers
 from . import findings as kinds
-from .ceph import Ceph, Connection, check_libraries
-from .disks import Client, Disk, Libvirt
+from .ceph import Ceph, Connection, Properties, check_libraries
+from .disks import Client, Disk, Item, Libvirt, OnGluster, Subject, Unchecked, with_sharing
+from .findings import Finding
 
 # The exit statuses, the worst state first. An incomplete check must not pass for one with mere warnings.
 STATES = {"critical": 2, "unknown": 3, "warning": 1, "ok": 0}
 # After so many consecutive images that time out, the other images of their pool are left out.
 MAX_TIMEOUTS = 3
-# How many images the text names for a finding, unless they don't open.
+# How many images the text names for a finding, unless it is critical.
 MAX_SHOWN = 10
 TIMED_OUT = os.strerror(errno.ETIMEDOUT)
-# What the subjects of a finding share.
-FIELDS = ("kind", "state", "text", "advice")
+
+# What --json prints.
+Result = dict[str, Any]
 
 
-def counted(number, noun):
+def counted(number: int, noun: str) -> str:
     return f"{number} {noun}{'s' * (number != 1)}"
 
 
 class Report:
     """The findings so far. Images with the same finding share an entry."""
 
-    def __init__(self):
-        self.images, self.snapshots, self.users, self._findings = 0, 0, [], {}
+    def __init__(self) -> None:
+        self.images = self.snapshots = 0
+        self.users: list[Subject] = []
+        self._findings: dict[Finding, list[Subject]] = {}
 
-    def add(self, kind, subject, text=None):
-        self._findings.setdefault((kind.name, kind.state, str(text or kind.text), kind.advice), []).append(subject)
+    def add(self, finding: Finding, subject: Subject, text: object = None) -> None:
+        self._findings.setdefault(dataclasses.replace(finding, text=str(text or finding.text)), []).append(subject)
 
-    def add_error(self, error):
+    def add_error(self, error: Exception) -> None:
         """An exception has ended the check, or a part of it."""
         self.add(kinds.NOT_CHECKED, {"host": os.uname().nodename}, error if isinstance(error, Failure) else repr(error))
 
-    def merge(self, result):
+    def merge(self, result: Result) -> None:
         """Adds the result() of another report."""
         self.images += result["images"]
         self.snapshots += result["snapshots"]
         self.users += [user for user in result["users"] if user not in self.users]
         for finding in result["findings"]:
-            subjects = self._findings.setdefault(tuple(finding[name] for name in FIELDS), [])
-            subjects += [subject for subject in finding["subjects"] if subject not in subjects]
+            new = finding.pop("subjects")
+            subjects = self._findings.setdefault(Finding(**finding), [])
+            subjects += [subject for subject in new if subject not in subjects]
 
-    def result(self):
-        """What --json prints."""
-        findings = [{**dict(zip(FIELDS, finding)), "subjects": subjects} for finding, subjects in self._findings.items()]
-        findings.sort(key=lambda finding: (list(STATES).index(finding["state"]), finding["kind"]))
-        return {"state": findings[0]["state"] if findings else "ok", "images": self.images, "snapshots": self.snapshots, "users": self.users,
-                "findings": findings}
+    def result(self) -> Result:
+        findings = sorted(self._findings, key=lambda finding: (list(STATES).index(finding.state), finding.kind))
+        return {"state": findings[0].state if findings else "ok", "images": self.images, "snapshots": self.snapshots, "users": self.users,
+                "findings": [{**dataclasses.asdict(finding), "subjects": self._findings[finding]} for finding in findings]}
 
 
 class Check(contextlib.ExitStack):
     """The check of the disks that have one configuration of Ceph, with its child processes. Use as a context."""
 
-    def __init__(self, options, access):
+    def __init__(self, options: argparse.Namespace, access: ceph_keys.Access) -> None:
         super().__init__()
-        self.options, self.report, self._access, self._connects, self._readers = options, Report(), access, {}, []
+        self.options, self.report, self._access = options, Report(), access
+        # None for a client that can't connect.
+        self._may_blocklist: dict[Client, bool | None] = {}
+        self._readers: list[drivers.Driver] = []
 
-    def _start(self, module, **settings):
+    def _start(self, module: drivers.Module, **settings: str) -> drivers.Driver:
         return self.enter_context(contextlib.closing(drivers.Driver(module, self.options.timeout, **settings)))
 
-    def run(self, modules, disks):
+    def run(self, modules: list[drivers.Module], disks: list[Disk]) -> Iterator[tuple[int, int]]:
         """Checks these disks of VMs, or else the pools. `modules`: ours, and QEMU's for a comparison. Yields how many disks are done, of how many."""
         os.environ["CEPH_ARGS"] = " ".join([os.environ.get("CEPH_ARGS", ""), *self._access.arguments]).strip()
         conf = self.enter_context(ceph_keys.copy_of(self._access))
@@ -88,10 +97,10 @@ class Check(contextlib.ExitStack):
         self._driver = self._start(modules[0])
         if self.options.compare:
             # A read would update the access time in the header.
-            self._readers = [self._start(module, rbd_atime_update_interval=0) for module in modules]
+            self._readers = [self._start(module, rbd_atime_update_interval="0") for module in modules]
         disks = [disk._replace(client=clients[disk.client]) for disk in disks]
         disks = list(self._reachable(disks) if disks else self._disks_of_pools(*clients.values()))
-        timeouts = {}
+        timeouts: dict[tuple[Client, str], int] = {}
         for number, disk in enumerate(disks):
             yield number, len(disks)
             pool = disk.client, disk.pool
@@ -105,14 +114,14 @@ class Check(contextlib.ExitStack):
                 self.report.add(kinds.NOT_CHECKED, disk.subject(), failure)
         yield len(disks), len(disks)
 
-    def _connect(self, client):
+    def _connect(self, client: Client) -> bool:
         """Whether the client can connect. The first call reports on its user."""
-        if client not in self._connects:
-            subject = {"user": f"client.{client.user}"}
+        if client not in self._may_blocklist:
+            subject: Subject = {"user": f"client.{client.user}"}
             try:
                 may_blocklist = self._ceph.ask(client, Connection.may_blocklist)
             except Failure as failure:
-                self._connects[client] = False
+                self._may_blocklist[client] = None
                 hint = "" if client.key else "; without a key in Ceph's configuration, give --keyring"
                 if not client.key and self._access.user not in (0, os.geteuid()):
                     hint = f"; {privileges.name_of(self._access.user)} can change {self._access.path}, so keyrings were read with no more rights"
@@ -120,14 +129,13 @@ class Check(contextlib.ExitStack):
                     hint = f"; without /etc/ceph/ceph.conf, give --conf{hint}"
                 self.report.add(kinds.NOT_CHECKED, subject, f"can't connect to the cluster: {failure}{hint}")
             else:
-                self._connects[client] = True
-                if (user := {**subject, "may_blocklist": may_blocklist}) not in self.report.users:
+                self._may_blocklist[client] = may_blocklist
+                user: Subject = {**subject, "may_blocklist": may_blocklist}
+                if user not in self.report.users:
                     self.report.users.append(user)
-                    if not may_blocklist:
-                        self.report.add(kinds.NO_BLOCKLIST, subject)
-        return self._connects[client]
+        return self._may_blocklist[client] is not None
 
-    def _disks_of_pools(self, client):
+    def _disks_of_pools(self, client: Client) -> Iterator[Disk]:
         for place in dict.fromkeys(self.options.pools) if self._connect(client) else ():
             pool, has_namespace, namespace = place.partition("/")
             namespaces = [namespace]
@@ -140,39 +148,37 @@ class Check(contextlib.ExitStack):
                 except Failure as failure:
                     self.report.add(kinds.NOT_CHECKED, {"pool": f"{pool}/{namespace}".removesuffix("/")}, f"can't list the images: {failure}")
 
-    def _reachable(self, disks):
+    def _reachable(self, disks: list[Disk]) -> Iterator[Disk]:
         for disk in disks:
             if self._connect(disk.client):
                 yield disk
             else:
                 self.report.add(kinds.NOT_CHECKED, disk.subject(), f"client.{disk.client.user} can't connect")
 
-    def _open(self, disk):
-        """The Node and None, or None and the driver's refusal."""
+    def _open(self, disk: Disk) -> drivers.Node | str:
+        """The Node, or the driver's refusal."""
         try:
-            return self._driver.open(disk), None
+            return self._driver.open(disk)
         except CommandError as error:
             if TIMED_OUT in str(error):
                 raise
-            return None, str(error)
+            return str(error)
 
-    def _check(self, disk):
+    def _check(self, disk: Disk) -> None:
         """Raises Failure if the image can't be checked completely."""
-        subject = disk.subject()
-        node, refusal = self._open(disk)
+        subject, node = disk.subject(), self._open(disk)
         # A VM that has the disk writable would not start.
-        if refusal and disk.is_writable and not disk.vm:
-            disk = disk._replace(is_writable=False)
-            node, final_refusal = self._open(disk)
-            if node:
+        if isinstance(node, str) and disk.is_writable and not disk.vm:
+            disk, refusal = disk._replace(is_writable=False), node
+            node = self._open(disk)
+            if not isinstance(node, str):
                 self.report.add(kinds.READ_ONLY, subject, refusal)
-            refusal = final_refusal
-        if refusal and not disk.vm and disk.image not in self._ceph.ask(disk.client, Connection.images, disk.pool, disk.namespace):
+        if isinstance(node, str) and not disk.vm and disk.image not in self._ceph.ask(disk.client, Connection.images, disk.pool, disk.namespace):
             # Somebody has removed the image since the pool was listed.
             return
         self.report.images += 1
-        if refusal:
-            self.report.add(kinds.REFUSED, subject, refusal)
+        if isinstance(node, str):
+            self.report.add(kinds.REFUSED, subject, node)
             return
         for warning in node.warnings:
             self.report.add(kinds.SETTING, subject, warning)
@@ -180,13 +186,14 @@ class Check(contextlib.ExitStack):
             image = self._ceph.ask(disk.client, Connection.properties, disk.pool, disk.namespace, disk.image)
         except Failure as failure:
             raise Failure(f"the image opens, but librbd can't read its properties: {failure}") from None
-        for kind in kinds.DIFFERENCES:
-            if kind.applies(image, disk, node):
-                self.report.add(kind, subject)
+        case = kinds.Case(image, disk, node, bool(self._may_blocklist[disk.client]))
+        for finding, applies in kinds.DIFFERENCES:
+            if applies(case):
+                self.report.add(finding, subject)
         if self.options.compare:
             self._compare(disk, image)
 
-    def _compare(self, disk, image):
+    def _compare(self, disk: Disk, image: Properties) -> None:
         snapshots = [disk.snapshot] if disk.snapshot else image.snapshots[0 if self.options.compare == "all" else -1:]
         if snapshots and kinds.is_override(image, "rbd_atime_update_interval") and kinds.is_on(image, "rbd_atime_update_interval"):
             raise Failure("no snapshot was compared: the pool or the image sets rbd_atime_update_interval, so a read would change the header")
@@ -194,7 +201,13 @@ class Check(contextlib.ExitStack):
             self._driver.release()
             snapshot = disk._replace(snapshot=name, is_writable=False, direct_modes=(True,))
             try:
-                mismatch = drivers.compare(*(reader.export(snapshot) for reader in self._readers))
+                ours, qemus = (reader.export(snapshot) for reader in self._readers)
+                # A limit is no request to the cluster, so nothing else ends the wait for it.
+                mismatch = drivers.compare(ours, qemus, self.options.timeout if kinds.has_read_limit(image) else None)
+            except drivers.TooSlow as failure:
+                for reader in self._readers:
+                    reader.restart()
+                raise Failure(f"not all snapshots were compared: {failure}") from None
             except Failure as failure:
                 self.report.add(kinds.NOT_CHECKED, snapshot.subject(), f"the snapshot was not compared: {failure}")
             else:
@@ -205,7 +218,7 @@ class Check(contextlib.ExitStack):
                 reader.release()
 
 
-def checked(options, modules, disks, access):
+def checked(options: argparse.Namespace, modules: list[drivers.Module], disks: list[Disk], access: ceph_keys.Access) -> Generator[Result, None, None]:
     """The unprivileged process. Yields the progress of its Check, and then the result."""
     check = Check(options, access)
     try:
@@ -216,11 +229,12 @@ def checked(options, modules, disks, access):
     yield {"result": check.report.result()}
 
 
-def check_configuration(options, modules, report, conf, clients, disks):
+def check_configuration(options: argparse.Namespace, modules: list[drivers.Module], report: Report, conf: str | None, clients: Iterable[Client],
+                        disks: list[Disk]) -> None:
     """Checks the disks of VMs, or else the pools, with the configuration file `conf` of these clients."""
     messages = privileges.stream(functools.partial(checked, options, modules, disks), keep=[module.descriptor for module in modules],
                                  collect=lambda: [ceph_keys.collect(conf, clients, options.keyring)])
-    progress = None
+    progress: Progress | None = None
     try:
         with contextlib.closing(messages), contextlib.ExitStack() as stack:
             for message in messages:
@@ -234,50 +248,55 @@ def check_configuration(options, modules, report, conf, clients, disks):
             report.add(kinds.NOT_CHECKED, subject, failure)
 
 
-def disks_of_vms(report):
+def disks_of_vms(report: Report) -> Iterator[Disk]:
     libvirt = Libvirt()
-    for subject in libvirt.other_vms():
-        report.add(kinds.NOT_CHECKED, subject, "the VM has loaded an rbd driver, but libvirt doesn't know it; check its pools")
+    items: list[Item] = list(libvirt.other_processes())
+    for vm in libvirt.shut_off:
+        report.add(kinds.SHUT_OFF, {"vm": vm})
     for vm in libvirt.names:
         try:
-            disks, on_gluster = libvirt.disks(vm)
+            items += libvirt.items(vm)
         except Failure as failure:
-            report.add(kinds.NOT_CHECKED, {"vm": vm}, failure)
-            continue
-        for subject in on_gluster:
-            report.add(kinds.GLUSTER, subject)
-        yield from disks
+            items.append(Unchecked({"vm": vm}, str(failure)))
+    for item in items:
+        if isinstance(item, Unchecked):
+            report.add(kinds.NOT_CHECKED, item.subject, item.reason)
+        elif isinstance(item, OnGluster):
+            report.add(kinds.GLUSTER, item.subject)
+        else:
+            yield item
 
 
-def check_all(options, report):
+def check_all(options: argparse.Namespace, report: Report) -> None:
     modules = [drivers.our_module(options.modules), *([drivers.qemus_module()] if options.compare else [])]
     check_libraries()
-    default, groups = ceph_keys.default_conf(), {}
+    default = ceph_keys.default_conf()
+    groups: dict[str | None, list[Disk]] = {}
     # Nothing that Ceph's configuration names may come from the working directory.
     os.chdir("/")
     if not options.vms:
         check_configuration(options, modules, report, options.conf or default, [Client(options.id)], [])
         return
-    for disk in disks_of_vms(report):
+    for disk in with_sharing(list(disks_of_vms(report))):
         groups.setdefault(disk.client.conf or default, []).append(disk)
     for conf, disks in groups.items():
         check_configuration(options, modules, report, conf, {disk.client for disk in disks}, disks)
 
 
-def subject_text(subject):
+def subject_text(subject: Subject) -> str:
     if "disk" in subject:
         return f"{subject['vm']} {subject['disk']}: {subject['image']}"
-    return f"{subject['vm']} (process {subject['pid']})" if "pid" in subject else next(iter(subject.values()))
+    return f"{subject['vm']} (process {subject['pid']})" if "pid" in subject else str(next(iter(subject.values())))
 
 
-def lines(result):
+def lines(result: Result) -> Iterator[str]:
     """The report as text."""
     compared = f", {counted(result['snapshots'], 'snapshot')} compared" if result["snapshots"] else ""
     yield f"{result['state'].upper()}: {counted(result['images'], 'image')} checked{compared}"
-    yield from (f"{user['user']} may blocklist." for user in result["users"] if user["may_blocklist"])
+    yield from (f"{user['user']} may {'' if user['may_blocklist'] else 'not '}blocklist." for user in result["users"])
     for finding in result["findings"]:
         subjects = finding["subjects"]
-        shown = subjects if finding["state"] == "critical" or finding["kind"] == kinds.READ_ONLY.name else subjects[:MAX_SHOWN]
+        shown = subjects if finding["state"] == "critical" else subjects[:MAX_SHOWN]
         yield ""
         label = "note" if finding["state"] == "ok" else finding["state"]
         yield from textwrap.wrap(escaped(f"{label} [{finding['kind']}]: {finding['text']}"), 120, subsequent_indent="  ", break_on_hyphens=False)
@@ -290,22 +309,27 @@ def lines(result):
 
 
 class Parser(argparse.ArgumentParser):
-    def error(self, message):
+    def error(self, message: str) -> NoReturn:
         """The usual exit status, 2, would mean that images are refused."""
         self.exit(STATES["unknown"], f"{self.format_usage()}{self.prog}: {message}\n")
 
 
-def parse(words):
+def absolute(path: str) -> str:
+    return os.path.abspath(path)
+
+
+def parse(words: list[str]) -> argparse.Namespace:
     parser = Parser(prog="qemu-block-rs check", epilog="Exit status: 0 ok, 1 warning, 2 critical, 3 incomplete.",
                     description="Finds the images that our rbd driver refuses, the settings that it doesn't follow, and what behaves differently. "
                     "Works before the switch. Writes nothing, and takes no lock.")
     parser.add_argument("pools", nargs="*", metavar="POOL[/NAMESPACE]", help="a pool with all its namespaces, or one namespace; POOL/ is the default one")
     parser.add_argument("--vms", action="store_true", help="check the disks of libvirt's running VMs, each with its own Ceph user")
     parser.add_argument("--id", metavar="USER", help="for pools: the Ceph user of the VMs, without 'client.'")
-    parser.add_argument("--conf", type=os.path.abspath, metavar="FILE", help="for pools: Ceph's configuration file")
-    parser.add_argument("--keyring", type=os.path.abspath, metavar="FILE", help="the keys, if neither Ceph's configuration nor libvirt gives them")
+    parser.add_argument("--conf", type=absolute, metavar="FILE", help="for pools: Ceph's configuration file")
+    parser.add_argument("--keyring", type=absolute, metavar="FILE", help="the keys, if neither Ceph's configuration nor libvirt gives them")
     parser.add_argument("--compare", choices=("newest", "all"), help="read these snapshots of each image with both drivers, and compare")
-    parser.add_argument("--timeout", type=int, default=30, metavar="SECONDS", help="for each request to the cluster (default: 30)")
+    parser.add_argument("--timeout", type=int, default=30, metavar="SECONDS",
+                        help="for each request to the cluster, and for comparing a snapshot that has a QoS limit (default: 30)")
     parser.add_argument("--modules", metavar="DIRECTORY", help="take our block-rbd.so from here, and not from the package")
     parser.add_argument("--json", action="store_true", help="print JSON")
     options = parser.parse_intermixed_args(words)
@@ -324,7 +348,7 @@ def parse(words):
     return options
 
 
-def main(words):
+def main(words: list[str]) -> int:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         # The daemons close their images, so that no watch is left to expire.
         signal.signal(number, lambda number, _: sys.exit(128 + number))

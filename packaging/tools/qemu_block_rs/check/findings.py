@@ -1,93 +1,128 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """The kinds of findings of `check`, each with what to do; and when a row of docs/divergences.md applies to an image."""
 
-import collections
 import re
+from collections.abc import Callable
+from dataclasses import dataclass
 
-# `state`: what the finding makes of the result. `text`: None if each finding has its own. `applies`: see DIFFERENCES.
-Kind = collections.namedtuple("Kind", "name state text advice applies", defaults=(None,))
-
-REFUSED = Kind("refused", "critical", None, "Remove that cause, or keep the VM on QEMU's driver.")
-MISMATCH = Kind("mismatch", "critical", None, "Don't switch, and report this. 'rbd object-map check' shows whether the snapshot's object map is wrong.")
-NO_BLOCKLIST = Kind("no-blocklist", "critical", "the user may not blocklist, so after a host crash or a power cut its VMs can't write to images with exclusive-lock",
-                    "Give the user the monitor capability 'profile rbd', with 'ceph auth caps'. QEMU's driver needs that too, unless "
-                    "rbd_blocklist_on_break_lock is false.")
-NOT_CHECKED = Kind("not-checked", "unknown", None, "Remove that cause, and check again.")
-READ_ONLY = Kind("read-only", "warning", None, "Nothing, if no VM writes to the image. Otherwise remove that cause.")
-SETTING = Kind("setting", "warning", None, "Remove the setting, or do without its effect. The VM starts, and logs this warning.")
-GLUSTER = Kind("gluster", "ok", "the image is on Gluster, and was not opened", "Read the section on gluster in divergences.md.")
+from .ceph import Properties
+from .disks import Disk
+from .drivers import Node
 
 
-def value(image, name):
+@dataclass(frozen=True)
+class Finding:
+    """What the subjects of a finding share. `state`: what it makes of the result; "critical" only if a VM won't start or work after the switch."""
+
+    kind: str
+    state: str
+    text: str
+    advice: str
+
+
+# Those without a text get the text of each case.
+REFUSED = Finding("refused", "critical", "", "Remove that cause, or keep the VM on QEMU's driver.")
+MISMATCH = Finding("mismatch", "critical", "", "Don't switch, and report this. 'rbd object-map check' shows whether the snapshot's object map is wrong.")
+NOT_CHECKED = Finding("not-checked", "unknown", "", "Remove that cause, and check again.")
+READ_ONLY = Finding("read-only", "ok", "", "Remove that cause before a VM writes to the image. QEMU's driver can't write to it either.")
+SETTING = Finding("setting", "warning", "", "Remove the setting, or do without its effect. The VM starts, and logs this warning.")
+GLUSTER = Finding("gluster", "ok", "the image is on Gluster, and was not opened", "Read the section on gluster in divergences.md.")
+SHUT_OFF = Finding("shut-off", "ok", "the domain doesn't run, so its disks were not opened", "Check their pools.")
+BLOCKLIST_ADVICE = "Give the user the monitor capability 'profile rbd', with 'ceph auth caps'."
+
+
+@dataclass(frozen=True)
+class Case:
+    """An image that has opened. `disk`: as it has opened. `may_blocklist`: of its Ceph user."""
+
+    image: Properties
+    disk: Disk
+    node: Node
+    may_blocklist: bool
+
+    def takes_lock(self) -> bool:
+        return self.disk.is_writable and "exclusive_lock" in self.image.features
+
+    def has_map_option(self, option: str) -> bool:
+        return self.disk.is_writable and option in map(str.strip, value(self.image, "rbd_default_map_options").split(","))
+
+    def claims_lock(self) -> bool:
+        """Whether the VM needs the lock for itself, from its start on. The check's node has no writer, so its open doesn't show that."""
+        return self.takes_lock() and self.has_map_option("exclusive")
+
+
+def value(image: Properties, name: str) -> str:
     """A setting as text; empty if this Ceph doesn't know it."""
     return image.settings[name].value.strip() if name in image.settings else ""
 
 
-def is_on(image, name):
+def is_on(image: Properties, name: str) -> bool:
     """Whether a setting is true, or a number other than 0."""
     return not re.fullmatch(r"(?i)|false|no|off|[0.]+[a-z]*", value(image, name))
 
 
-def is_override(image, name):
+def is_override(image: Properties, name: str) -> bool:
     """Whether the pool or the image makes a setting."""
     return name in image.settings and image.settings[name].level != "client"
 
 
-def reads_ahead(image):
+def reads_ahead(image: Properties) -> bool:
     return is_on(image, "rbd_readahead_max_bytes") and (is_on(image, "rbd_cache") or not is_override(image, "rbd_cache"))
 
 
-def difference(name, applies, text, advice="Nothing.", state="ok"):
-    return Kind(name, state, text, advice, applies)
+def has_read_limit(image: Properties) -> bool:
+    return any(is_on(image, f"rbd_qos_{name}_limit") for name in ("iops", "bps", "read_iops", "read_bps"))
 
 
-# `applies` gets the image's Properties, the Disk as it has opened, and the Node.
+def difference(kind: str, applies: Callable[[Case], bool], text: str, advice: str, state: str = "ok") -> tuple[Finding, Callable[[Case], bool]]:
+    return Finding(kind, state, text, advice), applies
+
+
 DIFFERENCES = (
-    difference("user-lock", lambda image, disk, node: disk.is_writable and image.has_user_lock and "exclusive_lock" in image.features,
+    difference("one-writer", lambda case: case.claims_lock() and case.disk.is_shared,
+               "the disk is shared, but with 'exclusive' in rbd_default_map_options only one VM can start with it",
+               "Exempt the image: 'rbd config image set IMAGE rbd_default_map_options rw'.", "critical"),
+    difference("one-writer", lambda case: case.claims_lock() and case.image.has_user_lock,
+               "with 'exclusive' in rbd_default_map_options, a lock of 'rbd lock add' keeps the VM from starting",
+               "Run 'rbd lock remove' if nobody uses the image.", "critical"),
+    difference("no-blocklist", lambda case: case.takes_lock() and not case.may_blocklist and not is_on(case.image, "rbd_blocklist_on_break_lock"),
+               "the user may not blocklist, and our driver ignores rbd_blocklist_on_break_lock=false: after a crash the VM can't write",
+               BLOCKLIST_ADVICE, "critical"),
+    difference("no-blocklist", lambda case: case.takes_lock() and not case.may_blocklist and is_on(case.image, "rbd_blocklist_on_break_lock"),
+               "the user may not blocklist, so after a crash the VM can't write, with either driver", BLOCKLIST_ADVICE, "warning"),
+    difference("user-lock", lambda case: case.takes_lock() and case.image.has_user_lock and not case.claims_lock(),
                "a lock of 'rbd lock add' makes writes fail with EBUSY; with QEMU's driver they wait",
                "Run 'rbd lock remove' if nobody uses the image.", "warning"),
-    difference("parent-cache", lambda image, disk, node: image.is_clone and is_on(image, "rbd_parent_cache_enabled")
-               and "parent_cache" not in value(image, "rbd_plugins"),
+    difference("parent-cache", lambda case: case.image.is_clone and is_on(case.image, "rbd_parent_cache_enabled")
+               and "parent_cache" not in value(case.image, "rbd_plugins"),
                "rbd_parent_cache_enabled alone turns the parent cache on; librbd also needs rbd_plugins",
                "Run ceph-immutable-object-cache on each host, or remove the setting.", "warning"),
-    difference("map-options", lambda image, disk, node: disk.is_writable
-               and {"exclusive", "abort_on_full"} & {word.strip() for word in value(image, "rbd_default_map_options").split(",")},
+    difference("map-options", lambda case: case.has_map_option("exclusive") or case.has_map_option("abort_on_full"),
                "'exclusive' and 'abort_on_full' in rbd_default_map_options count for VMs, too; librbd ignores them",
-               "Nothing if you want one writer, or a pause in a full pool. Otherwise remove these words.", "warning"),
-    difference("format-1", lambda image, disk, node: value(image, "rbd_default_format") == "1",
+               "Remove these words, unless you want one writer, or a pause in a full pool. Exempt images that several VMs share.", "warning"),
+    difference("format-1", lambda case: value(case.image, "rbd_default_format") == "1",
                "with rbd_default_format=1 qemu-img creates images of format 1; with QEMU's driver it fails", "Remove the setting.", "warning"),
-    difference("pool-defaults", lambda image, disk, node: any(name.startswith("rbd_default_") and level == "pool"
-                                                              for name, (_, level) in image.settings.items()),
+    difference("pool-defaults", lambda case: any(name.startswith("rbd_default_") and level == "pool"
+                                                 for name, (_, level) in case.image.settings.items()),
                "for a new image, an rbd_default_* setting in the file name wins over that of the pool",
                "Look for such settings in the file names that your tools give to 'qemu-img create'."),
-    difference("read-ahead", lambda image, disk, node: disk.is_writable and "exclusive_lock" in image.features and reads_ahead(image),
+    difference("read-ahead", lambda case: case.takes_lock() and reads_ahead(case.image),
                "a VM that owns the exclusive lock reads ahead, in every cache mode",
                "If a program changes the image without the lock, or you remove the locks of running VMs, set rbd_cache=false for the image or the pool."),
-    difference("no-lock", lambda image, disk, node: disk.is_writable and "exclusive_lock" not in image.features,
+    difference("no-lock", lambda case: case.disk.is_writable and "exclusive_lock" not in case.image.features,
                "without exclusive-lock, writes pause during another client's snapshot, and a blocklisted VM doesn't continue after 'ceph osd blocklist rm'",
                "Restart a VM that was blocklisted."),
-    difference("timeout", lambda image, disk, node: disk.is_writable and is_on(image, "rados_osd_op_timeout"),
+    difference("timeout", lambda case: case.disk.is_writable and is_on(case.image, "rados_osd_op_timeout"),
                "with rados_osd_op_timeout, a reopen as read-only, or a live migration without exclusive-lock, fails while a write that has timed out may still be done",
                "Repeat the command when the cluster answers."),
-    difference("qos", lambda image, disk, node: any(is_on(image, name) for name in image.settings if re.fullmatch("rbd_qos_.*_limit", name)),
-               "QoS limits don't delay 'stop', the end of a live migration, or a device reset"),
-    difference("copy-on-read", lambda image, disk, node: disk.is_writable and image.is_clone and "exclusive_lock" in image.features
-               and is_on(image, "rbd_clone_copy_on_read"), "copy-on-read begins only when the guest has written"),
-    difference("copyup", lambda image, disk, node: disk.is_writable and image.is_clone and "fast_diff" in image.features and len(image.snapshots) > 1,
+    difference("copyup", lambda case: case.disk.is_writable and case.image.is_clone and "fast_diff" in case.image.features and len(case.image.snapshots) > 1,
                "the first write to an object of a clone takes one round trip for each of the clone's snapshots",
                "Flatten a clone that has many snapshots, if its write latency matters."),
-    difference("journal", lambda image, disk, node: disk.is_writable and "journaling" in image.features,
-               "the target of a live migration takes the lock and replays the journal only when it runs, and long writes are split at whole sectors"),
-    difference("mirror-snapshots", lambda image, disk, node: disk.is_writable and image.has_mirror_snapshots,
+    difference("mirror-snapshots", lambda case: case.disk.is_writable and case.image.has_mirror_snapshots,
                "the guest's zeroes take space, so that rbd-mirror copies them", "Keep discard=ignore: rbd-mirror misses freed space with either driver."),
-    difference("migration", lambda image, disk, node: disk.is_writable and "migrating" in image.features,
+    difference("migration", lambda case: case.disk.is_writable and "migrating" in case.image.features,
                "until 'rbd migration execute', a rollback from QEMU fails with EBUSY", "Execute the migration before a rollback."),
-    difference("encryption", lambda image, disk, node: node.is_encrypted,
+    difference("encryption", lambda case: case.node.is_encrypted,
                "the image has a LUKS header, and its passphrase was not tried. With librbd's encryption, unwritten sectors read as zeroes, "
                "and an interrupted flatten or resize fails with ECANCELED", "For librbd's encryption, install libcryptsetup12 on each host."),
-    difference("snapshot", lambda image, disk, node: bool(disk.snapshot), "reads of a snapshot wait while the OSD with the image's header is unreachable"),
-    difference("block-status", lambda image, disk, node: "fast_diff" not in image.features,
-               "block status reports holes also without fast-diff, so copies and backups skip them"),
-    difference("disk-usage", lambda image, disk, node: "object_map" in image.features, "'qemu-img info' and libvirt report the image's disk usage",
-               "Nothing, unless your monitoring expects no value."),
 )
