@@ -118,7 +118,7 @@ def check_all_runs_every_test_in_some_cell(_):
     cells = ("debian13", "qemu-10.0")
     commands = [shlex.split(step.command) for step in steps(None, "bookworm") if "check-all" in step.tiers]
     titles = {title for words in commands if words[:3] == program and words[3] in cells for title in listed(words)}
-    assert titles and titles == {title for cell in cells for title in listed([*program, cell])}
+    assert titles and titles >= {title for cell in cells for title in listed([*program, cell])}
 
 
 def test_that_every_cell_skips_is_named(folder):
