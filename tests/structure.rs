@@ -101,10 +101,11 @@ mod tests {
 
     const QUORUM: &str = "src/driver/quorum/";
     /// The layers of a quorum, the lowest first.
-    const QUORUM_LAYERS: [&str; 15] = [
+    const QUORUM_LAYERS: [&str; 16] = [
         "vote",
         "ledger",
         "superblock",
+        "roster",
         "options",
         "settings",
         "error",
@@ -133,10 +134,13 @@ mod tests {
     }
 
     #[test]
-    fn ledger_and_superblock_of_a_quorum_have_no_io_no_lock_and_no_type_of_qemu() {
-        for (path, text) in
-            ["ledger", "superblock"].iter().flat_map(|layer| files(&format!("{QUORUM}{layer}")))
-        {
+    fn ledger_superblock_and_roster_of_a_quorum_have_no_io_no_lock_and_no_type_of_qemu() {
+        let is_pure = |path: &str| {
+            ["ledger", "superblock", "roster"]
+                .iter()
+                .any(|layer| path.starts_with(&format!("{QUORUM}{layer}")))
+        };
+        for (path, text) in files(QUORUM).into_iter().filter(|(path, _)| is_pure(path)) {
             for word in ["host::", "abi::", "iov::", "sync::", "time::", "Cell", "async "] {
                 assert!(!code(&text).contains(word), "{path} contains {word}");
             }

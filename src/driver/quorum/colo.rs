@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::error::Error;
 use super::ledger::Event;
 use super::mirror::{Member, Mirror};
+use super::roster::Role;
 
 /// The state of COLO on a node.
 #[derive(Debug, Default)]
@@ -30,7 +31,7 @@ impl Colo {
         let whole = mirror.bs().whole();
         for member in mirror.members().iter().skip(1).filter(|member| !member.is_secondary()) {
             // It may be a member, and a secondary is never identified.
-            if member.is_guarded() && !member.works() {
+            if !member.works() && mirror.role(member.id) != Role::Plain {
                 return Err(Error::StartWithUnreadChild(member.label()));
             }
             // A replication node refuses all writes until its first start, at which the disks must be equal.
@@ -63,7 +64,7 @@ impl Colo {
             ));
         }
         let Some(member) = failed_secondary(mirror) else { return Ok(()) };
-        let reason = mirror.ledger().error(member.id).map(|errno| format!(": {errno}")).unwrap_or_default();
+        let reason = mirror.error(member.id).map(|errno| format!(": {errno}")).unwrap_or_default();
         Err(Error::CheckpointWithMissedWrites(format!("{}{reason}", member.label())))
     }
 

@@ -5,8 +5,9 @@
 
 use super::error::Error;
 use super::ledger::{ChildId, Event, Ranges};
-use super::metadata::{Metadata, Role};
+use super::metadata::Metadata;
 use super::mirror::{Member, Mirror};
+use super::roster::{Change, Flaw};
 use crate::host::graph::Child;
 use crate::host::qemu::Bs;
 use crate::host::Mutex;
@@ -79,7 +80,7 @@ impl Commands {
             Some(member) if metadata.is_needed(member) => {
                 return Err("the member in that place has data that no other has; if it is lost for good, give it up with 'lost:' first")
             }
-            Some(member) => metadata.request_join(member.id),
+            Some(member) => drop(mirror.note(member.id, Change::Announced)),
         }
         Ok(())
     }
@@ -110,11 +111,10 @@ pub(super) fn check_removal(metadata: &Metadata, child: Child) -> Result<(), Err
 }
 
 fn retire(metadata: &Metadata, name: &str) -> Result<(), &'static str> {
-    let is_named = |role| matches!(role, Role::Member { member, .. } if member.to_string() == name);
+    let is_named =
+        |child: &&Member| metadata.seat(child.id).is_some_and(|(member, _)| member.to_string() == name);
     let mirror = metadata.mirror();
-    let attached = named(mirror, name)
-        .ok()
-        .or_else(|| mirror.members().iter().find(|member| is_named(metadata.role(member.id))));
+    let attached = named(mirror, name).ok().or_else(|| mirror.members().iter().find(is_named));
     let missing = metadata.missing().into_iter().find(|missing| {
         missing.node == name || missing.member.is_some_and(|member| member.to_string() == name)
     });
@@ -134,7 +134,7 @@ fn named<'a>(mirror: &'a Mirror, name: &str) -> Result<&'a Member, &'static str>
 
 fn overwrite(metadata: &Metadata, member: &Member) -> Result<(), &'static str> {
     let (mirror, whole) = (metadata.mirror(), metadata.mirror().whole());
-    if matches!(metadata.role(member.id), Role::Foreign(_)) {
+    if matches!(mirror.role(member.id).flaw(), Some(Flaw::Foreign(_))) {
         return Err("it is no member; name it with 'new:' to overwrite it");
     }
     if mirror.leads_to_secondary(member) {

@@ -15,7 +15,8 @@
 //! | `requests` | reads, writes, flushes, block status and resize |
 //! | `metadata` | reads and writes the superblocks of children that have them |
 //! | `fanout` | runs a job on the children; buffers, timeouts, and the exclusion of copies and writes |
-//! | `mirror` | the children, and the ledger under its mutex |
+//! | `mirror` | the children, and the roster and the ledger under their mutex |
+//! | `roster` | decides what each child is, and whether it may be used; no I/O |
 //! | `superblock` | the format of superblocks; decides what they have to say, and who may be opened; no I/O |
 //! | `ledger` | decides which child has the newest data; no I/O |
 //!
@@ -36,6 +37,7 @@ mod node;
 mod report;
 mod requests;
 mod resync;
+mod roster;
 mod settings;
 
 pub use error::Error;

@@ -9,13 +9,13 @@ use super::error::Error;
 use super::fanout::Fanout;
 use super::metadata::{self, Metadata};
 use super::mirror::{Children, Mirror, Removed};
-use super::options::{Action, Options};
+use super::options::{Action, Options, ReadPattern};
 use super::report::{self, Report};
 use super::requests::{BlockStatus, Requests};
 use super::resync::Resync;
+use super::roster::{Change, Finding, Role};
 use super::settings::Settings;
 use crate::abi::QBR_REQ_FUA;
-use crate::errno::Errno;
 use crate::host::graph::{Child, ChildReport, GraphLocked, NewLength, Permissions, ScrubReport};
 use crate::host::qemu::Bs;
 use crate::host::stats::Stats;
@@ -80,6 +80,10 @@ impl Quorum {
         let can_read = mirror.members().iter().all(|member| member.child.allow_reads());
         let is_set =
             can_read && !mirror.members().is_empty() && (action.is_some() || node.run_in_open(find)?);
+        for member in mirror.members().iter().filter(|_| !can_read) {
+            // The node is opened for its properties only.
+            mirror.note(member.id, Change::Found(Finding::Plain, mirror.now()));
+        }
         let (threshold, children) = (mirror.options().threshold, mirror.members().len());
         for (name, error) in unopened {
             // Another VM runs on the set then. QEMU's error has no number that would tell.
@@ -164,10 +168,18 @@ impl Quorum {
         Flags { zero: flags.zero & !hidden, ..flags }
     }
 
+    /// The way in for a request to all children. An unread child counts as a copy of the node, so it should miss no request. The command
+    /// that adds the child can't read it, and must not wait for a server.
     #[inline]
-    async fn begin_change(&self, rq: &Request) -> Result<(), Errno> {
-        self.resync.note_guest();
-        self.metadata().check_added(rq).await
+    async fn enter(&self, rq: &Request) -> &Requests {
+        if self.mirror().has_unread() {
+            for member in self.mirror().members() {
+                if self.mirror().role(member.id) == Role::Unread {
+                    self.metadata().identify(rq, member).await;
+                }
+            }
+        }
+        &self.requests
     }
 
     /// Reads a range.
@@ -177,7 +189,10 @@ impl Quorum {
     #[inline]
     pub async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         self.resync.note_guest();
-        self.requests.read(rq, iov, range).await
+        // With `fifo` only a read that the other children have failed needs an unread child.
+        let is_fifo = self.mirror().options().pattern == ReadPattern::Fifo;
+        let requests = if is_fifo { &self.requests } else { self.enter(rq).await };
+        requests.read(rq, iov, range).await
     }
 
     /// Writes a range.
@@ -192,8 +207,8 @@ impl Quorum {
         range: ByteRange,
         flags: u32,
     ) -> Result<(), Error> {
-        self.begin_change(rq).await?;
-        self.requests.write(rq, iov, range, flags).await
+        self.resync.note_guest();
+        self.enter(rq).await.write(rq, iov, range, flags).await
     }
 
     /// Writes zeroes.
@@ -201,8 +216,8 @@ impl Quorum {
     /// # Errors
     /// As for [`Quorum::write`]. `ENOTSUP` if `flags` ask for fast zeroes and no child supports them.
     pub async fn write_zeroes(&self, rq: &Request, range: ByteRange, flags: u32) -> Result<(), Error> {
-        self.begin_change(rq).await?;
-        self.requests.write_zeroes(rq, range, flags).await
+        self.resync.note_guest();
+        self.enter(rq).await.write_zeroes(rq, range, flags).await
     }
 
     /// Discards a range.
@@ -210,8 +225,8 @@ impl Quorum {
     /// # Errors
     /// As for [`Quorum::write`]. `ENOTSUP`, which the block layer ignores, if the discard could make the children differ.
     pub async fn discard(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
-        self.begin_change(rq).await?;
-        self.requests.discard(rq, range).await
+        self.resync.note_guest();
+        self.enter(rq).await.discard(rq, range).await
     }
 
     /// Makes everything that was acknowledged durable.
@@ -220,7 +235,7 @@ impl Quorum {
     /// As for [`Quorum::write`]. `EIO` if no child is known to have a write.
     #[inline]
     pub async fn flush(&self, rq: &Request) -> Result<(), Error> {
-        self.requests.flush(rq).await
+        self.enter(rq).await.flush(rq).await
     }
 
     /// The block status of a range.
@@ -233,8 +248,7 @@ impl Quorum {
         mode: u32,
         range: ByteRange,
     ) -> Result<BlockStatus, Error> {
-        self.metadata().check_added(rq).await?;
-        self.requests.block_status(rq, mode, range).await
+        self.enter(rq).await.block_status(rq, mode, range).await
     }
 
     /// Resizes all children that have an image, or none.
@@ -242,8 +256,7 @@ impl Quorum {
     /// # Errors
     /// The error of the first child that failed, with the child's name.
     pub async fn truncate(&self, rq: &Request, length: NewLength) -> Result<(), Error> {
-        self.metadata().check_added(rq).await?;
-        self.requests.truncate(rq, length).await
+        self.enter(rq).await.truncate(rq, length).await
     }
 
     /// The permissions that the node takes on a child, given the permissions of the node's parents.
@@ -274,14 +287,8 @@ impl Quorum {
     pub fn child_added(&self, child: Child) {
         let (mirror, is_blank) = (self.mirror(), self.commands.take_is_blank());
         let Some(member) = mirror.member(child) else { return };
-        if mirror.has_superblocks() {
-            self.metadata().note_addition(member);
-            if is_blank {
-                self.metadata().request_join(member.id);
-            }
-        } else {
-            mirror.note_addition(member, is_blank);
-            self.metadata().plain().note_addition(mirror, member, is_blank);
+        mirror.note_addition(member, is_blank);
+        if !mirror.has_superblocks() {
             self.requests.note_other_length(member, mirror.bs().known_length());
         }
         self.requests.retry_fast_zeroes();
@@ -303,11 +310,7 @@ impl Quorum {
     pub fn child_removed(&self, Removed(member): &Removed) {
         self.colo.note_removal(member);
         self.report.announce_removal(self.metadata(), member);
-        if self.mirror().has_superblocks() {
-            self.metadata().note_removal(member);
-        } else {
-            self.mirror().note_removal(member);
-        }
+        self.metadata().note_removal(member);
         self.resync.note_command();
         self.publish();
     }

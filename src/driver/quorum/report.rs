@@ -4,8 +4,10 @@
 //! What the operator sees of the children: their states, and messages when these change. Main loop.
 
 use super::ledger::{ChildId, Event, Health};
-use super::metadata::{Metadata, Missing, Role};
+use super::metadata::{Metadata, Missing};
 use super::mirror::{Member, Mirror};
+use super::roster::Flaw;
+use super::superblock::Uuid;
 use crate::host::graph::ChildReport;
 use crate::host::stats::{ChildState, Gauge, CHILDREN};
 use crate::host::Mutex;
@@ -37,34 +39,55 @@ pub(super) struct Resynced {
     pub(super) copied_bytes: i64,
 }
 
+/// What the operator is told of a child's role.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Shown {
+    Plain,
+    /// The member in whose place the child is, if any, and whether that member is current.
+    Seat(Option<(Uuid, bool)>),
+    Unidentified,
+    Foreign,
+}
+
+fn shown(metadata: &Metadata, member: &Member) -> Shown {
+    let mirror = metadata.mirror();
+    let is_excluded = mirror.ledger().link(member.id) == Health::Excluded;
+    match mirror.role(member.id).flaw() {
+        _ if !mirror.has_superblocks() => Shown::Plain,
+        Some(Flaw::Foreign(_)) => Shown::Foreign,
+        None if is_excluded => Shown::Unidentified,
+        _ => Shown::Seat(metadata.seat(member.id)),
+    }
+}
+
 /// The state of each child for the monitor, followed by the missing members, or the removed children that are neither back nor replaced.
 pub(super) fn status(metadata: &Metadata, resynced: impl Fn(&Member) -> Resynced) -> Vec<ChildReport> {
     let (mirror, whole) = (metadata.mirror(), metadata.mirror().whole());
     let present = mirror.members().iter().map(|member| {
-        let (Resynced { has_work, copied_bytes }, role) = (resynced(member), metadata.role(member.id));
-        let ledger = mirror.ledger();
+        let (Resynced { has_work, copied_bytes }, role) = (resynced(member), shown(metadata, member));
+        let (error, ledger) = (mirror.error(member.id), mirror.ledger());
         let state = match (role, ledger.health(member.id, whole)) {
-            (Role::Foreign(_), _) => "foreign",
-            (Role::Pending, _) => "unidentified",
+            (Shown::Foreign, _) => "foreign",
+            (Shown::Unidentified, _) => "unidentified",
             // Nothing shows that plain children were equal at the open.
-            (Role::Plain, Health::InSync) => "assumed-equal",
-            (Role::Member { is_current: true, .. }, Health::InSync) => "in-sync",
+            (Shown::Plain, Health::InSync) => "assumed-equal",
+            (Shown::Seat(Some((_, true))), Health::InSync) => "in-sync",
             (_, Health::InSync) if mirror.bs().is_writable() => "resync",
             (_, Health::Stale) if has_work => "resync",
             (_, Health::InSync | Health::Stale) => "stale",
-            (_, Health::Failed(_)) => "failed",
+            (_, Health::Failed(_) | Health::Excluded) => "failed",
             (_, Health::Silent) => "silent",
             (_, Health::Suspended) => "suspended",
         };
-        let is_judged = !matches!(role, Role::Foreign(_) | Role::Pending);
+        let is_judged = !matches!(role, Shown::Foreign | Shown::Unidentified);
         ChildReport {
             name: member.child.name(),
             node: member.child.node_name(),
-            member: if let Role::Member { member, .. } = role { Some(member.to_string()) } else { None },
+            member: if let Shown::Seat(Some((member, _))) = role { Some(member.to_string()) } else { None },
             state,
             missing_bytes: if is_judged { ledger.lacking_bytes(member.id, whole) } else { whole.bytes() },
             copied_bytes,
-            error: ledger.error(member.id).filter(|_| is_judged),
+            error: error.filter(|_| is_judged),
         }
     });
     let missing = metadata.missing().into_iter().map(|Missing { id, member, name, node }| ChildReport {
@@ -99,13 +122,13 @@ pub(super) fn publish(mirror: &Mirror, reports: &[ChildReport]) {
 
 /// Why a warning is due for a child; `None` if the child is in sync, or only waits for a flush or for its identification.
 fn problem(metadata: &Metadata, member: &Member) -> Option<String> {
-    let (role, whole) = (metadata.role(member.id), metadata.mirror().whole());
-    let ledger = metadata.mirror().ledger();
+    let (role, whole) = (shown(metadata, member), metadata.mirror().whole());
+    let (error, ledger) = (metadata.mirror().error(member.id), metadata.mirror().ledger());
     match (role, ledger.health(member.id, whole)) {
-        (Role::Foreign(_), _) => Some("is no member".to_owned()),
-        (Role::Pending, _) | (_, Health::InSync) => None,
+        (Shown::Foreign, _) => Some("is no member".to_owned()),
+        (Shown::Unidentified, _) | (_, Health::InSync) => None,
         (_, Health::Stale) => ledger.lacks(member.id, whole).then(|| "is stale".to_owned()),
-        (_, Health::Failed(errno)) => Some(format!("has failed ({errno})")),
+        (_, Health::Failed(_) | Health::Excluded) => error.map(|errno| format!("has failed ({errno})")),
         (_, Health::Silent) => Some("does not answer".to_owned()),
         (_, Health::Suspended) => Some("is suspended after repeated timeouts".to_owned()),
     }
@@ -113,7 +136,7 @@ fn problem(metadata: &Metadata, member: &Member) -> Option<String> {
 
 fn is_in_sync(metadata: &Metadata, member: &Member) -> bool {
     let mirror = metadata.mirror();
-    matches!(metadata.role(member.id), Role::Plain | Role::Member { is_current: true, .. })
+    matches!(shown(metadata, member), Shown::Plain | Shown::Seat(Some((_, true))))
         && mirror.ledger().health(member.id, mirror.whole()) == Health::InSync
 }
 

@@ -138,9 +138,9 @@ impl Fanout {
         job: Job<'_>,
         wanted: impl Fn(usize) -> bool,
     ) -> Result<(), Errno> {
-        let refusal = |member: &Member| member.refusal().filter(|_| !member.has_failed());
+        let refusal = |member: &Member| member.refusal().filter(|_| !member.works() && !member.has_failed());
         // A plain child that has failed still gets requests. No probe can show that it works while all wait for this job.
-        let stands_in = |member: &Member| member.refusal().is_none();
+        let stands_in = |member: &Member| member.works() || member.refusal().is_none();
         self.run_unshifted(rq, operations, job, wanted, refusal, stands_in)
             .await
             .inspect(|()| self.mirror.catch_up())

@@ -21,6 +21,8 @@ pub(crate) enum Health {
     Stale,
     /// It has failed an operation, and no probe has found it working since.
     Failed(Errno),
+    /// The roster keeps it out of use.
+    Excluded,
     /// It has an operation in flight that has timed out.
     Silent,
     /// It has timed out repeatedly, and gets no operations for a while.
@@ -45,8 +47,8 @@ pub(super) struct Account {
     pub(super) lost_at: Stamp,
     /// When the child last stopped being a source of a range, other than by missing a write.
     pub(super) revised_at: Stamp,
-    /// The last failure, unless the child has recovered.
-    pub(super) failure: Option<(Errno, Stamp)>,
+    /// The last failure, or without an error the last exclusion, unless the child has recovered.
+    pub(super) failure: Option<(Option<Errno>, Stamp)>,
     /// The number of operations that have timed out, and are still in flight.
     pub(super) late: u32,
     pub(super) is_suspended: bool,
@@ -76,7 +78,7 @@ impl Account {
         match self.failure {
             _ if self.late > 0 => Health::Silent,
             _ if self.is_suspended => Health::Suspended,
-            Some((errno, _)) => Health::Failed(errno),
+            Some((errno, _)) => errno.map_or(Health::Excluded, Health::Failed),
             None => Health::InSync,
         }
     }

@@ -39,6 +39,8 @@ pub(crate) enum Origin {
 pub(crate) enum Event<'a> {
     /// An operation has failed on the child.
     Failed { child: ChildId, errno: Errno, has_lost_cache: bool },
+    /// The roster takes the child out of use.
+    Excluded(ChildId),
     /// An operation of the child has timed out. Only if [`super::Ledger::can_do_without`] the child.
     TimedOut { child: ChildId, suspends: bool },
     /// An operation that had timed out has ended.
@@ -88,6 +90,7 @@ impl Event<'_> {
             Self::TimedOut { child, suspends } => {
                 (child, format!("has timed out{}", if suspends { ", and is suspended" } else { "" }))
             }
+            Self::Excluded(child) => (child, "is out of use until it is identified".to_owned()),
             Self::Answered(child) => (child, "has answered late".to_owned()),
             Self::Readmitted(child) => (child, "is no longer suspended".to_owned()),
             Self::Recovered { child, .. } => (child, "has passed a probe".to_owned()),

@@ -29,8 +29,9 @@
 //!
 //! | state | event | next state |
 //! | --- | --- | --- |
-//! | works | [`Event::Failed`] | failed |
-//! | failed | [`Event::Recovered`], without a failure since the probe began | works |
+//! | works, failed, excluded | [`Event::Failed`] | failed |
+//! | works, failed | [`Event::Excluded`] | excluded |
+//! | failed, excluded | [`Event::Recovered`], without a failure since the probe began | works |
 //! | any | [`Event::TimedOut`] | silent |
 //! | silent | [`Event::Answered`] for the last late operation | failed, or suspended after repeated timeouts |
 //! | suspended | [`Event::Readmitted`]; another child fails or is removed, and the node may need this one | failed |
@@ -241,10 +242,11 @@ impl Ledger {
     pub(crate) fn apply(&mut self, event: Event<'_>) {
         self.move_log();
         match event {
-            Event::Failed { child, errno, has_lost_cache } => self.fail(child, errno, has_lost_cache),
+            Event::Failed { child, errno, has_lost_cache } => self.fail(child, Some(errno), has_lost_cache),
+            Event::Excluded(child) => self.fail(child, None, false),
             Event::TimedOut { child, suspends } => {
                 // If the child reconnects by itself, no operation fails to show that its host has crashed.
-                self.fail(child, Errno::ETIMEDOUT, true);
+                self.fail(child, Some(Errno::ETIMEDOUT), true);
                 self.change(child, |account| account.time_out(suspends));
             }
             Event::Answered(child) => {
@@ -290,7 +292,7 @@ impl Ledger {
 
     // DIVERGES: a child that may have lost its cache counts as having missed all writes since its last good flush; the C driver goes on
     // reading from it.
-    fn fail(&mut self, child: ChildId, errno: Errno, has_lost_cache: bool) {
+    fn fail(&mut self, child: ChildId, errno: Option<Errno>, has_lost_cache: bool) {
         if self.works(child)
             || self.accounts.iter().filter(|account| account.works()).count() < self.rules.threshold
         {
@@ -455,6 +457,19 @@ impl Ledger {
         }
         let lacked = self.accounts.iter().filter_map(|account| account.lacks.first_offset());
         self.first = lacked.chain(self.unsettled.first_offset()).min().unwrap_or(i64::MAX);
+        debug_assert!(self.is_consistent());
+    }
+
+    /// The invariants that take no pass over the ranges.
+    fn is_consistent(&self) -> bool {
+        let is_sound = |own: &Account| {
+            own.lost_at <= self.lost_at
+                && own.revised_at <= self.now
+                && own.copied_in.is_none_or(|period| period <= self.period)
+                && (own.failed_writes.is_empty() || !self.unsettled.is_empty())
+                && self.accounts.iter().filter(|other| other.id == own.id).count() == 1
+        };
+        self.lost_at <= self.now && self.accounts.iter().all(is_sound)
     }
 
     fn tick(&mut self) -> Stamp {
@@ -521,7 +536,7 @@ impl Ledger {
 
     /// Why the child counts as failed.
     pub(crate) fn error(&self, child: ChildId) -> Option<Errno> {
-        self.account(child)?.failure.map(|(errno, _)| errno)
+        self.account(child)?.failure?.0
     }
 
     /// Whether the child lacks a part of the range.

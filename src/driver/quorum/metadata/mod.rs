@@ -7,11 +7,9 @@
 mod header;
 mod open;
 mod plain;
-mod roster;
 mod size;
 mod store;
 
 pub(crate) use open::{activate, find_members, open};
-pub(crate) use roster::{Missing, Role};
 pub(crate) use size::{grow, resize};
-pub(crate) use store::{FlushFailure, Intent, Metadata, Retries};
+pub(crate) use store::{FlushFailure, Intent, Metadata, Missing, Retries};

@@ -11,6 +11,7 @@ use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::{ChildId, Event, Stamp};
 use crate::driver::quorum::mirror::{new_id, Member, Mirror};
 use crate::driver::quorum::options::Action;
+use crate::driver::quorum::roster::{Finding, Kind};
 use crate::driver::quorum::superblock::{
     Assembly, BadLabel, Candidate, Label, Membership, Refusal, Standing, Uuid, DATA_OFFSET, MAX_MEMBERS,
 };
@@ -27,9 +28,11 @@ type Headers = Vec<(ChildId, Result<Candidate, Errno>)>;
 
 /// Whether a child has a superblock. If none has, the node is ready.
 pub(crate) async fn find_members(metadata: &Metadata, rq: &Request) -> Result<bool, Error> {
-    let is_plain = metadata.plain().open(rq, metadata.fanout()).await?;
-    metadata.set_loaded(is_plain);
-    Ok(!is_plain)
+    let began = metadata.mirror().now();
+    let Some(findings) = metadata.plain.open(rq, metadata.fanout()).await? else { return Ok(true) };
+    findings.into_iter().for_each(|(member, finding)| metadata.note_finding(member, finding, began));
+    metadata.set_loaded(true);
+    Ok(false)
 }
 
 /// Opens the set of the children, or carries out the `action`. A writable node has the permission to write to its children.
@@ -37,7 +40,7 @@ pub(crate) async fn open(metadata: &Metadata, rq: &Request, action: Option<Actio
     let mirror = metadata.mirror();
     // No round of the resync may use what an inactive node has read.
     metadata.set_loaded(false);
-    mirror.members().iter().for_each(|member| member.set_guarded(true));
+    mirror.decide(Kind::Set);
     let session = u64::try_from(random()? >> 64).unwrap_or_default();
     match action {
         Some(Action::Examine) => return examine(metadata, rq).await,
@@ -111,22 +114,13 @@ fn load(metadata: &Metadata, assembly: &Assembly, session: u64, began: Stamp) {
     for member in mirror.members() {
         let standing =
             assembly.standings().find(|(child, ..)| *child == member.id).map(|(_, standing, _)| standing);
-        metadata.note_standing(member, standing);
-        match standing {
-            Some(Standing::Member | Standing::Older) if metadata.fit(member).is_ok() => {
-                mirror.apply(Event::Recovered { child: member.id, began });
-            }
-            _ => {
-                let errno = mirror.ledger().error(member.id).unwrap_or(Errno::EMEDIUMTYPE);
-                mirror.apply(Event::Failed { child: member.id, errno, has_lost_cache: false });
-            }
-        }
+        metadata.note_finding(member, metadata.finding_of(member, standing), began);
     }
 }
 
 /// Makes the children a new set. Their data is equal.
 async fn create(metadata: &Metadata, rq: &Request, size: i64, chunk: i64, session: u64) -> Result<(), Error> {
-    let (mirror, set) = (metadata.mirror(), Uuid(random()?));
+    let (mirror, set, began) = (metadata.mirror(), Uuid(random()?), metadata.mirror().now());
     if mirror.members().len() > MAX_MEMBERS {
         return Err(Error::TooManyMembers);
     }
@@ -144,6 +138,7 @@ async fn create(metadata: &Metadata, rq: &Request, size: i64, chunk: i64, sessio
     }
     mirror.set_size(size);
     metadata.load(|_, _| Membership::create(&labels, size, chunk, mirror.options().threshold, session));
+    mirror.members().iter().for_each(|member| metadata.note_finding(member, Finding::Member, began));
     Ok(())
 }
 

@@ -3,15 +3,16 @@
 
 //! Keeps the superblocks of an open node up to date.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::header;
 use super::plain::Plain;
-use super::roster::{Missing, Role, Roster};
 use crate::driver::quorum::fanout::Fanout;
-use crate::driver::quorum::ledger::{ChildId, Event, Health, Ledger, Origin, Stamp};
+use crate::driver::quorum::ledger::{ChildId, Health, Ledger, Stamp};
 use crate::driver::quorum::mirror::{Member, Mirror};
+use crate::driver::quorum::roster::{Change, Finding, Flaw, Role};
 use crate::driver::quorum::superblock::{Membership, Standing, Uuid, DATA_OFFSET};
 use crate::errno::Errno;
 use crate::host::graph::{Job, NewLength, Op, QuorumEvent};
@@ -34,7 +35,7 @@ pub(crate) struct Metadata {
     probes: RwLock<()>,
     /// Whether the membership comes from superblocks that no other process has changed since.
     is_loaded: AtomicBool,
-    plain: Plain,
+    pub(super) plain: Plain,
     fanout: Fanout,
 }
 
@@ -42,10 +43,22 @@ pub(crate) struct Metadata {
 struct State {
     /// `None` for plain children.
     set: Option<Membership>,
-    roster: Roster,
+    /// The names of the members that were removed, and of their nodes.
+    removed: BTreeMap<ChildId, (String, String)>,
     since_sweep: Duration,
     /// Whether a warning has said that records can't be committed.
     is_stuck: bool,
+}
+
+/// A member, or a plain child, that is not attached and has not been given up.
+#[derive(Debug, Clone)]
+pub(crate) struct Missing {
+    pub(crate) id: ChildId,
+    pub(crate) member: Option<Uuid>,
+    /// The name that the child had, such as "children.0"; empty if it was missing at the open.
+    pub(crate) name: String,
+    /// The name of its last node, or else its UUID.
+    pub(crate) node: String,
 }
 
 /// Keeps the chunks of a write marked until it is dropped.
@@ -86,7 +99,7 @@ impl Metadata {
             flushes,
             probes,
             is_loaded: AtomicBool::new(false),
-            plain: Plain::new(),
+            plain: Plain::default(),
             fanout,
         }
     }
@@ -99,18 +112,6 @@ impl Metadata {
     #[inline]
     pub(crate) fn mirror(&self) -> &Mirror {
         self.fanout.mirror()
-    }
-
-    /// What keeps members and blank disks from being used as plain children.
-    #[inline]
-    pub(crate) fn plain(&self) -> &Plain {
-        &self.plain
-    }
-
-    /// See [`Plain::check_added`].
-    #[inline]
-    pub(crate) async fn check_added(&self, rq: &Request) -> Result<(), Errno> {
-        self.plain.check_added(rq, &self.fanout).await
     }
 
     /// Waits until the superblocks mark the chunks of a write to members.
@@ -181,10 +182,7 @@ impl Metadata {
     pub(crate) async fn has_stand_in(&self, rq: &Request, began: Stamp, retries: &mut Retries) -> bool {
         let mut is_back = false;
         if !std::mem::replace(&mut retries.has_identified, true) {
-            // A secondary that has failed may have failed over.
-            for member in
-                self.mirror().members().iter().filter(|member| member.is_guarded() && !member.is_secondary())
-            {
+            for member in self.mirror().members().iter().filter(|member| member.needs_identification()) {
                 is_back |= self.identify(rq, member).await;
             }
         }
@@ -236,7 +234,7 @@ impl Metadata {
             ));
         }
         let error = self.ask(|set, ledger| set.members().find_map(|(child, _)| ledger.error(child)));
-        Err(error.flatten().filter(|errno| *errno != Errno::EMEDIUMTYPE).unwrap_or(Errno::EIO))
+        Err(error.flatten().unwrap_or(Errno::EIO))
     }
 
     pub(super) fn with_set<T>(&self, change: impl FnOnce(&mut Membership) -> T) -> Option<T> {
@@ -313,142 +311,122 @@ fn is_outdated(set: &Membership, ledger: &Ledger) -> bool {
 
 /// Children that come and go.
 impl Metadata {
-    /// Reads the header of a guarded child that has failed, and lets the child work again if it is what it should be. Returns whether
-    /// the child works.
+    /// Reads the first bytes of a child that needs it, and lets the child work if it is what it should be. Returns whether the child works.
     pub(crate) async fn identify(&self, rq: &Request, member: &Member) -> bool {
         self.mirror().catch_up();
-        if !member.has_failed() {
+        if !member.needs_identification() {
             return member.works();
         }
         let Ok(_probing) = self.probes.write(rq).await else { return false };
         // A record that was begun before the failure may still be on its way. No later one goes to the child.
         drop(self.updates.write(rq).await);
-        if member.has_failed() {
+        if member.needs_identification() {
             let began = self.mirror().now();
-            let is_admitted = if self.mirror().has_superblocks() {
-                self.admit(rq, member).await
+            let finding = if self.mirror().has_superblocks() {
+                self.find(rq, member).await
             } else {
-                self.plain.admit(rq, &self.fanout, member).await
+                self.plain.find(rq, &self.fanout, member).await
             };
             // No resize may come between the check of the length and the child's return.
             let _updating = self.updates.write(rq).await;
-            if is_admitted == Ok(true) && self.fit(member).is_ok() {
-                self.mirror().apply(Event::Recovered { child: member.id, began });
-            }
+            self.note_finding(member, finding.unwrap_or(Finding::Nothing), began);
         }
         member.works()
     }
 
-    async fn admit(&self, rq: &Request, member: &Member) -> Result<bool, Errno> {
+    /// What a child is to the set. Makes the child a member if the operator wants that.
+    async fn find(&self, rq: &Request, member: &Member) -> Result<Finding, Errno> {
         let (mirror, child) = (self.mirror(), member.id);
         let (_, candidate) = header::read_headers(rq, &self.fanout, |other| other.id == child)
             .await?
             .pop()
             .ok_or(Errno::EIO)?;
-        let standing = candidate
-            .map(|candidate| self.with_set(|set| mirror.edit(|ledger| set.identify(&candidate, ledger))));
+        let candidate = candidate?;
+        let standing = self.with_set(|set| mirror.edit(|ledger| set.identify(&candidate, ledger)));
         // The operator's word was for the disk of that time. The member itself may be back, or the others may have failed since.
-        let is_foreign = matches!(standing, Ok(Some(Standing::Foreign(_))));
-        if is_foreign && self.state.lock().roster.is_joining(child) && !self.is_needed(member) {
-            let joined = self.join(rq, member).await;
-            self.state.lock().roster.note_header(child, None);
-            return joined.map(|()| true);
+        let is_foreign = matches!(standing, Some(Standing::Foreign(_)));
+        if is_foreign && matches!(mirror.role(child), Role::Joining(_)) && !self.is_needed(member) {
+            return self.join(rq, member).await;
         }
-        if standing.is_ok() && !is_foreign {
-            self.state.lock().roster.set_joining(child, false);
-        }
-        self.note_standing(member, standing.ok().flatten());
-        Ok(matches!(standing?, Some(Standing::Member | Standing::Older)))
+        Ok(self.finding_of(member, standing))
     }
 
-    /// Records what a child's header has shown; `None` if it could not be read. Warns of a disk that is not what it should be.
-    pub(super) fn note_standing(&self, member: &Member, standing: Option<Standing>) {
-        let reason = if let Some(Standing::Foreign(reason)) = standing { Some(reason) } else { None };
-        let is_news = self.state.lock().roster.note_header(member.id, reason);
-        let (name, label) = (self.mirror().bs().name(), member.label());
-        if let Some(reason) = reason.filter(|_| is_news) {
-            self.mirror().apply(Event::Failed {
-                child: member.id,
-                errno: Errno::EMEDIUMTYPE,
-                has_lost_cache: false,
-            });
+    /// What follows from a child's standing; `None` if its header could not be read.
+    pub(super) fn finding_of(&self, member: &Member, standing: Option<Standing>) -> Finding {
+        if standing == Some(Standing::Older) && !self.mirror().bs().is_inactive() {
             self.mirror().stats().warning(&format!(
-                "quorum node '{name}': {label} {reason}, and is neither read nor written; to overwrite it with the quorum's data, run \
-                 'qom-set /quorum/{name} resync new:{}'",
-                member.child.node_name()
-            ));
-        } else if standing == Some(Standing::Older) && !self.mirror().bs().is_inactive() {
-            self.mirror().stats().warning(&format!(
-                "quorum node '{name}': {label} is an older copy of a member, and gets all data again"
+                "quorum node '{}': {} is an older copy of a member, and gets all data again",
+                self.mirror().bs().name(),
+                member.label()
             ));
         }
+        standing.map_or(Finding::Nothing, Finding::from)
     }
 
-    /// Makes a member long enough for the disk.
-    pub(super) fn fit(&self, member: &Member) -> Result<(), Errno> {
-        let (mirror, bytes) = (self.mirror(), self.mirror().whole().end().saturating_add(DATA_OFFSET));
-        if !mirror.has_superblocks() || member.child.known_length() >= bytes {
-            return Ok(());
+    /// Ends an identification that `began` at that time. A member has to be long enough. Warns of each new flaw.
+    pub(super) fn note_finding(&self, member: &Member, finding: Finding, began: Stamp) {
+        let mirror = self.mirror();
+        let is_short = finding == Finding::Member && !self.fit(member);
+        let finding = if is_short { Finding::Flaw(Flaw::Short) } else { finding };
+        if finding == Finding::Flaw(Flaw::Labelled) && mirror.role(member.id).flaw().is_none() {
+            mirror.note_lack(member.id, mirror.whole());
         }
+        let old = mirror.note(member.id, Change::Found(finding, began));
+        let Finding::Flaw(flaw) = finding else { return };
+        if old.flaw() == Some(flaw) {
+            return;
+        }
+        let (name, node) = (mirror.bs().name(), member.child.node_name());
+        let problem = match flaw {
+            Flaw::Foreign(reason) => format!(
+                "{reason}, and is neither read nor written; to overwrite it with the quorum's data, run 'qom-set /quorum/{name} resync \
+                 new:{node}'"
+            ),
+            Flaw::Short => format!(
+                "has {} bytes and can't grow, but a member needs {}",
+                member.child.known_length(),
+                mirror.whole().end().saturating_add(DATA_OFFSET)
+            ),
+            Flaw::Labelled => format!(
+                "has a superblock, and is not used, as the other children have none; check all of them with 'qemu-block-rs quorum \
+                 examine'; to overwrite that child, remove it, run 'qom-set /quorum/{name} resync new:{node}', and add it"
+            ),
+        };
+        mirror.stats().warning(&format!("quorum node '{name}': {} {problem}", member.label()));
+    }
+
+    /// Makes a member long enough for the disk. Returns whether it is.
+    fn fit(&self, member: &Member) -> bool {
+        let bytes = self.mirror().whole().end().saturating_add(DATA_OFFSET);
         let length = NewLength { bytes, exact: false, preallocation: 0, flags: 0 };
-        if member.child.may_grow() && member.child.truncate(length).is_ok() {
-            return Ok(());
-        }
-        if mirror.ledger().error(member.id) != Some(Errno::EFBIG) {
-            self.mirror().stats().warning(&format!(
-                "quorum node '{}': {} has {} bytes and can't grow, but a member needs {bytes}",
-                mirror.bs().name(),
-                member.label(),
-                member.child.known_length()
-            ));
-        }
-        mirror.apply(Event::Failed { child: member.id, errno: Errno::EFBIG, has_lost_cache: false });
-        Err(Errno::EFBIG)
+        member.child.known_length() >= bytes
+            || (member.child.may_grow() && member.child.truncate(length).is_ok())
     }
 
     /// Gives a child the label of a new member.
-    async fn join(&self, rq: &Request, member: &Member) -> Result<(), Errno> {
+    async fn join(&self, rq: &Request, member: &Member) -> Result<Finding, Errno> {
         let label = self.with_set(|set| random().map(|number| set.label_for(member.id, Uuid(number))));
         let label =
             label.transpose()?.flatten().filter(|_| member.child.may_be_written()).ok_or(Errno::EPERM)?;
-        self.fit(member)?;
+        if !self.fit(member) {
+            return Ok(Finding::Flaw(Flaw::Short));
+        }
         header::write_label(rq, &self.fanout, member.id, label).await?;
         self.with_set(|set| self.mirror().edit(|ledger| set.join(member.id, label.member, ledger)));
-        self.state.lock().roster.set_joining(member.id, false);
-        Ok(())
+        Ok(Finding::Member)
     }
 
-    /// Records a child that was added to a set. It gets no request until its header was read.
-    pub(crate) fn note_addition(&self, member: &Member) {
-        let (mirror, child) = (self.mirror(), member.id);
-        member.set_guarded(true);
-        self.state.lock().roster.note_addition(child);
-        mirror.apply(Event::Added { child, origin: Origin::Blank, whole: mirror.whole() });
-        mirror.apply(Event::Failed { child, errno: Errno::EAGAIN, has_lost_cache: false });
-    }
-
-    /// Records the removal of a child from a set. A member stays in the set, and is missing.
+    /// Records the removal of a child. A member stays in the set, and is missing.
     pub(crate) fn note_removal(&self, member: &Member) {
-        let is_member = self.with_set(|set| set.member_of(member.id)).flatten().is_some();
-        self.state
-            .lock()
-            .roster
-            .note_removal(member.id, is_member.then(|| (member.child.name(), member.child.node_name())));
-        self.mirror().apply(Event::Removed(member.id));
-        if !is_member {
-            self.mirror().apply(Event::Forgotten(member.id));
-        }
+        let names =
+            self.seat(member.id).map(|_| (member.id, (member.child.name(), member.child.node_name())));
+        self.mirror().note_removal(member, names.is_some());
+        self.state.lock().removed.extend(names);
     }
 
     /// Whether the set has room for a new member in the place of `child`.
     pub(crate) fn has_room(&self, child: Option<ChildId>) -> bool {
         self.with_set(|set| set.has_room(child)) == Some(true)
-    }
-
-    /// Has the resync overwrite a child that doesn't work, and make it a new member, unless it turns out to be a member.
-    pub(crate) fn request_join(&self, child: ChildId) {
-        self.state.lock().roster.set_joining(child, true);
-        self.mirror().wake_resync();
     }
 
     /// Takes a member out of the set, which may be missing.
@@ -457,10 +435,8 @@ impl Metadata {
             set.member_of(child)
                 .ok_or("that child is no member; name a missing member by the UUID that the status shows")?;
             set.members().find(|(other, _)| *other != child).ok_or("that is the last member")?;
-            self.mirror().edit(|ledger| {
-                ledger.apply(Event::Failed { child, errno: Errno::EMEDIUMTYPE, has_lost_cache: false });
-                set.retire(child, ledger);
-            });
+            self.mirror().note(child, Change::Found(Finding::Nothing, self.mirror().now()));
+            self.mirror().edit(|ledger| set.retire(child, ledger));
             Ok(())
         };
         self.with_set(retire).unwrap_or(Ok(()))
@@ -476,9 +452,9 @@ impl Metadata {
         self.ask(is_needed) == Some(true)
     }
 
-    pub(crate) fn role(&self, child: ChildId) -> Role {
-        let state = self.state.lock();
-        state.set.as_ref().map_or(Role::Plain, |set| state.roster.role(child, set))
+    /// The member in whose place a child is, and whether the next open would know that it has all flushed data.
+    pub(crate) fn seat(&self, child: ChildId) -> Option<(Uuid, bool)> {
+        self.with_set(|set| Some((set.member_of(child)?, set.is_current(child)))).flatten()
     }
 
     /// The members, or the plain children, that the node waits for.
@@ -496,6 +472,11 @@ impl Metadata {
                 .collect();
         };
         let missing = set.members().filter(|(child, _)| mirror.member_by_id(*child).is_none());
-        missing.map(|(child, member)| state.roster.missing(child, member)).collect()
+        let describe = |(id, member): (ChildId, Uuid)| {
+            let (name, node) =
+                state.removed.get(&id).cloned().unwrap_or_else(|| (String::new(), member.to_string()));
+            Missing { id, member: Some(member), name, node }
+        };
+        missing.map(describe).collect()
     }
 }

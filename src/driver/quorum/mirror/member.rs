@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::driver::quorum::ledger::{ChildId, Health, Ledger, Ranges};
+use crate::driver::quorum::roster::{Role, Roster};
 use crate::errno::Errno;
 use crate::host::graph::Child;
 use crate::host::Mutex;
@@ -35,13 +36,12 @@ pub(crate) struct Member {
     pub(crate) row: usize,
     /// The file name of the child's image when it was attached.
     pub(super) key: String,
-    /// Copies of the ledger's answers; see [`Member::publish`].
+    /// Copies of the answers of the ledger and the roster; see [`Member::publish`].
     refusal: AtomicI32,
     works: AtomicBool,
     is_silent: AtomicBool,
     has_failed: AtomicBool,
-    /// Whether the child gets no request after a failure, until its header was read: another disk may have taken its place.
-    is_guarded: AtomicBool,
+    needs_identification: AtomicBool,
     /// Whether COLO has started with this child as a secondary's disk. It stays set after a stop.
     is_secondary: AtomicBool,
     /// The last answer of [`Child::is_remote`], which is too slow to ask in each request.
@@ -76,7 +76,7 @@ impl Member {
             works: AtomicBool::new(true),
             is_silent: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
-            is_guarded: AtomicBool::new(false),
+            needs_identification: AtomicBool::new(false),
             is_secondary: AtomicBool::new(false),
             is_remote: AtomicBool::new(child.is_remote()),
             history: Mutex::default(),
@@ -88,21 +88,25 @@ impl Member {
         format!("{} (node '{}')", self.child.name(), self.child.node_name())
     }
 
-    /// Copies the state of the child's link from the ledger. The caller holds the ledger's mutex.
+    /// Copies the state of the child's link from the ledger, and its role from the roster. The caller holds the ledger's mutex.
     // DIVERGES: a secondary that has failed once gets no further request; the C driver goes on writing when the connection is back,
     // although the secondary may have failed over meanwhile.
-    pub(super) fn publish(&self, ledger: &Ledger) {
-        let health = ledger.link(self.id);
+    pub(super) fn publish(&self, ledger: &Ledger, roster: &Roster) {
+        let (health, role) = (ledger.link(self.id), roster.role(self.id));
         let refusal = match health {
             // A late write must not overwrite a newer one.
-            Health::Silent | Health::Suspended => Errno::ETIMEDOUT.code(),
-            Health::Failed(errno) if self.is_secondary() || self.is_guarded() => errno.code(),
-            Health::Failed(_) | Health::InSync | Health::Stale => 0,
+            Health::Silent | Health::Suspended => Some(Errno::ETIMEDOUT),
+            Health::Failed(errno) if self.is_secondary() || role != Role::Plain => Some(errno),
+            Health::Failed(_) | Health::Excluded | Health::InSync | Health::Stale => roster.refusal(self.id),
         };
-        self.refusal.store(refusal, Ordering::Release);
+        let has_failed = matches!(health, Health::Failed(_) | Health::Excluded);
+        // A secondary that has failed may have failed over.
+        let is_in_doubt = has_failed && role != Role::Plain && !self.is_secondary();
+        self.refusal.store(refusal.map_or(0, Errno::code), Ordering::Release);
         self.works.store(ledger.works(self.id), Ordering::Release);
         self.is_silent.store(health == Health::Silent, Ordering::Release);
-        self.has_failed.store(matches!(health, Health::Failed(_)), Ordering::Release);
+        self.has_failed.store(has_failed, Ordering::Release);
+        self.needs_identification.store(is_in_doubt || role == Role::Unread, Ordering::Release);
     }
 
     /// The error with which operations fail without reaching the child; `None` if they reach it.
@@ -118,19 +122,14 @@ impl Member {
         self.works.load(Ordering::Acquire)
     }
 
-    /// Whether the child has failed, and may be probed: it is neither silent nor suspended.
+    /// Whether the child has failed or is excluded, and may be probed: it is neither silent nor suspended.
     pub(crate) fn has_failed(&self) -> bool {
         self.has_failed.load(Ordering::Acquire)
     }
 
-    /// Whether the child has to be identified after each failure.
-    pub(crate) fn is_guarded(&self) -> bool {
-        self.is_guarded.load(Ordering::Acquire)
-    }
-
-    /// Takes effect with the next change of the ledger.
-    pub(crate) fn set_guarded(&self, is_guarded: bool) {
-        self.is_guarded.store(is_guarded, Ordering::Release);
+    /// Whether only an identification keeps the child from getting requests.
+    pub(crate) fn needs_identification(&self) -> bool {
+        self.needs_identification.load(Ordering::Acquire)
     }
 
     /// Whether an operation that has timed out is still in flight.

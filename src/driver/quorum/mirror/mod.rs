@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The children of a node, and their ledger under a mutex.
+//! The children of a node, and their roster and ledger under a mutex.
 //!
 //! This is the only way to the ledger. Whoever takes the mutex first gives the ledger the failures that operations have reported, so no
 //! answer misses a failure that has happened. After each change the mirror updates the atomics that spare reads the mutex, and wakes the
@@ -24,6 +24,7 @@ pub(crate) use vacancies::Vacancy;
 
 use super::ledger::{ChildId, Event, Flush, Ledger, Origin, Ranges, Rules, Stamp};
 use super::options::{Options, ReadPattern};
+use super::roster::{Change, Finding, Kind, Role, Roster};
 use super::superblock::DATA_OFFSET;
 use crate::abi::QBR_REQ_FUA;
 use crate::errno::Errno;
@@ -46,6 +47,8 @@ pub(crate) struct Mirror {
     /// Copies of [`Ledger::first_difference`] and [`Ledger::now`].
     first_difference: AtomicI64,
     now: AtomicU64,
+    /// Whether a plain child is [`Role::Unread`].
+    has_unread: AtomicBool,
     /// The length of the disk by the superblocks; negative for plain children.
     size: AtomicI64,
     /// Whether a round of the resync is scheduled or running.
@@ -57,6 +60,7 @@ pub(crate) struct Mirror {
 #[derive(Debug)]
 struct State {
     ledger: Ledger,
+    roster: Roster,
     vacancies: Vacancies,
     /// The child that a copy of the node is about to replace, and the image that it has until then.
     replacing: Option<(Child, ImageId)>,
@@ -84,10 +88,16 @@ impl Mirror {
         Self {
             options,
             children: GraphLocked::default(),
-            state: Mutex::new(State { ledger, vacancies: Vacancies::default(), replacing: None }),
+            state: Mutex::new(State {
+                ledger,
+                roster: Roster::default(),
+                vacancies: Vacancies::default(),
+                replacing: None,
+            }),
             failures: Arc::default(),
             first_difference: AtomicI64::new(i64::MAX),
             now: AtomicU64::new(0),
+            has_unread: AtomicBool::new(false),
             size: AtomicI64::new(-1),
             has_round: AtomicBool::new(false),
             node: QuorumNode::register(bs),
@@ -231,7 +241,7 @@ impl Mirror {
             return true;
         }
         let has_succeeded = state.ledger.end_write(range, began, failed);
-        self.publish(&state.ledger);
+        self.publish(&state);
         has_succeeded
     }
 
@@ -250,7 +260,7 @@ impl Mirror {
             return true;
         }
         let has_succeeded = state.ledger.end_flush(flush, failed);
-        self.publish(&state.ledger);
+        self.publish(&state);
         has_succeeded
     }
 
@@ -283,6 +293,53 @@ impl Mirror {
         self.change(|state| edit(&mut state.ledger))
     }
 
+    pub(crate) fn kind(&self) -> Kind {
+        self.lock().roster.kind()
+    }
+
+    /// See [`Roster::decide`].
+    pub(crate) fn decide(&self, kind: Kind) {
+        let mut state = self.lock();
+        state.roster.decide(kind);
+        self.update_atomics(&state);
+    }
+
+    pub(crate) fn role(&self, child: ChildId) -> Role {
+        self.lock().roster.role(child)
+    }
+
+    /// Why a child doesn't work: its last error, or what stands for its role.
+    pub(crate) fn error(&self, child: ChildId) -> Option<Errno> {
+        let State { ledger, roster, .. } = &*self.lock();
+        ledger.error(child).or_else(|| roster.refusal(child).filter(|_| !ledger.works(child)))
+    }
+
+    /// Whether a plain child counts as a copy of the node, and has not been identified.
+    #[inline]
+    pub(crate) fn has_unread(&self) -> bool {
+        self.has_unread.load(Ordering::Acquire)
+    }
+
+    /// Changes a child's role. Returns the role that it had.
+    pub(crate) fn note(&self, child: ChildId, change: Change) -> Role {
+        let mut state = self.lock();
+        let old = state.roster.role(child);
+        self.cast(&mut state, child, change);
+        self.update_atomics(&state);
+        // A child that has worked all along leaves nothing to do.
+        if old != Role::Unread || !state.ledger.works(child) {
+            self.wake_resync();
+        }
+        old
+    }
+
+    /// Gives the locked roster a change, and the ledger what follows from it.
+    fn cast(&self, state: &mut State, child: ChildId, change: Change) {
+        if let Some(event) = state.roster.apply(child, change, &state.ledger) {
+            self.record(&mut state.ledger, event);
+        }
+    }
+
     /// Records that a child lacks a range, even if it was the last source.
     pub(crate) fn note_lack(&self, child: ChildId, range: ByteRange) {
         if !range.is_empty() {
@@ -307,29 +364,46 @@ impl Mirror {
     pub(crate) fn note_open(&self) {
         let mut state = self.lock();
         for member in self.members() {
-            self.record(
-                &mut state.ledger,
-                Event::Added { child: member.id, origin: Origin::Open, whole: ByteRange::EMPTY },
-            );
+            self.attach(&mut state, member, Origin::Open, ByteRange::EMPTY);
         }
+        self.update_atomics(&state);
     }
 
-    /// Records a plain child that was added to the open node. Unless it `is_blank` or was removed earlier, it counts as a copy of the node.
+    /// Records a child that was added to the open node. The operator has announced it if it `is_blank`. In a set it lacks everything until
+    /// it is identified. A plain child counts as a copy of the node, unless it is blank or was removed earlier.
     pub(crate) fn note_addition(&self, member: &Member, is_blank: bool) {
         self.change(|state| {
-            let earlier = state.vacancies.note_addition(member.id, &member.key);
-            let origin =
-                if is_blank { Origin::Blank } else { earlier.map_or(Origin::Copy, Origin::Returned) };
-            self.record(&mut state.ledger, Event::Added { child: member.id, origin, whole: self.whole() });
+            let kind = state.roster.kind();
+            let earlier =
+                (kind != Kind::Set).then(|| state.vacancies.note_addition(member.id, &member.key)).flatten();
+            let origin = if is_blank || kind == Kind::Set {
+                Origin::Blank
+            } else {
+                earlier.map_or(Origin::Copy, Origin::Returned)
+            };
+            self.attach(state, member, origin, self.whole());
             earlier.into_iter().for_each(|child| self.record(&mut state.ledger, Event::Forgotten(child)));
+            if is_blank {
+                let plain = Change::Found(Finding::Plain, state.ledger.now());
+                self.cast(state, member.id, if kind == Kind::Plain { plain } else { Change::Announced });
+            }
         });
     }
 
-    /// Records the removal of a plain child that has left the list. Main loop.
-    pub(crate) fn note_removal(&self, member: &Member) {
+    fn attach(&self, state: &mut State, member: &Member, origin: Origin, whole: ByteRange) {
+        self.record(&mut state.ledger, Event::Added { child: member.id, origin, whole });
+        self.cast(state, member.id, Change::Attached);
+        if member.child.is_replication() && state.roster.kind() != Kind::Set {
+            self.cast(state, member.id, Change::Found(Finding::Plain, state.ledger.now()));
+        }
+    }
+
+    /// Records the removal of a child that has left the list. The ledger remembers a member, and the latest plain children. Main loop.
+    pub(crate) fn note_removal(&self, member: &Member, is_member: bool) {
         let Member { id, child, .. } = *member;
         // A secondary may fail over, so it must not be resynced if it comes back.
-        let vacancy = (!member.is_secondary() && !child.is_replication()).then(|| Vacancy {
+        let may_return = !self.has_superblocks() && !member.is_secondary() && !child.is_replication();
+        let vacancy = may_return.then(|| Vacancy {
             id,
             key: child.filename(),
             name: child.name(),
@@ -337,7 +411,9 @@ impl Mirror {
         });
         self.change(|state| {
             self.record(&mut state.ledger, Event::Removed(id));
-            let forgotten = vacancy.map_or(Some(id), |vacancy| state.vacancies.note_removal(vacancy));
+            self.cast(state, id, Change::Removed);
+            let forgotten =
+                vacancy.map_or((!is_member).then_some(id), |vacancy| state.vacancies.note_removal(vacancy));
             forgotten.into_iter().for_each(|child| self.record(&mut state.ledger, Event::Forgotten(child)));
         });
     }
@@ -373,7 +449,7 @@ impl Mirror {
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.lock();
         let result = change(&mut state);
-        self.publish(&state.ledger);
+        self.publish(&state);
         result
     }
 
@@ -397,16 +473,18 @@ impl Mirror {
         let replaced = state.replacing.take().and_then(|(child, image)| Some((self.member(child)?, image)));
         let replaced = replaced.filter(|(member, image)| member.child.image_id() != *image);
         self.failures.take(|failures| {
-            let events = failures.iter().filter_map(|failure| self.event_of(failure));
-            // The failures of the old node are not those of the new one.
-            let began = state.ledger.now();
-            let renew =
-                |child| [Event::Replaced(child), Event::Readmitted(child), Event::Recovered { child, began }];
             let events: Vec<Event<'_>> =
-                replaced.into_iter().flat_map(|(member, _)| renew(member.id)).chain(events).collect();
+                failures.iter().filter_map(|failure| self.event_of(failure)).collect();
+            if let Some((member, _)) = replaced {
+                // The failures of the old node are not those of the new one.
+                let began = state.ledger.now();
+                self.record(&mut state.ledger, Event::Replaced(member.id));
+                self.record(&mut state.ledger, Event::Readmitted(member.id));
+                self.cast(state, member.id, Change::Found(Finding::Plain, began));
+            }
             events.iter().for_each(|event| self.record(&mut state.ledger, *event));
-            if !events.is_empty() {
-                self.publish(&state.ledger);
+            if replaced.is_some() || !events.is_empty() {
+                self.publish(state);
             }
         });
     }
@@ -440,12 +518,19 @@ impl Mirror {
 
     /// Updates the atomics, and wakes the resync. The caller holds the mutex.
     #[cold]
-    fn publish(&self, ledger: &Ledger) {
-        self.members().iter().for_each(|member| member.publish(ledger));
+    fn publish(&self, state: &State) {
+        self.update_atomics(state);
+        self.wake_resync();
+    }
+
+    fn update_atomics(&self, State { ledger, roster, .. }: &State) {
+        debug_assert!(roster.agrees_with(ledger));
+        self.members().iter().for_each(|member| member.publish(ledger, roster));
+        let has_unread = self.members().iter().any(|member| roster.role(member.id) == Role::Unread);
+        self.has_unread.store(has_unread && roster.kind() != Kind::Set, Ordering::Release);
         // A read that sees the new time must see the new state too.
         self.first_difference.store(ledger.first_difference(), Ordering::Release);
         self.now.store(ledger.now().0, Ordering::Release);
-        self.wake_resync();
     }
 }
 

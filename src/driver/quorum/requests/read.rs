@@ -91,7 +91,6 @@ impl Requests {
     /// Reads all children, and copies the majority's data to the guest.
     #[inline]
     async fn read_all(&self, rq: &Request, read: &Read<'_>) -> Result<(), Miss> {
-        self.metadata.check_added(rq).await?;
         self.let_waiting_reads_go_first();
         let mut answers = self.ask_all(rq, read.range, Some(read.event)).await?;
         self.check_answers(&answers.operations, read)?;
@@ -267,9 +266,6 @@ impl Requests {
             self.mirror().members().iter().enumerate().filter(|(_, member)| is_source(member));
         let mut result = Err(Errno::EIO);
         while let Some((index, member)) = candidates.next() {
-            if self.metadata.plain().is_unchecked(member) {
-                self.metadata.check_added(rq).await?;
-            }
             if self.fanout().bounces(member) && candidates.clone().any(|(_, other)| other.works()) {
                 let mut operations = self.fanout().buffers(rq, range.len()).await?;
                 let job = Job { op: Op::Read, range, event: Some(event) };

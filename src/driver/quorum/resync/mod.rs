@@ -153,15 +153,10 @@ impl Resync {
     // DIVERGES: a child that has missed writes gets them in the background; with the C driver it stays stale.
     pub(super) async fn run(&self, rq: &Request, metadata: &Metadata) {
         let (began, node) = (Instant::now(), metadata.mirror().node());
-        if metadata.check_added(rq).await.is_err() {
-            return node.schedule_resync(FIRST_DELAY);
-        }
         let mut failed = Vec::new();
-        for target in Target::all(metadata).filter(|target| target.member.has_failed()) {
-            if !node.is_quiesced() {
-                failed.push(target.member.id);
-                target.probe(rq).await;
-            }
+        for target in Target::all(metadata).filter(|_| !node.is_quiesced()) {
+            failed.extend(target.member.has_failed().then_some(target.member.id));
+            target.probe(rq).await;
         }
         let mut copied: i64 = 0;
         if self.permission.is_in_use() && metadata.fanout().repairs().start_tracking() {

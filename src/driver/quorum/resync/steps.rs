@@ -8,6 +8,7 @@ use crate::driver::quorum::fanout::{Fanout, Tally, WINNER};
 use crate::driver::quorum::ledger::{ChildId, Event, Ranges, Section};
 use crate::driver::quorum::metadata::Metadata;
 use crate::driver::quorum::mirror::Member;
+use crate::driver::quorum::roster::Role;
 use crate::driver::quorum::vote::is_zero;
 use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, Job, Op};
@@ -72,14 +73,14 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// Finds out whether a child that has failed works again.
+    /// Identifies a child that needs it, or finds out whether a plain child that has failed works again.
     pub(super) async fn probe(self, rq: &Request) {
-        if self.member.is_guarded() {
+        let began = self.fanout.mirror().now();
+        if self.fanout.mirror().role(self.member.id) != Role::Plain {
             self.metadata.identify(rq, self.member).await;
             return;
         }
-        let began = self.fanout.mirror().now();
-        if !self.flush(rq).await {
+        if !self.member.has_failed() || !self.flush(rq).await {
             return;
         }
         // QEMU passes no flush on to a server that was not written since the last one.

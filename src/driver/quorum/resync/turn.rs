@@ -143,7 +143,7 @@ impl Turn<'_> {
                         }
                         None => self.stall(range),
                     }
-                    for source in Target::all(target.metadata).filter(|source| source.member.has_failed()) {
+                    for source in Target::all(target.metadata) {
                         source.probe(rq).await;
                     }
                 }

@@ -371,7 +371,19 @@ impl Membership {
                 }
             }
         }
+        debug_assert!(self.is_consistent());
         self.is_committed
+    }
+
+    /// The invariants after a write of a record.
+    fn is_consistent(&self) -> bool {
+        let is_alone = |own: &Seat| {
+            self.seats.iter().filter(|other| other.child == own.child || other.member == own.member).count()
+                == 1
+        };
+        self.seats.len() <= MAX_MEMBERS
+            && self.seats.iter().all(is_alone)
+            && self.marked.iter().all(|range| self.record.intent.covers(range))
     }
 
     /// Replaces the committed record by the next one.

@@ -119,7 +119,7 @@ pub(crate) enum Standing {
 }
 
 /// Why a child is no member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Foreign {
     Blank,
     Unusable,
