@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! An exhaustive search over the quorum's real ledger: all sequences of events up to a depth, with no promise that any child is in sync.
+//! An exhaustive search over the quorum's real ledger and roster: all sequences of events up to a depth, with no promise that any child is in sync.
 //! `world/` has the disks, the events and the properties, and for children with superblocks the crashes and opens.
 //!
 //! Usage: `search [--long] [PART-OF-NAME]`, or `search CHILDREN THRESHOLD fifo|quorum SECTORS OVERLAP all|main DEPTH [set]`.
@@ -18,6 +18,7 @@ mod range;
 mod driver {
     pub mod quorum {
         pub mod ledger;
+        pub mod roster;
         #[expect(unused_imports, reason = "likewise")]
         pub mod superblock;
         pub mod vote;
@@ -36,8 +37,8 @@ use stateright::{Checker, HasDiscoveries, Model, Property};
 
 use driver::quorum::ledger::{Ledger, Rules};
 use world::{
-    Action, OldRule, Outside, Setup, World, ADVISES_WELL, COPIES_NEW_DATA, HEALS, KEEPS_DATA, OPENS,
-    READS_NEW_DATA, SPARES_OTHERS,
+    Action, OldRule, Outside, Setup, World, ADVISES_WELL, COPIES_NEW_DATA, HEALS, KEEPS_DATA, KNOWS_ROLES,
+    OPENS, READS_NEW_DATA, SPARES_OTHERS,
 };
 
 /// A depth at which no search has new states.
@@ -156,6 +157,7 @@ impl Model for Search {
             }),
             Property::always(OPENS, |_, state: &State| state.outside.broken != Some(OPENS)),
             Property::always(SPARES_OTHERS, |_, state: &State| state.outside.broken != Some(SPARES_OTHERS)),
+            Property::always(KNOWS_ROLES, |_, state: &State| state.outside.roster.agrees_with(&state.ledger)),
             Property::always(HEALS, |search: &Self, state| search.world(state).heals()),
         ]
     }
@@ -275,6 +277,7 @@ fn cases(is_long: bool) -> Vec<Case> {
         Case::new(3, 2, false, 1, 0, 10)
             .with_all_events(false)
             .with_old_rule(OldRule::FailedWritesLeaveNoTrace, HEALS),
+        Case::new(2, 1, true, 1, 0, 10).with_old_rule(OldRule::AddedChildrenAreNotRead, SPARES_OTHERS),
         Case::new(3, 2, false, 1, 0, if is_long { 6 } else { 4 }).with_forgotten_child(),
     ];
     for (children, sectors, overlap, has_all_events, depths) in SEARCHES {

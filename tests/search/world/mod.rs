@@ -9,11 +9,12 @@ mod set;
 
 use set::{Fault, SetAction, Superblocks};
 
-pub use set::{OPENS, SPARES_OTHERS};
+pub use set::OPENS;
 
 use crate::driver::quorum::ledger::{
     ChildId, Event, Flush, Health, Ledger, Origin, Ranges, Rules, Section, Stamp,
 };
+use crate::driver::quorum::roster::{Change, Finding, Flaw, Role, Roster};
 use crate::driver::quorum::vote;
 use crate::errno::Errno;
 use crate::range::ByteRange;
@@ -23,6 +24,9 @@ pub const COPIES_NEW_DATA: &str = "no copy writes old data";
 pub const READS_NEW_DATA: &str = "no read returns data older than the last acknowledged write";
 pub const ADVISES_WELL: &str = "a child that the operator is advised to choose has all flushed data";
 pub const HEALS: &str = "children that work become equal, if need be after the operator's choice";
+pub const KNOWS_ROLES: &str = "each child has a role, and works only if the role allows it";
+pub const SPARES_OTHERS: &str =
+    "a member among plain children, a blank disk, or the loser of a split brain is not used without the operator's word";
 
 const CHILDREN: usize = 3;
 const SECTORS: usize = 2;
@@ -39,6 +43,8 @@ pub enum OldRule {
     /// Only a failed flush means that a cache may be lost.
     OnlyFlushesShowLosses,
     FailedWritesLeaveNoTrace,
+    /// A child that is added to plain children is plain.
+    AddedChildrenAreNotRead,
 }
 
 /// What is searched.
@@ -96,6 +102,8 @@ struct Disk {
     /// Its server has restarted, so its next operation fails.
     has_restarted: bool,
     is_silent: bool,
+    /// It is a member of some set, among plain children.
+    is_labelled: bool,
     /// The write that a silent disk may still carry out.
     late_write: Option<(usize, Version)>,
 }
@@ -211,6 +219,15 @@ pub enum Action {
         child: usize,
         origin: Origin,
     },
+    /// The operator takes a member of some set for a copy of the node.
+    AddMember {
+        child: usize,
+    },
+    /// The read of a plain child's first sector.
+    Identify {
+        child: usize,
+        fails: bool,
+    },
     ReplaceByCopy {
         child: usize,
     },
@@ -247,6 +264,7 @@ impl Action {
 /// All of a state but the ledger.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Outside {
+    pub roster: Roster,
     disks: [Disk; CHILDREN],
     promises: [Promise; SECTORS],
     operations: Vec<Operation>,
@@ -268,17 +286,20 @@ pub struct World<'a> {
 /// The actions.
 impl<'a> World<'a> {
     pub fn new(setup: &'a Setup) -> Self {
-        let mut ledger = Ledger::new(setup.rules);
         let mut disks = [Disk::default(); CHILDREN];
         for (child, disk) in disks.iter_mut().enumerate().take(setup.children) {
-            ledger.apply(Event::Added { child: id(child), origin: Origin::Open, whole: setup.whole() });
             let version = Version::from(!setup.has_forgotten || child + 1 < setup.children);
             disk.cache[..setup.sectors].fill(version);
             disk.durable = disk.cache;
         }
         let promises = [Promise { flushed: 1, acknowledged: 1 }; SECTORS];
-        let outside = Outside { disks, promises, operations: Vec::new(), copied: 0, set: None, broken: None };
-        let mut world = Self { setup, ledger, outside, fault: None };
+        let (roster, operations) = Default::default();
+        let outside = Outside { roster, disks, promises, operations, copied: 0, set: None, broken: None };
+        let mut world = Self { setup, ledger: Ledger::new(setup.rules), outside, fault: None };
+        for child in 0..setup.children {
+            world.attach(child, Origin::Open);
+            world.note_finding(child, Finding::Plain);
+        }
         if setup.has_superblocks {
             world.create();
         }
@@ -332,6 +353,7 @@ impl<'a> World<'a> {
             actions.push(Action::Choose { child });
             if self.has_all_plain_events() {
                 actions.extend([Action::Hang { child }, Action::Resync { child }, Action::GiveUp { child }]);
+                actions.extend([false, true].map(|fails| Action::Identify { child, fails }));
             }
         }
         actions.push(Action::Probe);
@@ -357,6 +379,7 @@ impl<'a> World<'a> {
                 if children.contains(&child) {
                     actions.extend([Action::Remove { child }, Action::ReplaceByCopy { child }]);
                 } else {
+                    actions.push(Action::AddMember { child });
                     actions.extend(
                         [Origin::Returned(id(child)), Origin::Blank, Origin::Copy]
                             .map(|origin| Action::Add { child, origin }),
@@ -424,6 +447,7 @@ impl<'a> World<'a> {
                         && self.ledger.irreplaceable(id(child), whole).is_empty(),
                 )?;
                 self.ledger.apply(Event::Removed(id(child)));
+                self.note(child, Change::Removed);
                 require(
                     !self.setup.has_forgotten
                         || (0..self.setup.sectors).all(|sector| self.has_good_source(sector)),
@@ -433,12 +457,22 @@ impl<'a> World<'a> {
                 if origin != Origin::Returned(id(child)) {
                     self.exchange_disk(child, origin == Origin::Copy)?;
                 }
-                self.ledger.apply(Event::Added { child: id(child), origin, whole });
-                self.ledger.apply(Event::Forgotten(id(child)));
+                self.add(child, origin);
+            }
+            Action::AddMember { child } => {
+                require(!self.setup.has_forgotten)?;
+                self.exchange_disk(child, false)?;
+                self.outside.disks[child].is_labelled = true;
+                self.add(child, Origin::Copy);
+            }
+            Action::Identify { child, fails } => {
+                require(self.outside.roster.role(id(child)) != Role::Plain)?;
+                self.identify_plain(child, fails);
             }
             Action::ReplaceByCopy { child } => {
                 self.exchange_disk(child, true)?;
                 self.ledger.apply(Event::Replaced(id(child)));
+                self.note_finding(child, Finding::Plain);
             }
             Action::Resync { child } => {
                 require(!self.setup.has_forgotten && self.ledger.unknown(whole).is_empty())?;
@@ -454,6 +488,49 @@ impl<'a> World<'a> {
             Action::Set(action, fault) => self.act_on_set(action, fault)?,
         }
         Some(())
+    }
+
+    /// Gives the roster a change, and the ledger what follows from it.
+    fn note(&mut self, child: usize, change: Change) {
+        if let Some(event) = self.outside.roster.apply(id(child), change, &self.ledger) {
+            self.ledger.apply(event);
+        }
+    }
+
+    fn note_finding(&mut self, child: usize, finding: Finding) {
+        self.note(child, Change::Found(finding, self.ledger.now()));
+    }
+
+    fn attach(&mut self, child: usize, origin: Origin) {
+        self.ledger.apply(Event::Added { child: id(child), origin, whole: self.setup.whole() });
+        self.note(child, Change::Attached);
+    }
+
+    /// Adds a plain child.
+    fn add(&mut self, child: usize, origin: Origin) {
+        self.attach(child, origin);
+        self.ledger.apply(Event::Forgotten(id(child)));
+        if origin == Origin::Blank || self.setup.old_rule == Some(OldRule::AddedChildrenAreNotRead) {
+            self.note_finding(child, Finding::Plain);
+        }
+    }
+
+    fn identify_plain(&mut self, child: usize, fails: bool) {
+        let disk = &mut self.outside.disks[child];
+        if disk.is_silent {
+            return;
+        }
+        let finding = if std::mem::take(&mut disk.has_restarted) || fails {
+            self.fail(child, true);
+            Finding::Nothing
+        } else if disk.is_labelled {
+            self.ledger
+                .apply(Event::Lacks { child: id(child), ranges: &Ranges::from_iter([self.setup.whole()]) });
+            Finding::Flaw(Flaw::Labelled)
+        } else {
+            Finding::Plain
+        };
+        self.note_finding(child, finding);
     }
 
     fn run(&mut self, request: Request, fate: Fate) -> Option<()> {
@@ -643,6 +720,7 @@ impl<'a> World<'a> {
     ) -> Option<Set> {
         let (asked, mut succeeded) = (asked & self.present() & !self.refusing(), 0);
         for child in (0..CHILDREN).filter(|child| has(asked, *child)) {
+            self.check(SPARES_OTHERS, !self.outside.disks[child].is_labelled);
             let disk = &mut self.outside.disks[child];
             if fate.silent == Some(child) {
                 disk.late_write = write;
@@ -697,6 +775,8 @@ impl<'a> World<'a> {
         for child in self.children() {
             if self.setup.has_superblocks {
                 self.identify(child);
+            } else if self.outside.roster.role(id(child)) != Role::Plain {
+                self.identify_plain(child, false);
             } else if !self.ledger.works(id(child)) && !self.outside.disks[child].is_silent {
                 let began = self.ledger.now();
                 if self.reach(1 << child, None, false, Fate::default()) != Some(0) {
@@ -713,7 +793,7 @@ impl<'a> World<'a> {
         for sector in (0..self.setup.sectors).filter(|_| is_copy) {
             let sources = self.ledger.first_section(range(sector)).sources;
             let source = self.outside.disks[sources.first()?.0 as usize];
-            require(!source.has_restarted)?;
+            require(!source.has_restarted && !source.is_labelled)?;
             (disk.cache[sector], disk.durable[sector]) = (source.cache[sector], source.durable[sector]);
         }
         self.outside.disks[child] = disk;
@@ -727,6 +807,7 @@ impl<'a> World<'a> {
         require(!unknown.is_empty() && self.ledger.works(id(child)) && !self.setup.has_forgotten)?;
         // The advice is about the member, and not about a disk that has taken its place unnoticed.
         require(!self.setup.has_superblocks || !self.outside.disks[child].has_restarted)?;
+        require(!self.outside.disks[child].is_labelled)?;
         let is_advised = self.ledger.with_flushed_data().contains(&id(child));
         for sector in (0..self.setup.sectors).filter(|sector| unknown.overlaps(range(*sector))) {
             self.outside.versions(sector).into_iter().for_each(|version| *version *= 2);
@@ -810,7 +891,9 @@ impl<'a> World<'a> {
         {
             order.extend((0..CHILDREN).filter(|child| !has(self.present(), *child)));
             self.outside.disks = std::array::from_fn(|position| self.outside.disks[order[position]]);
-            self.ledger.rename(|old| id(order.iter().position(|child| id(*child) == old).unwrap()));
+            let new = |old| id(order.iter().position(|child| id(*child) == old).unwrap());
+            self.ledger.rename(new);
+            self.outside.roster.rename(new);
         }
         let (mut stamps, mut flushes) = (Vec::new(), Vec::new());
         for operation in &mut self.outside.operations {
@@ -843,8 +926,11 @@ impl<'a> World<'a> {
 
     /// The children that get no operations.
     fn refusing(&self) -> Set {
-        let is_guarded = |child| self.setup.has_superblocks && !self.ledger.works(child);
-        self.those(|child| self.outside.disks[child.0 as usize].is_silent || is_guarded(child))
+        let is_refused = |child| match self.outside.roster.role(child) {
+            Role::Member => !self.ledger.works(child),
+            role => !role.is_admitted(),
+        };
+        self.those(|child| self.outside.disks[child.0 as usize].is_silent || is_refused(child))
     }
 
     /// The children whose next operation can succeed.
@@ -892,12 +978,18 @@ impl World<'_> {
             return true;
         }
         let (children, whole) = (self.children(), self.setup.whole());
+        // The operator has to remove such a child first.
+        if children.iter().any(|child| self.outside.disks[*child].is_labelled) {
+            return true;
+        }
         for &child in &children {
             if self.outside.disks[child].is_silent {
                 self.answer(child, true);
             }
         }
         self.reach(self.present(), None, false, Fate::default());
+        self.probe();
+        // The first read after a restart fails.
         self.probe();
         for &child in children.iter().filter(|_| self.setup.has_superblocks) {
             if !self.ledger.works(id(child)) {

@@ -9,16 +9,15 @@ use std::sync::Arc;
 
 use super::{
     has, id, range, require, subsets, Action, Disk, Fate, Request, Set, World, CHILDREN, READS_NEW_DATA,
+    SPARES_OTHERS,
 };
-use crate::driver::quorum::ledger::{ChildId, Event, Ledger, Origin};
+use crate::driver::quorum::ledger::{ChildId, Ledger, Origin};
+use crate::driver::quorum::roster::{Change, Finding, Kind, Roster};
 use crate::driver::quorum::superblock::{
     Assembly, BadLabel, Candidate, Header, Label, Membership, Record, Refusal, Standing, Uuid,
 };
-use crate::errno::Errno;
 
 pub const OPENS: &str = "after crashes the members open by themselves, also two of three";
-pub const SPARES_OTHERS: &str =
-    "a blank disk, or the loser of a split brain, is not written without the operator's word";
 
 /// The most records that one action writes, unless members fail.
 const UPDATES: usize = 3;
@@ -104,6 +103,8 @@ impl World<'_> {
             Membership::create(&labels, self.setup.sectors as i64, 1, self.setup.rules.threshold, 0)
                 .map(Arc::new);
         self.outside.set = Some(Box::new(set));
+        self.outside.roster.decide(Kind::Set);
+        (0..self.setup.children).for_each(|child| self.note_finding(child, Finding::Member));
         assert!(self.settle());
     }
 
@@ -171,12 +172,7 @@ impl World<'_> {
             }
             SetAction::Add(child) => {
                 require(!has(self.present(), child) && self.outside.operations.is_empty())?;
-                self.ledger.apply(Event::Added {
-                    child: id(child),
-                    origin: Origin::Blank,
-                    whole: self.setup.whole(),
-                });
-                self.fail(child, false);
+                self.attach(child, Origin::Blank);
                 self.identify(child);
             }
             SetAction::Resync(child) => {
@@ -301,6 +297,7 @@ impl World<'_> {
     /// The guest is promised no more than after a power cut.
     fn die(&mut self) {
         (self.superblocks().membership, self.ledger) = (None, Ledger::new(self.setup.rules));
+        self.outside.roster = Roster::default();
         self.outside.operations.clear();
         self.outside.promises.iter_mut().for_each(|promise| promise.acknowledged = promise.flushed);
     }
@@ -348,26 +345,21 @@ impl World<'_> {
         };
         for &child in &children {
             self.outside.disks[child].has_restarted = false;
-            self.ledger.apply(Event::Added {
-                child: id(child),
-                origin: Origin::Open,
-                whole: self.setup.whole(),
-            });
+            self.attach(child, Origin::Open);
         }
+        self.outside.roster.decide(Kind::Set);
         let (threshold, mut missing) = (self.setup.rules.threshold, (CHILDREN..).map(id));
         let threshold = if winner.is_some() { 1 } else { threshold };
         let membership =
             Membership::open(&assembly, &mut self.ledger, threshold, session, || missing.next().unwrap());
         self.superblocks().membership = Some(Arc::new(membership));
+        for (child, standing, _) in assembly.standings() {
+            self.note_finding(child.0 as usize, standing.into());
+            let is_spared = matches!(standing, Standing::Foreign(_)) || !has(losers, child.0 as usize);
+            self.check(SPARES_OTHERS, is_spared || winner.is_some());
+        }
         if let Some(winner) = winner {
             return self.end_choice(winner, present);
-        }
-        for (child, standing, _) in assembly.standings() {
-            if matches!(standing, Standing::Foreign(_)) {
-                self.ledger.apply(Event::Failed { child, errno: Errno::EIO, has_lost_cache: false });
-            } else {
-                self.check(SPARES_OTHERS, !has(losers, child.0 as usize));
-            }
         }
         if self.settle() && self.flush_unseen() {
             self.take_sources_for_right(true);
@@ -439,11 +431,6 @@ impl World<'_> {
         require((set.strangers == 0 || present == all) && set.restored == 0 && set.backup.is_none())?;
         (set.losers, set.strangers, set.has_operator) =
             (losers & !present, all & !present | present & !(1 << winner), true);
-        for child in (0..CHILDREN).filter(|child| has(present, *child)) {
-            if self.change_set(|set, _| set.member_of(id(child))).flatten().is_none() {
-                self.fail(child, false);
-            }
-        }
         require(self.settle())?;
         self.take_sources_for_right(false);
         self.die();
@@ -457,26 +444,25 @@ impl World<'_> {
         }
         self.outside.disks[child].has_restarted.then(|| self.fail(child, true));
         self.outside.disks[child].has_restarted = false;
-        let (candidate, began) = (self.candidate(child), self.ledger.now());
-        if matches!(
-            self.change_set(|set, ledger| set.identify(&candidate, ledger)),
-            Some(Standing::Member | Standing::Older)
-        ) {
+        let candidate = self.candidate(child);
+        let Some(standing) = self.change_set(|set, ledger| set.identify(&candidate, ledger)) else { return };
+        if !matches!(standing, Standing::Foreign(_)) {
             let is_loser = has(self.superblocks().losers, child);
             self.check(SPARES_OTHERS, !is_loser && candidate.header.is_ok());
-            self.ledger.apply(Event::Recovered { child: id(child), began });
         }
+        self.note_finding(child, standing.into());
     }
 
     /// Overwrites a child that is no member.
     pub(super) fn join(&mut self, child: usize) {
+        self.note(child, Change::Announced);
         self.superblocks().number += 1;
         let label = Label { set: Uuid(0), member: Uuid(self.superblocks().number.into()) };
         (self.superblocks().headers[child], self.outside.disks[child].has_restarted) =
             (Some((label, [None, None])), false);
         self.superblocks().losers &= !(1 << child);
         self.change_set(|set, ledger| set.join(id(child), label.member, ledger));
-        self.ledger.apply(Event::Recovered { child: id(child), began: self.ledger.now() });
+        self.note_finding(child, Finding::Member);
     }
 
     /// The operator puts another disk under a child's address, but not in the place of the last copy of some data.
