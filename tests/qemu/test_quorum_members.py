@@ -255,6 +255,50 @@ def blank_disk_that_was_being_filled_at_a_kill_is_filled_up(t):
             check_healed(later, (a, b), OLD)
 
 
+def kill_with_marks(t, daemon, node):
+    """The first two chunks are marked at the kill. They have OLD data, and all of it is flushed."""
+    daemon.add(node)
+    with guest_of(t, daemon) as guest:
+        guest.write(MIB - 4096, OLD[:8192])
+        guest.flush()
+        daemon.kill()
+
+
+def overwrite(server, offset, data):
+    with open(server.path, "r+b") as file:
+        os.pwrite(file.fileno(), data, offset)
+
+
+@test(core=True)
+def corrupt_sector_of_the_first_member_is_outvoted_after_a_kill(t):
+    with members(t, "abc", 2) as (daemon, *servers), Daemon(t.cell, t.work) as later:
+        kill_with_marks(t, daemon, node := quorum_node(nodes_of(servers), 2, **REPAIRS))
+        overwrite(servers[0], HEADER + 8192, b"x" * 512)
+        later.add(node)
+        check_healed(later, servers, OLD)
+        check_equal(later.wait_event("QUORUM_REPORT_BAD")["node-name"], "a")
+
+
+def first_member_dies(t, names, threshold, options):
+    with members(t, names, threshold) as (daemon, *servers):
+        kill_with_marks(t, daemon, node := quorum_node(nodes_of(servers), threshold, **options))
+        with Daemon(t.cell, t.work) as later:
+            later.add(node)
+            set_speed(later, 65536)
+            servers[0].kill()
+            check(children(later)["b"]["missing-bytes"] > 0, "the resync has ended already")
+            check_reads(t, later, OLD)
+            write(t, later, NEW[:4096])
+            later.kill()
+        with Daemon(t.cell, t.work) as last:
+            last.add(node)
+            check_reads(t, last, NEW[:4096] + OLD[4096:])
+
+
+cases("quorum_members", [("first of two members may die in the resync after a kill", first_member_dies, "ab", 1, FIFO),
+                         ("first of three members may die in the resync after a kill", first_member_dies, "abc", 2, REPAIRS)])
+
+
 def write_in_flight(t, count):
     size, at = 100 << 30, 77 << 30
     paths = raw_files(t, count, HEADER + size)

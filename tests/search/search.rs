@@ -37,8 +37,8 @@ use stateright::{Checker, HasDiscoveries, Model, Property};
 
 use driver::quorum::ledger::{Ledger, Rules};
 use world::{
-    Action, OldRule, Outside, Setup, World, ADVISES_WELL, COPIES_NEW_DATA, HEALS, KEEPS_DATA, KNOWS_ROLES,
-    OPENS, READS_NEW_DATA, SPARES_OTHERS,
+    Action, OldRule, Outside, Setup, World, ADVISES_WELL, COPIES_NEW_DATA, HEALS, IS_AVAILABLE, KEEPS_DATA,
+    KNOWS_ROLES, OPENS, OUTVOTES, READS_NEW_DATA, SPARES_OTHERS,
 };
 
 /// A depth at which no search has new states.
@@ -158,6 +158,8 @@ impl Model for Search {
             Property::always(OPENS, |_, state: &State| state.outside.broken != Some(OPENS)),
             Property::always(SPARES_OTHERS, |_, state: &State| state.outside.broken != Some(SPARES_OTHERS)),
             Property::always(KNOWS_ROLES, |_, state: &State| state.outside.roster.agrees_with(&state.ledger)),
+            Property::always(IS_AVAILABLE, |search: &Self, state| search.world(state).is_available()),
+            Property::always(OUTVOTES, |search: &Self, state| search.world(state).outvotes()),
             Property::always(HEALS, |search: &Self, state| search.world(state).heals()),
         ]
     }
@@ -230,7 +232,10 @@ impl Case {
         let events = if has_all_events { "all events" } else { "main events" };
         let set = if has_superblocks { ", superblocks" } else { "" };
         let set = if self.walked_states.is_some() { ", superblocks, random walks" } else { set };
-        let rule = old_rule.map(|rule| format!(", finds the old rule {rule:?}")).unwrap_or_default();
+        let rule = old_rule
+            .zip(self.breaks)
+            .map(|(rule, property)| format!(", the old rule {rule:?} breaks: {property}"));
+        let rule = rule.unwrap_or_default();
         format!("search: {} of {children}, {pattern}, sectors {sectors}, overlap {overlap}, {events}{set}{forgotten}{rule}", rules.threshold)
     }
 
@@ -264,6 +269,7 @@ impl Case {
 }
 
 fn cases(is_long: bool) -> Vec<Case> {
+    let after_a_crash = || Case::new(3, 2, false, 1, 0, 2).with_all_events(false).with_superblocks(true);
     let mut cases = vec![
         Case::new(2, 1, true, 1, 0, 10)
             .with_all_events(false)
@@ -278,6 +284,8 @@ fn cases(is_long: bool) -> Vec<Case> {
             .with_all_events(false)
             .with_old_rule(OldRule::FailedWritesLeaveNoTrace, HEALS),
         Case::new(2, 1, true, 1, 0, 10).with_old_rule(OldRule::AddedChildrenAreNotRead, SPARES_OTHERS),
+        after_a_crash().with_old_rule(OldRule::OnlyTheFirstMemberCounts, OUTVOTES),
+        after_a_crash().with_old_rule(OldRule::OnlyTheFirstMemberCounts, IS_AVAILABLE),
         Case::new(3, 2, false, 1, 0, if is_long { 6 } else { 4 }).with_forgotten_child(),
     ];
     for (children, sectors, overlap, has_all_events, depths) in SEARCHES {

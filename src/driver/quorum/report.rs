@@ -26,6 +26,8 @@ struct Said {
     /// The members that were missing at the open.
     missing: Vec<ChildId>,
     is_degraded: bool,
+    /// Whether the members are being compared after a crash.
+    is_reconciling: bool,
     /// Whether a range has no source.
     has_unknown: bool,
 }
@@ -63,6 +65,7 @@ fn shown(metadata: &Metadata, member: &Member) -> Shown {
 /// The state of each child for the monitor, followed by the missing members, or the removed children that are neither back nor replaced.
 pub(super) fn status(metadata: &Metadata, resynced: impl Fn(&Member) -> Resynced) -> Vec<ChildReport> {
     let (mirror, whole) = (metadata.mirror(), metadata.mirror().whole());
+    let unreconciled = unreconciled_bytes(mirror);
     let present = mirror.members().iter().map(|member| {
         let (Resynced { has_work, copied_bytes }, role) = (resynced(member), shown(metadata, member));
         let (error, ledger) = (mirror.error(member.id), mirror.ledger());
@@ -71,9 +74,9 @@ pub(super) fn status(metadata: &Metadata, resynced: impl Fn(&Member) -> Resynced
             (Shown::Unidentified, _) => "unidentified",
             // Nothing shows that plain children were equal at the open.
             (Shown::Plain, Health::InSync) => "assumed-equal",
-            (Shown::Seat(Some((_, true))), Health::InSync) => "in-sync",
+            (Shown::Seat(Some((_, true))), Health::InSync) if unreconciled == 0 => "in-sync",
             (_, Health::InSync) if mirror.bs().is_writable() => "resync",
-            (_, Health::Stale) if has_work => "resync",
+            (_, Health::Stale) if has_work || unreconciled > 0 => "resync",
             (_, Health::InSync | Health::Stale) => "stale",
             (_, Health::Failed(_) | Health::Excluded) => "failed",
             (_, Health::Silent) => "silent",
@@ -85,7 +88,11 @@ pub(super) fn status(metadata: &Metadata, resynced: impl Fn(&Member) -> Resynced
             node: member.child.node_name(),
             member: if let Shown::Seat(Some((member, _))) = role { Some(member.to_string()) } else { None },
             state,
-            missing_bytes: if is_judged { ledger.lacking_bytes(member.id, whole) } else { whole.bytes() },
+            missing_bytes: if is_judged {
+                ledger.lacking_bytes(member.id, whole).max(unreconciled)
+            } else {
+                whole.bytes()
+            },
             copied_bytes,
             error: error.filter(|_| is_judged),
         }
@@ -100,6 +107,16 @@ pub(super) fn status(metadata: &Metadata, resynced: impl Fn(&Member) -> Resynced
         error: None,
     });
     present.chain(missing).collect()
+}
+
+/// How many bytes the resync has yet to compare after a crash. A read-only node compares only what it reads.
+fn unreconciled_bytes(mirror: &Mirror) -> i64 {
+    let bytes = mirror.ledger().unreconciled().bytes_within(ByteRange::ALL);
+    if mirror.bs().is_writable() {
+        bytes
+    } else {
+        0
+    }
 }
 
 /// Shows the result of [`status`] in the node's statistics.
@@ -177,13 +194,14 @@ impl Report {
     /// Whether [`Report::announce_changes`] has something to say about a child.
     pub(super) fn has_news(&self, metadata: &Metadata) -> bool {
         let said = self.0.lock();
-        metadata.mirror().members().iter().any(|member| {
-            if said.children.contains(&member.id) {
-                is_in_sync(metadata, member)
-            } else {
-                problem(metadata, member).is_some()
-            }
-        })
+        said.is_reconciling != (unreconciled_bytes(metadata.mirror()) > 0)
+            || metadata.mirror().members().iter().any(|member| {
+                if said.children.contains(&member.id) {
+                    is_in_sync(metadata, member)
+                } else {
+                    problem(metadata, member).is_some()
+                }
+            })
     }
 
     /// Warns of each child that is no longer in sync, and tells when it is again. The node is not whole while a removed child is
@@ -223,8 +241,14 @@ impl Report {
                 ));
             }
         }
+        let bytes = unreconciled_bytes(mirror);
+        if !std::mem::replace(&mut said.is_reconciling, bytes > 0) && bytes > 0 {
+            mirror.stats().warning(&format!(
+                "quorum node '{name}' is degraded: after a crash the members may differ in {bytes} bytes, which the resync compares"
+            ));
+        }
         let are_in_sync = mirror.members().iter().all(|member| is_in_sync(metadata, member));
-        let is_degraded = !said.children.is_empty() || !missing.is_empty();
+        let is_degraded = !said.children.is_empty() || !missing.is_empty() || said.is_reconciling;
         if said.is_degraded && !is_degraded && are_in_sync {
             mirror.stats().info(&format!("quorum node '{name}' is whole again: all children {are_back}"));
             said.is_degraded = false;

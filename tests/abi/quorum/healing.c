@@ -8,7 +8,7 @@
  * durable on some disk. The other trials leave as many children as the threshold in sync, so every request must succeed.
  *
  * In half of the trials the children have superblocks. Then the node is also closed, or crashes between any two operations, and is opened
- * again. The open must succeed, and show all flushed data.
+ * again. The open must succeed, and show all flushed data. Faults may come before the members were reconciled.
  *
  * All runs in one thread, and the trial chooses which operation of a child ends next. So a seed repeats a trial.
  */
@@ -55,6 +55,8 @@ struct sector {
     struct versions durable;
     /* The same for the flush in flight. */
     struct versions flushing;
+    /* It was neither read nor written since the open. What the guest reads first has to stay. */
+    bool is_unseen;
 };
 
 static struct trial {
@@ -67,6 +69,8 @@ static struct trial {
     unsigned offset;
     /* The process is dead, so the results of its requests don't count. */
     bool is_dead;
+    /* No member was in sync since the last open. */
+    bool may_be_unreconciled;
     struct sector sectors[SECTORS];
     uint32_t last_version;
     struct job jobs[MAX_JOBS];
@@ -115,6 +119,7 @@ static void start_job(enum quorum_op op)
         t.sectors[i].flushing = t.sectors[i].readable;
     }
     for (i = begin; i < begin + count && is_change(op); i++) {
+        t.sectors[i].is_unseen = false;
         versions_add(&t.sectors[i].readable, job->version);
         versions_add(&t.sectors[i].durable, job->version);
         versions_add(&t.sectors[i].flushing, job->version);
@@ -142,6 +147,18 @@ static bool is_flushed_data_safe(const struct member *spared)
     return true;
 }
 
+/* Over a further crash the data stays only if a member is complete, which a reckless trial doesn't promise. */
+static void note_first_read(struct sector *sector, uint32_t version, bool is_durable)
+{
+    if (sector->is_unseen) {
+        sector->is_unseen = false;
+        versions_set(&sector->readable, version);
+        if (is_durable) {
+            sector->durable = sector->flushing = sector->readable;
+        }
+    }
+}
+
 static void end_job(struct job *job)
 {
     QEMUIOVector *qiov = job->rq->qiov;
@@ -158,6 +175,7 @@ static void end_job(struct job *job)
             versions_set(&t.sectors[job->begin + i].readable, job->version);
         } else if (job->rq->op == Q_READ && job->rq->ret == 0) {
             sector_check(memory_of(job, i), &t.sectors[job->begin + i].readable, job->begin + i);
+            note_first_read(&t.sectors[job->begin + i], sector_version(memory_of(job, i)), !t.is_reckless);
         }
         /* A child that still used this memory would get a version that nobody has written. */
         sector_fill(memory_of(job, i), ~0u);
@@ -312,6 +330,11 @@ static void renew_trust(void)
 
         snprintf(wanted, sizeof(wanted), "%s:%s:0 ", member->name, t.offset ? "in-sync" : "assumed-equal");
         is_in_sync = strstr(quorum_query(&t.bs)->text, wanted);
+        snprintf(wanted, sizeof(wanted), "%s:resync:", member->name);
+        if (member->is_trusted && t.may_be_unreconciled && strstr(quorum_query(&t.bs)->text, wanted)) {
+            continue;
+        }
+        t.may_be_unreconciled &= !is_in_sync;
         CHECK(is_in_sync || !member->is_trusted);
         member->is_trusted = is_in_sync && !member->fault && !member->disk->has_lost_connection && !t.is_reckless;
     }
@@ -559,13 +582,34 @@ static void kill_node(void)
     }
 }
 
-/* Ends the session of a set, and begins another with all children. What the guest reads first has to stay. */
-static void reopen(void)
+static void read_all_sectors(void)
 {
     QEMUIOVector *qiov = qiov_flat(SECTORS * SECTOR);
     struct quorum_request *read;
     unsigned i;
 
+    read = quorum_start(loop_main(), (struct quorum_request) { .op = Q_READ, .bs = &t.bs, .bytes = qiov->size, .qiov = qiov });
+    for (turn(); !read->has_ended; step()) {
+    }
+    CHECK_INT(quorum_finish(read), 0);
+    for (i = 0; i < SECTORS; i++) {
+        const unsigned char *data = (unsigned char *)qiov->iov[0].iov_base + i * SECTOR;
+
+        sector_check(data, &t.sectors[i].readable, i);
+        note_first_read(&t.sectors[i], sector_version(data), true);
+    }
+    qiov_free(qiov);
+}
+
+/* Ends the session of a set, and begins another with all children. */
+static void reopen(void)
+{
+    bool were_all_trusted = true;
+    unsigned i;
+
+    for (i = 0; i < t.count; i++) {
+        were_all_trusted &= t.members[i].is_trusted;
+    }
     if (chaos_one_in(3)) {
         close_node();
     } else {
@@ -579,18 +623,18 @@ static void reopen(void)
         mend(member);
     }
     open_node("");
-    read = quorum_start(loop_main(), (struct quorum_request) { .op = Q_READ, .bs = &t.bs, .bytes = qiov->size, .qiov = qiov });
-    for (turn(); !read->has_ended; step()) {
-    }
-    CHECK_INT(quorum_finish(read), 0);
     for (i = 0; i < SECTORS; i++) {
-        const unsigned char *data = (unsigned char *)qiov->iov[0].iov_base + i * SECTOR;
-
-        sector_check(data, &t.sectors[i].durable, i);
-        versions_set(&t.sectors[i].readable, sector_version(data));
-        t.sectors[i].durable = t.sectors[i].readable;
+        t.sectors[i].readable = t.sectors[i].durable;
+        t.sectors[i].is_unseen = true;
     }
-    qiov_free(qiov);
+    if (chaos_one_in(2)) {
+        read_all_sectors();
+    }
+    t.may_be_unreconciled = true;
+    /* A member that is being compared stands in for the others. */
+    for (i = 0; i < t.count; i++) {
+        t.members[i].is_trusted = were_all_trusted;
+    }
     name_foreign_children();
 }
 

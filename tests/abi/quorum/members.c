@@ -303,10 +303,156 @@ TEST(write_that_was_in_flight_at_a_crash_reads_the_same_before_and_after_a_failo
     crash(&voters);
     OPEN(&voters, AB ONE);
     CHECK(reads_news(&voters, 3 * CHUNK));
-    heal(&voters);
-    CHECK_INT(quorum_query(&voters.bs)->copied_bytes, CHUNK);
     disk_crash(voters.disk[0], true);
     CHECK(reads_news(&voters, 3 * CHUNK));
+    disk_restart(voters.disk[0]);
+    heal(&voters);
+    CHECK(quorum_query(&voters.bs)->copied_bytes <= BYTES);
+    finish(&voters);
+}
+
+/* The first chunk has flushed news at offset 0, and is marked at a crash. */
+static void crash_with_a_marked_chunk(struct voters *voters, unsigned count)
+{
+    create(voters, count, count == 2 ? ONE : TWO);
+    write_durably(voters, 0);
+    crash(voters);
+}
+
+static void corrupt_durably(struct disk *disk, int64_t offset)
+{
+    disk->durable[offset] = disk->content[offset] ^= 0xff;
+}
+
+TEST(corrupt_sector_of_any_member_is_outvoted_after_a_crash)
+{
+    unsigned bad, is_read;
+
+    for (bad = 0; bad < 3; bad++) {
+        for (is_read = 0; is_read < 2; is_read++) {
+            struct voters voters;
+            char event[40];
+
+            crash_with_a_marked_chunk(&voters, 3);
+            corrupt_durably(voters.disk[bad], DATA_OFFSET + 512);
+            OPEN(&voters, ABC TWO);
+            CHECK(!is_read || reads_news(&voters, 0));
+            heal(&voters);
+            CHECK(disk_has_news(voters.disk[bad], DATA_OFFSET, BYTES));
+            snprintf(event, sizeof(event), "bad(read,disk%u,-,1+1) ", bad);
+            CHECK_TEXT(events_take(), event);
+            finish(&voters);
+        }
+    }
+}
+
+TEST(members_that_are_equal_after_a_crash_are_compared_and_not_written)
+{
+    struct voters voters;
+
+    crash_with_a_marked_chunk(&voters, 2);
+    OPEN(&voters, AB ONE);
+    CHECK_CONTAINS(warnings_keep(0), "after a crash the members may differ in 65536 bytes");
+    CHECK_TEXT(states(&voters), "disk0:resync:65536 disk1:resync:65536 ");
+    heal(&voters);
+    CHECK_TEXT(states(&voters), IN_SYNC);
+    CHECK_INT(quorum_query(&voters.bs)->copied_bytes, 0);
+    finish(&voters);
+}
+
+TEST(any_member_may_die_before_the_resync_after_a_crash)
+{
+    unsigned count, lost;
+
+    for (count = 2; count <= 3; count++) {
+        for (lost = 0; lost < count; lost++) {
+            const char *options = count == 2 ? AB ONE : ABC TWO;
+            struct voters voters;
+
+            crash_with_a_marked_chunk(&voters, count);
+            OPEN(&voters, options);
+            disk_crash(voters.disk[lost], true);
+            CHECK(reads_news(&voters, 0));
+            write_durably(&voters, CHUNK);
+            crash(&voters);
+            voters.disk[lost]->refusal = "Connection refused";
+            OPEN(&voters, options);
+            CHECK(reads_news(&voters, 0) && reads_news(&voters, CHUNK));
+            finish(&voters);
+        }
+    }
+}
+
+TEST(members_that_the_crash_has_kept_from_the_last_record_stand_in_for_the_one_that_has_it)
+{
+    struct image before[3];
+    struct voters voters;
+    unsigned i;
+
+    create(&voters, 3, TWO);
+    write_durably(&voters, 0);
+    for (i = 1; i < 3; i++) {
+        before[i] = image_of(voters.disk[i]);
+    }
+    CHECK_INT(quorum_write_news(&voters.bs, CHUNK, BYTES), 0);
+    crash(&voters);
+    for (i = 1; i < 3; i++) {
+        restore(voters.disk[i], before[i]);
+    }
+    OPEN(&voters, ABC TWO);
+    disk_crash(voters.disk[0], true);
+    CHECK(reads_news(&voters, 0));
+    write_durably(&voters, 0);
+    finish(&voters);
+}
+
+TEST(sector_that_the_guest_has_read_after_a_crash_stays_over_another_crash)
+{
+    unsigned is_reachable;
+
+    for (is_reachable = 0; is_reachable < 2; is_reachable++) {
+        struct voters voters;
+
+        crash_with_a_marked_chunk(&voters, 2);
+        corrupt_durably(voters.disk[1], DATA_OFFSET);
+        OPEN(&voters, AB ONE);
+        disk_fail(voters.disk[1], QBR_CHILD_READ, is_reachable ? 0 : EIO);
+        CHECK(reads_news(&voters, 0));
+        crash(&voters);
+        OPEN(&voters, "children.0=disk1,children.1=disk0," ONE);
+        CHECK(reads_news(&voters, 0));
+        finish(&voters);
+    }
+}
+
+TEST(resync_after_a_crash_gets_past_a_bad_sector_on_each_member)
+{
+    struct voters voters;
+
+    crash_with_a_marked_chunk(&voters, 2);
+    voters.disk[0]->bad_offset = DATA_OFFSET;
+    voters.disk[1]->bad_offset = DATA_OFFSET + 2 * BYTES;
+    voters.disk[0]->bad_bytes = voters.disk[1]->bad_bytes = 512;
+    OPEN(&voters, AB ONE);
+    heal(&voters);
+    CHECK(!voters.disk[0]->bad_bytes && !voters.disk[1]->bad_bytes && reads_news(&voters, 0));
+    finish(&voters);
+}
+
+TEST(read_only_node_keeps_what_it_has_read_after_a_crash)
+{
+    QEMUIOVector *read = qiov_flat(BYTES);
+    struct voters voters;
+
+    crash_with_a_marked_chunk(&voters, 2);
+    corrupt_durably(voters.disk[1], DATA_OFFSET);
+    voters.bs.is_read_only = voters.bs.has_no_writer = true;
+    OPEN(&voters, AB ONE);
+    CHECK(reads_news(&voters, 0));
+    disk_crash(voters.disk[0], true);
+    CHECK_INT(quorum_read(&voters.bs, 0, read), -EIO);
+    CHECK_INT(quorum_read(&voters.bs, BYTES, read), 0);
+    qiov_free(read);
     finish(&voters);
 }
 
@@ -486,8 +632,8 @@ TEST(copy_that_is_one_record_behind_gets_the_chunks_that_its_own_record_marks)
     crash(&voters);
     restore(voters.disk[0], old);
     OPEN(&voters, AB ONE);
-    CHECK(reads_news(&voters, BYTES));
     heal(&voters);
+    CHECK(reads_news(&voters, BYTES));
     CHECK_INT(quorum_query(&voters.bs)->copied_bytes, CHUNK);
     finish(&voters);
 }

@@ -5,10 +5,12 @@
 //!
 //! The data of a sector is a version number: a later write has a greater one, and 0 is any data that is older than the last flush.
 
+mod crash;
 mod set;
 
 use set::{Fault, SetAction, Superblocks};
 
+pub use crash::{IS_AVAILABLE, OUTVOTES};
 pub use set::OPENS;
 
 use crate::driver::quorum::ledger::{
@@ -45,6 +47,8 @@ pub enum OldRule {
     FailedWritesLeaveNoTrace,
     /// A child that is added to plain children is plain.
     AddedChildrenAreNotRead,
+    /// After a crash one member is the only source of the marked chunks.
+    OnlyTheFirstMemberCounts,
 }
 
 /// What is searched.
@@ -101,6 +105,8 @@ struct Disk {
     durable: [Version; SECTORS],
     /// Its server has restarted, so its next operation fails.
     has_restarted: bool,
+    /// All its operations fail. Only within a property.
+    is_dead: bool,
     is_silent: bool,
     /// It is a member of some set, among plain children.
     is_labelled: bool,
@@ -138,6 +144,10 @@ pub enum Request {
     FlushChild {
         child: usize,
     },
+    /// By the resync, or before a read. With `is_applied` its fate is that of the rewrite, and otherwise that of the read.
+    Reconcile {
+        sector: usize,
+    },
     /// By the resync, or by `rewrite-corrupted`.
     Copy {
         target: usize,
@@ -171,6 +181,14 @@ enum Operation {
         oldest: Version,
         data: Option<Version>,
         answered: Set,
+    },
+    Vote {
+        sector: usize,
+    },
+    /// The superblocks have yet to say who has kept another version than `data`.
+    Voted {
+        sector: usize,
+        data: Option<Version>,
     },
     CopyRead {
         target: usize,
@@ -275,6 +293,7 @@ pub struct Outside {
     pub broken: Option<&'static str>,
 }
 
+#[derive(Clone)]
 pub struct World<'a> {
     pub setup: &'a Setup,
     pub ledger: Ledger,
@@ -328,6 +347,7 @@ impl<'a> World<'a> {
         let mut requests = vec![Request::Flush];
         requests
             .extend(sectors.clone().flat_map(|sector| [Request::Write { sector }, Request::Read { sector }]));
+        requests.extend(self.unreconciled().map(|sector| Request::Reconcile { sector }));
         for &child in &children {
             requests.push(Request::FlushChild { child });
             for sector in sectors.clone() {
@@ -393,7 +413,7 @@ impl<'a> World<'a> {
     fn fates(&self, request: Request) -> Vec<Fate> {
         let reachable = self.reachable();
         let (failing, written) = match request {
-            Request::Write { .. } => (reachable, reachable),
+            Request::Write { .. } | Request::Reconcile { .. } => (reachable, reachable),
             Request::Flush => (reachable, 0),
             Request::FlushChild { child } => (reachable & 1 << child, 0),
             Request::Read { .. } => (reachable, 0),
@@ -431,6 +451,7 @@ impl<'a> World<'a> {
                     .filter(|sector| has(loses, *sector))
                     .for_each(|sector| disk.cache[sector] = disk.durable[sector]);
                 (disk.has_restarted, disk.late_write) = (true, None);
+                self.note_fault();
                 if is_noticed {
                     self.reach(1 << child, None, false, Fate::default())?;
                 }
@@ -566,7 +587,12 @@ impl<'a> World<'a> {
             Request::Read { sector } => {
                 let (section, oldest) =
                     (self.ledger.first_section(range(sector)), self.outside.promises[sector].acknowledged);
+                require(!section.is_unreconciled())?;
                 Operation::Read { section, began, oldest, data: None, answered: 0 }
+            }
+            Request::Reconcile { sector } => {
+                require(!operations.iter().any(|other| other.changes() == Some(sector)))?;
+                Operation::Vote { sector }
             }
             Request::Copy { target, sector, is_repair } => {
                 require(!operations.iter().any(|other| {
@@ -643,6 +669,11 @@ impl<'a> World<'a> {
             }
             Operation::Read { began, oldest, data: Some(data), answered, .. } => {
                 self.check(READS_NEW_DATA, data >= oldest || self.ledger.has_revised(&ids(answered), began));
+                None
+            }
+            Operation::Vote { sector } => self.vote(sector, fate)?,
+            Operation::Voted { sector, data } => {
+                self.end_vote(sector, data);
                 None
             }
             Operation::CopyRead { target, section, began, is_repair } => {
@@ -724,7 +755,7 @@ impl<'a> World<'a> {
             let disk = &mut self.outside.disks[child];
             if fate.silent == Some(child) {
                 disk.late_write = write;
-            } else if std::mem::take(&mut disk.has_restarted) {
+            } else if std::mem::take(&mut disk.has_restarted) || disk.is_dead {
                 self.fail(child, is_flush || self.setup.old_rule != Some(OldRule::OnlyFlushesShowLosses));
             } else {
                 if let Some((sector, version)) = write.filter(|_| fate.is_applied || !has(fate.fails, child))
@@ -746,6 +777,7 @@ impl<'a> World<'a> {
     }
 
     fn fail(&mut self, child: usize, has_lost_cache: bool) {
+        self.note_fault();
         let copied = if has_lost_cache { self.outside.copied } else { 0 };
         (0..SECTORS)
             .filter(|sector| has(copied, *sector))
@@ -903,6 +935,7 @@ impl<'a> World<'a> {
                 | Operation::Read { began, .. }
                 | Operation::CopyRead { began, .. }
                 | Operation::CopyWrite { began, .. } => stamps.push(began),
+                Operation::Vote { .. } | Operation::Voted { .. } => {}
             }
         }
         self.ledger.renumber(stamps, flushes);
@@ -999,6 +1032,7 @@ impl World<'_> {
         self.choose(children[0]);
         let is_in_sync = |world: &Self| {
             children.iter().all(|child| world.ledger.health(id(*child), whole) == Health::InSync)
+                && world.ledger.unreconciled().is_empty()
         };
         for _ in 0..4 {
             if is_in_sync(&self) {
@@ -1022,6 +1056,9 @@ impl World<'_> {
 
     /// A child's turn in a round of the resync.
     fn resync(&mut self, child: usize) {
+        for sector in self.unreconciled() {
+            self.run(Request::Reconcile { sector }, Fate::default());
+        }
         for sector in 0..self.setup.sectors {
             if self
                 .ledger
@@ -1057,6 +1094,7 @@ impl Outside {
                 {
                     versions.push(version);
                 }
+                Operation::Voted { sector: own, data, .. } if *own == sector => versions.extend(data),
                 Operation::Flush { covers, .. } => versions.push(&mut covers[sector]),
                 Operation::Read { section, oldest, data, .. } if section.range == range(sector) => {
                     versions.push(oldest);
@@ -1074,6 +1112,7 @@ impl Operation {
     fn request(&self) -> Option<Request> {
         match *self {
             Self::Write { sector, failed: None, .. } => Some(Request::Write { sector }),
+            Self::Vote { sector } => Some(Request::Reconcile { sector }),
             Self::Flush { failed: None, .. } => Some(Request::Flush),
             Self::FlushChild { child, is_done: false, .. } => Some(Request::FlushChild { child }),
             Self::Read { data: None, .. } | Self::CopyRead { .. } => Some(Request::Read { sector: 0 }),
@@ -1087,7 +1126,10 @@ impl Operation {
     /// The sector that a write or a copy changes.
     fn changes(&self) -> Option<usize> {
         match self {
-            Self::Write { sector, .. } | Self::CopyWrite { sector, .. } => Some(*sector),
+            Self::Write { sector, .. }
+            | Self::CopyWrite { sector, .. }
+            | Self::Vote { sector }
+            | Self::Voted { sector, .. } => Some(*sector),
             Self::CopyRead { section, .. } => Some(section.range.offset() as usize),
             Self::Flush { .. } | Self::FlushChild { .. } | Self::Read { .. } => None,
         }

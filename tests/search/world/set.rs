@@ -45,6 +45,8 @@ pub struct Superblocks {
     strangers: Set,
     /// Whether the operator has exchanged a disk, or chosen a member.
     has_operator: bool,
+    /// Whether a member has failed, or was left out, while a process had the set open.
+    pub(super) has_had_fault: bool,
 }
 
 /// What goes wrong in one write of a record.
@@ -75,6 +77,7 @@ pub enum SetAction {
     /// Likewise, with the operator's word that this child wins.
     Choose(usize, Set),
     Write(usize),
+    Reconcile(usize),
     Flush,
     /// The upkeep clears the marks that it can.
     Sweep,
@@ -106,6 +109,9 @@ impl World<'_> {
         self.outside.roster.decide(Kind::Set);
         (0..self.setup.children).for_each(|child| self.note_finding(child, Finding::Member));
         assert!(self.settle());
+        // All members have to store the second record too. The tool that creates a set goes on to a third.
+        self.change_set(|set, _| set.review());
+        assert!(self.settle());
     }
 
     /// Whether no process has the set open.
@@ -120,6 +126,7 @@ impl World<'_> {
         let mut with_records: Vec<SetAction> = enough.map(SetAction::Open).collect();
         let mut others = Vec::new();
         if !self.is_down() {
+            with_records.extend(self.unreconciled().map(SetAction::Reconcile));
             with_records.extend((0..self.setup.sectors).map(SetAction::Write).chain([
                 SetAction::Flush,
                 SetAction::Sweep,
@@ -159,6 +166,7 @@ impl World<'_> {
             SetAction::Open(present) => self.open(present, None)?,
             SetAction::Choose(winner, present) => self.open(present, Some(winner))?,
             SetAction::Write(sector) => drop(self.run(Request::Write { sector }, Fate::default())),
+            SetAction::Reconcile(sector) => self.run(Request::Reconcile { sector }, Fate::default())?,
             SetAction::Flush => self.run(Request::Flush, Fate::default())?,
             SetAction::Sweep | SetAction::Close => {
                 require(action == SetAction::Sweep || self.outside.operations.is_empty())?;
@@ -207,7 +215,7 @@ impl World<'_> {
         require(self.fault.take().is_none())
     }
 
-    fn superblocks(&mut self) -> &mut Superblocks {
+    pub(super) fn superblocks(&mut self) -> &mut Superblocks {
         self.outside.set.as_mut().unwrap()
     }
 
@@ -219,7 +227,7 @@ impl World<'_> {
         Some(change(Arc::make_mut(self.outside.set.as_mut()?.membership.as_mut()?), &mut self.ledger))
     }
 
-    fn ask(&self, question: impl Fn(&Membership, &Ledger) -> bool) -> Option<bool> {
+    pub(super) fn ask(&self, question: impl Fn(&Membership, &Ledger) -> bool) -> Option<bool> {
         Some(question(self.outside.set.as_ref()?.membership.as_ref()?, &self.ledger))
     }
 
@@ -238,7 +246,7 @@ impl World<'_> {
         self.settle() && self.ask(Membership::has_complete_member) != Some(false)
     }
 
-    fn settle(&mut self) -> bool {
+    pub(super) fn settle(&mut self) -> bool {
         self.update_until(Membership::is_settled)
     }
 
@@ -264,7 +272,9 @@ impl World<'_> {
         self.fault.iter_mut().for_each(|fault| fault.after = fault.after.wrapping_sub(1));
         let mut stored = Vec::new();
         for (child, copy) in targets.into_iter().map(|(child, copy)| (child.0 as usize, copy)) {
-            if std::mem::take(&mut self.outside.disks[child].has_restarted) {
+            if std::mem::take(&mut self.outside.disks[child].has_restarted)
+                || self.outside.disks[child].is_dead
+            {
                 self.fail(child, true);
                 continue;
             }
@@ -281,6 +291,7 @@ impl World<'_> {
                 }
             }
             match miss {
+                Some(fault) if fault.is_crash => {}
                 Some(_) => self.fail(child, true),
                 None => {
                     self.superblocks().stored[child] = record.written.events;
@@ -314,12 +325,13 @@ impl World<'_> {
         }
     }
 
-    fn open(&mut self, present: Set, winner: Option<usize>) -> Option<()> {
+    pub(super) fn open(&mut self, present: Set, winner: Option<usize>) -> Option<()> {
         self.die();
         let children: Vec<usize> = (0..self.setup.children).filter(|child| has(present, *child)).collect();
         let candidates: Vec<Candidate> = children.iter().map(|child| self.candidate(*child)).collect();
         let set = self.superblocks();
         set.number += 1;
+        set.has_had_fault |= children.len() < CHILDREN || set.has_operator || winner.is_some();
         let (session, has_operator, losers, strangers) =
             (set.number, set.has_operator, set.losers, set.strangers);
         let winners =
@@ -350,8 +362,10 @@ impl World<'_> {
         self.outside.roster.decide(Kind::Set);
         let (threshold, mut missing) = (self.setup.rules.threshold, (CHILDREN..).map(id));
         let threshold = if winner.is_some() { 1 } else { threshold };
-        let membership =
-            Membership::open(&assembly, &mut self.ledger, threshold, session, || missing.next().unwrap());
+        let membership = Membership::open(&assembly, &mut self.ledger, threshold, session, true, || {
+            missing.next().unwrap()
+        });
+        self.apply_old_rule_of_a_crash();
         self.superblocks().membership = Some(Arc::new(membership));
         for (child, standing, _) in assembly.standings() {
             self.note_finding(child.0 as usize, standing.into());
@@ -384,7 +398,7 @@ impl World<'_> {
             let (member, own) =
                 (headers[*copy].as_ref().map(|(label, _)| label.member), events(&headers[*copy]));
             newest.entries.iter().any(|entry| Some(entry.member) == member && entry.events > own)
-                || (is_latest && newest.written.events > own + 1)
+                || (is_latest && newest.content.events > own + 1)
         })
     }
 
@@ -398,16 +412,14 @@ impl World<'_> {
     /// What the guest reads after an open has to stay, also if another disk has later unflushed data.
     fn take_sources_for_right(&mut self, has_flushed_data: bool) {
         for sector in 0..self.setup.sectors {
-            let source = self.ledger.first_section(range(sector)).sources[0].0 as usize;
+            let section = self.ledger.first_section(range(sector));
+            if section.is_unreconciled() {
+                continue;
+            }
+            let source = section.sources[0].0 as usize;
             let data = self.outside.disks[source].cache[sector];
             self.check(READS_NEW_DATA, !has_flushed_data || data >= self.outside.promises[sector].flushed);
-            let versions = self.outside.versions(sector);
-            let newest = versions.iter().map(|version| **version).max().unwrap() + 1;
-            // All data that is older than the last flush has the number 0, and need not be the same.
-            versions
-                .into_iter()
-                .filter(|version| **version == data && data > 0)
-                .for_each(|version| *version = newest);
+            let newest = self.make_newest(sector, data);
             let Disk { cache, durable, .. } = &mut self.outside.disks[source];
             (cache[sector], durable[sector]) = (newest, newest);
             self.outside.promises[sector] = super::Promise { flushed: newest, acknowledged: newest };
@@ -470,6 +482,7 @@ impl World<'_> {
         require(self.superblocks().headers[child].is_some() && self.superblocks().strangers == 0)?;
         self.outside.disks[child] = Disk { has_restarted: true, ..disk };
         (self.superblocks().headers[child], self.superblocks().has_operator) = (headers, true);
+        self.superblocks().has_had_fault = true;
         require(self.keeps_data())
     }
 

@@ -22,6 +22,8 @@ pub(crate) struct Tally {
     pub(crate) copyable: Ranges,
     /// The indices of the children that differ from a winner, in ascending order.
     pub(crate) losers: Vec<usize>,
+    /// The sectors in which they differ, each with the child's index.
+    pub(crate) differences: Vec<(usize, ByteRange)>,
     /// Whether a source of a settled sector is among the losers.
     pub(crate) is_disputed: bool,
 }
@@ -41,6 +43,7 @@ impl Tally {
             may_repair: true,
             copyable: Ranges::default(),
             losers: Vec::new(),
+            differences: Vec::new(),
             is_disputed: false,
         };
         let mut at: usize = 0;
@@ -58,7 +61,9 @@ impl Tally {
                 at = at.plus(piece.len());
             }
         }
+        tally.losers.extend(tally.differences.iter().map(|(index, _)| index));
         tally.losers.sort_unstable();
+        tally.losers.dedup();
         tally
     }
 
@@ -80,9 +85,7 @@ impl Tally {
         self.copyable.extend(winner.may_copy.then_some(piece));
         let Some(((from, _), (_, right))) = answered.iter().zip(&answers).nth(winner.answer) else { return };
         for ((index, _), (_, data)) in answered.iter().zip(&answers) {
-            if data != right && !self.losers.contains(index) {
-                self.losers.push(*index);
-            }
+            self.differences.extend((data != right).then_some((*index, piece)));
         }
         operations.copy(*from, WINNER, at, piece.len());
     }

@@ -67,6 +67,11 @@ pub(crate) enum Event<'a> {
     Lacks { child: ChildId, ranges: &'a Ranges },
     /// The superblocks say what the child lacks. The child has had no write since.
     Assigned { child: ChildId, lacks: &'a Ranges, has_flushed_data: bool },
+    /// The last session has crashed while it wrote these ranges, so their sources may differ. Ties go to the `preferred` child. If a flush
+    /// follows, the ranges count as unflushed until then.
+    Crashed { ranges: &'a Ranges, preferred: ChildId, is_flush_due: bool },
+    /// The sources of an unreconciled range have the same data durably, and the superblocks call no other member current.
+    Reconciled(ByteRange),
     /// The child is known to have the range.
     Trusted { child: ChildId, range: ByteRange },
     /// The child is to be overwritten in these ranges, where one of the `witnesses` is a source.
@@ -107,6 +112,8 @@ impl Event<'_> {
             | Self::Forgotten(_)
             | Self::Resized { .. }
             | Self::Assigned { .. }
+            | Self::Crashed { .. }
+            | Self::Reconciled(_)
             | Self::Trusted { .. }
             | Self::HandedOver => return None,
         })

@@ -22,6 +22,10 @@
 //! A byte is *unsettled* after a failed write: each source has the old or the new data, and both are valid. It is not copied until one
 //! source is left. A child that has failed the write may have a bad sector, so it gives way to a working source that has done the write.
 //!
+//! A byte is *unreconciled* after [`Event::Crashed`]: each source has all flushed data, but they may differ in writes that were not flushed,
+//! so each version is valid. The byte is neither returned nor copied until the sources have voted on it, and the losers were rewritten or
+//! distrusted: [`Event::Reconciled`]. A write ends that state too.
+//!
 //! A byte without a source is *unknown*. The ledger never guesses: reads of the byte and all flushes fail, and no child is overwritten,
 //! until the guest writes the byte again or the operator chooses a child.
 //!
@@ -69,6 +73,9 @@ pub(crate) use section::{Rules, Section};
 use crate::errno::Errno;
 use crate::range::ByteRange;
 
+/// Up to this many unreconciled ranges are recorded exactly. Beyond that the smallest gaps are compared once more.
+const UNRECONCILED_RANGES: usize = 1 << 16;
+
 /// What a node knows about its children.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Ledger {
@@ -80,7 +87,11 @@ pub(crate) struct Ledger {
     /// The writes that are `Unflushed` on all children. It spares a healthy node the accounts, and is moved to them before any other change.
     log: Log,
     unsettled: Dated,
-    /// No byte before this offset is lacked or unsettled.
+    /// `unsettled` takes precedence.
+    unreconciled: Ranges,
+    /// The child that wins ties in `unreconciled`.
+    preferred: Option<ChildId>,
+    /// No byte before this offset is lacked, unsettled or unreconciled.
     first: i64,
     period: Period,
     now: Stamp,
@@ -113,6 +124,8 @@ impl Ledger {
             absent: Vec::new(),
             log: Log::new(),
             unsettled: Dated::default(),
+            unreconciled: Ranges::default(),
+            preferred: None,
             first: i64::MAX,
             period: Period::default(),
             now: Stamp::default(),
@@ -151,6 +164,7 @@ impl Ledger {
             }
         } else {
             self.unsettled.add(self.period, range);
+            self.unreconciled.remove(range);
             // If no source has done the write, no child has to give way. So a long outage takes no memory for `failed_writes`.
             let is_done_by_source =
                 self.accounts.iter().any(|own| !failed.contains(&own.id) && !own.lacks.covers(range));
@@ -279,6 +293,13 @@ impl Ledger {
                 self.change(child, |account| account.assign(lacks.clone(), has_flushed_data));
                 self.revise(child);
             }
+            Event::Crashed { ranges, preferred, is_flush_due } => {
+                (self.unreconciled, self.preferred) = (ranges.clone(), Some(preferred));
+                for account in self.accounts.iter_mut().filter(|_| is_flush_due) {
+                    ranges.iter().for_each(|range| account.unflushed.add(self.period, range));
+                }
+            }
+            Event::Reconciled(range) => self.unreconciled.remove(range),
             Event::Trusted { child, range } => self.change(child, |account| account.lacks.remove(range)),
             Event::Distrusted { child, ranges, witnesses } => {
                 self.distrust(child, ranges, |account| witnesses.contains(&account.id));
@@ -340,6 +361,7 @@ impl Ledger {
 
     fn note_settled(&mut self, range: ByteRange) {
         self.unsettled.remove(range);
+        self.unreconciled.remove(range);
         self.accounts.iter_mut().for_each(|account| account.failed_writes.remove(range));
     }
 
@@ -390,7 +412,7 @@ impl Ledger {
         let Some(index) = self.accounts.iter().position(|account| account.id == child) else { return };
         let Account { mut lacks, unflushed, .. } = self.accounts.remove(index);
         // No flush reaches the child any more, so nothing shows that it keeps its cache.
-        lacks.extend(unflushed.iter().chain(self.unsettled.iter()));
+        lacks.extend(unflushed.iter().chain(self.unsettled.iter()).chain(self.unreconciled.iter()));
         self.absent.push(Absent::new(child, lacks));
         self.end_suspensions();
     }
@@ -455,8 +477,16 @@ impl Ledger {
             account.join_ranges(|gap| self.accounts.iter().any(|other| !other.lacks.overlaps(gap)));
             self.accounts.insert(index, account);
         }
+        if self.unreconciled.len() > UNRECONCILED_RANGES {
+            self.unreconciled.close_gaps(UNRECONCILED_RANGES, |_| true);
+        }
+        self.preferred = self.preferred.filter(|_| !self.unreconciled.is_empty());
         let lacked = self.accounts.iter().filter_map(|account| account.lacks.first_offset());
-        self.first = lacked.chain(self.unsettled.first_offset()).min().unwrap_or(i64::MAX);
+        self.first = lacked
+            .chain(self.unsettled.first_offset())
+            .chain(self.unreconciled.first_offset())
+            .min()
+            .unwrap_or(i64::MAX);
         debug_assert!(self.is_consistent());
     }
 
@@ -567,6 +597,22 @@ impl Ledger {
         self.account(child).is_some_and(|account| account.copied_in.is_some() || settles(account))
     }
 
+    /// The ranges whose sources have to be compared after a crash.
+    pub(crate) fn unreconciled(&self) -> &Ranges {
+        &self.unreconciled
+    }
+
+    /// The first section within the range that is unreconciled.
+    pub(crate) fn first_unreconciled(&self, range: ByteRange) -> Option<Section> {
+        self.unreconciled.within(range).flat_map(|part| self.sections(part)).find(Section::is_unreconciled)
+    }
+
+    /// Whether enough children work that their vote may decide an unreconciled section, without the sources that don't work.
+    pub(crate) fn can_reconcile(&self) -> bool {
+        let needed = if self.rules.is_fifo { 1 } else { self.rules.threshold };
+        self.accounts.iter().filter(|account| account.works()).count() >= needed
+    }
+
     /// The parts of the range that have no source.
     pub(crate) fn unknown(&self, range: ByteRange) -> Ranges {
         self.lacked_by(Ranges::from_iter([range]), |_| true)
@@ -595,7 +641,8 @@ impl Ledger {
             .chain(self.unsettled.iter())
             .map(|range| range.widen_to(unit))
             .collect();
-        volatile.within(whole).chain(account.lacks.widened(unit, whole)).collect()
+        let differing = account.lacks.widened(unit, whole).chain(self.unreconciled.widened(unit, whole));
+        volatile.within(whole).chain(differing).collect()
     }
 
     /// The children, in the order in which they vote.
@@ -615,7 +662,10 @@ impl Ledger {
 
     /// The first of [`Ledger::sections`].
     pub(crate) fn first_section(&self, range: ByteRange) -> Section {
-        let (is_unsettled, mut end) = self.unsettled.at(range.offset());
+        let (is_unsettled, end) = self.unsettled.at(range.offset());
+        let (is_unreconciled, until) = self.unreconciled.at(range.offset());
+        let (preferred, mut end) =
+            (self.preferred.filter(|_| is_unreconciled && !is_unsettled), end.min(until));
         let mut sources = Vec::new();
         for account in &self.accounts {
             let (is_lacked, until) = account.lacks.at(range.offset());
@@ -623,12 +673,18 @@ impl Ledger {
             sources.extend((!is_lacked).then_some(account.id));
         }
         let range = ByteRange::between(range.offset(), range.end().min(end));
-        Section { range, sources, is_unsettled, rules: self.rules }
+        Section { range, sources, is_unsettled, preferred, rules: self.rules }
     }
 
     /// The section of a range that lay before [`Ledger::first_difference`] when its read began.
     pub(crate) fn section_of_all(&self, range: ByteRange) -> Section {
-        Section { range, sources: self.ids(|_| true), is_unsettled: false, rules: self.rules }
+        Section {
+            range,
+            sources: self.ids(|_| true),
+            is_unsettled: false,
+            preferred: None,
+            rules: self.rules,
+        }
     }
 
     /// The first section within the range that the child lacks, and that has a source.
@@ -640,7 +696,7 @@ impl Ledger {
     /// Whether enough sources of the section work for a copy.
     pub(crate) fn can_copy(&self, section: &Section) -> bool {
         let working = section.sources.iter().filter(|source| self.works(**source));
-        !section.is_unsettled && working.count() >= section.sources_for_copy()
+        section.is_definite() && working.count() >= section.sources_for_copy()
     }
 
     /// Whether requests to the range `whole` can go on with the `usable` children, so that the `late` ones may time out.

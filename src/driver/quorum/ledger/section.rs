@@ -24,6 +24,8 @@ pub(crate) struct Section {
     pub(crate) sources: Vec<ChildId>,
     /// Whether the sources may differ, because a write has failed.
     pub(crate) is_unsettled: bool,
+    /// The child that wins ties, if the sources may differ because of a crash.
+    pub(super) preferred: Option<ChildId>,
     pub(super) rules: Rules,
 }
 
@@ -43,6 +45,16 @@ pub(crate) struct Winner {
 }
 
 impl Section {
+    /// Whether the sources may differ, because of a crash.
+    pub(crate) fn is_unreconciled(&self) -> bool {
+        self.preferred.is_some()
+    }
+
+    /// Whether all sources should have the same data, so that it may be copied.
+    pub(crate) fn is_definite(&self) -> bool {
+        !self.is_unsettled && !self.is_unreconciled()
+    }
+
     /// How many sources must agree before their data is written to another child, which gives the data one more vote.
     pub(super) fn sources_for_copy(&self) -> usize {
         let needed = if self.rules.is_fifo { 1 } else { self.rules.threshold };
@@ -54,13 +66,18 @@ impl Section {
     /// A child that is no source counts for the threshold of answers, but has no vote.
     // DIVERGES: a read succeeds if the children that differ are known to be outdated; in the C driver they keep it from the threshold.
     pub(crate) fn elect(&self, answers: &[(ChildId, &[u8])]) -> Option<Winner> {
-        let of_sources = answers.iter().enumerate().filter(|(_, (child, _))| self.sources.contains(child));
-        let voters = if self.rules.is_fifo { 1 } else { answers.len() };
-        let votes = vote::on_content(of_sources.map(|(position, (_, data))| (position, *data)).take(voters));
+        let mut of_sources: Vec<_> =
+            answers.iter().enumerate().filter(|(_, (child, _))| self.sources.contains(child)).collect();
+        // The last version wins a tie.
+        of_sources.sort_by_key(|(_, (child, _))| Some(*child) == self.preferred);
+        let voters = if self.rules.is_fifo && !self.is_unreconciled() { 1 } else { answers.len() };
+        let votes = vote::on_content(
+            of_sources.into_iter().map(|(position, (_, data))| (position, *data)).take(voters),
+        );
         let winner = votes.winner()?;
         let (count, is_unanimous) = (winner.children.len(), votes.bad_children(winner).next().is_none());
         let is_accepted = is_unanimous || self.is_unsettled || count >= self.rules.threshold;
-        let may_repair = !self.is_unsettled && count >= self.sources_for_copy();
+        let may_repair = self.is_definite() && count >= self.sources_for_copy();
         Some(Winner {
             answer: *winner.children.first()?,
             is_unanimous,

@@ -58,7 +58,7 @@ pub(crate) async fn open(metadata: &Metadata, rq: &Request, action: Option<Actio
         }
     }
     if mirror.bs().is_writable() {
-        // The flush makes durable what the source has kept from before a crash, as the guest may read it from now on. It has to follow a
+        // The flush makes durable what the sources have kept from before a crash, as the guest may read it from now on. It has to follow a
         // write: QEMU passes no flush on to a child that it has not written.
         metadata.settle(rq).await.map_err(Error::Start)?;
         metadata.flush(rq, None).await.map_err(|error| match error {
@@ -109,8 +109,19 @@ fn load(metadata: &Metadata, assembly: &Assembly, session: u64, began: Stamp) {
     mirror.set_size(assembly.size());
     metadata.load(|old, ledger| {
         old.iter().flat_map(Membership::members).for_each(|(child, _)| ledger.apply(Event::Forgotten(child)));
-        Some(Membership::open(assembly, ledger, mirror.options().threshold, session, new_id))
+        Some(Membership::open(
+            assembly,
+            ledger,
+            mirror.options().threshold,
+            session,
+            mirror.bs().is_writable(),
+            new_id,
+        ))
     });
+    if !mirror.ledger().unreconciled().is_empty() {
+        // The first read may have to rewrite a member. No write is in flight yet.
+        metadata.fanout().repairs().start_tracking();
+    }
     for member in mirror.members() {
         let standing =
             assembly.standings().find(|(child, ..)| *child == member.id).map(|(_, standing, _)| standing);

@@ -16,7 +16,7 @@ use crate::driver::quorum::roster::{Change, Finding, Flaw, Role};
 use crate::driver::quorum::superblock::{Membership, Standing, Uuid, DATA_OFFSET};
 use crate::errno::Errno;
 use crate::host::graph::{Job, NewLength, Op, QuorumEvent};
-use crate::host::{random, Mutex, Request, RwLock};
+use crate::host::{random, Mutex, RangeLock, Request, RwLock};
 use crate::range::ByteRange;
 
 /// A chunk loses its mark after one to two of these intervals without a write.
@@ -33,6 +33,8 @@ pub(crate) struct Metadata {
     flushes: RwLock<()>,
     /// One identification at a time: a header must not change between its read and its judgement.
     probes: RwLock<()>,
+    /// The ranges that are being reconciled. Taken before the other locks.
+    pub(super) votes: RangeLock,
     /// Whether the membership comes from superblocks that no other process has changed since.
     is_loaded: AtomicBool,
     pub(super) plain: Plain,
@@ -98,6 +100,7 @@ impl Metadata {
             updates,
             flushes,
             probes,
+            votes: RangeLock::default(),
             is_loaded: AtomicBool::new(false),
             plain: Plain::default(),
             fanout,
@@ -241,7 +244,7 @@ impl Metadata {
         self.state.lock().set.as_mut().map(change)
     }
 
-    fn ask<T>(&self, question: impl FnOnce(&Membership, &Ledger) -> T) -> Option<T> {
+    pub(super) fn ask<T>(&self, question: impl FnOnce(&Membership, &Ledger) -> T) -> Option<T> {
         self.with_set(|set| question(set, &self.mirror().ledger()))
     }
 }

@@ -9,7 +9,7 @@ use super::shared::Requests;
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::fanout::{Tally, Tracked, WINNER};
 use crate::driver::quorum::ledger::{ChildId, Event, Section, Stamp};
-use crate::driver::quorum::metadata::Retries;
+use crate::driver::quorum::metadata::{self, Reconciliation, Retries};
 use crate::driver::quorum::mirror::Member;
 use crate::driver::quorum::options::ReadPattern;
 use crate::errno::Errno;
@@ -21,6 +21,9 @@ use crate::range::{ByteRange, Exact};
 
 /// Buffers are compared and copied in pieces of this size, so that the pieces of all children fit in the L1 cache.
 const PIECE: usize = 8 << 10;
+
+/// The unit of a vote.
+const SECTOR: u32 = 512;
 
 /// One attempt at a read.
 #[derive(Debug, Clone, Copy)]
@@ -70,10 +73,7 @@ impl Requests {
         let mut retries = Retries::default();
         loop {
             let read = Read { iov, range, event, began: mirror.now() };
-            let result = match mirror.options().pattern {
-                ReadPattern::Quorum => self.read_all(rq, &read).await,
-                ReadPattern::Fifo => self.read_first(rq, &read).await,
-            };
+            let result = self.attempt(rq, &read).await;
             match result {
                 Ok(()) => return Ok(()),
                 Err(Miss::Revised) => {}
@@ -86,6 +86,40 @@ impl Requests {
                 Err(Miss::Own(errno)) => return Err(errno.into()),
             }
         }
+    }
+
+    #[inline]
+    async fn attempt(&self, rq: &Request, read: &Read<'_>) -> Result<(), Miss> {
+        if self.mirror().may_differ(read.range) {
+            self.reconcile_first(rq, read.range).await?;
+        }
+        match self.mirror().options().pattern {
+            ReadPattern::Quorum => self.read_all(rq, read).await,
+            ReadPattern::Fifo => self.read_first(rq, read).await,
+        }
+    }
+
+    /// Makes the members equal where they may differ after a crash.
+    #[cold]
+    async fn reconcile_first(&self, rq: &Request, range: ByteRange) -> Result<(), Miss> {
+        let mut rest = range.widen_to(SECTOR.into());
+        while self.mirror().ledger().unreconciled().overlaps(rest) {
+            match metadata::reconcile(&self.metadata, rq, rest).await.map_err(Miss::Children)? {
+                Reconciliation::Done { end, .. } => rest = ByteRange::between(end, rest.end()),
+                Reconciliation::Disturbed => self.exclude_writes(SECTOR)?,
+                Reconciliation::Unreadable(_, errno) => return Err(Miss::Children(errno)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for the requests that overlap the current one, widened to `alignment` bytes, and keeps new ones out.
+    fn exclude_writes(&self, alignment: u32) -> Result<(), Errno> {
+        // New requests wait for this read from here on. Otherwise they could starve it.
+        self.waiting_reads.fetch_add(1, Ordering::Relaxed);
+        let is_alone = self.mirror().bs().serialise(alignment);
+        self.waiting_reads.fetch_sub(1, Ordering::Relaxed);
+        is_alone
     }
 
     /// Reads all children, and copies the majority's data to the guest.
@@ -165,11 +199,7 @@ impl Requests {
         let had_answered = self.answered(&first.operations);
         // Release the buffers first, to avoid a deadlock: this read will wait for other reads, which may be waiting for memory.
         drop(first);
-        // New requests wait for this read from here on. Otherwise they could starve it.
-        self.waiting_reads.fetch_add(1, Ordering::Relaxed);
-        let is_alone = self.mirror().bs().serialise(1);
-        self.waiting_reads.fetch_sub(1, Ordering::Relaxed);
-        is_alone?;
+        self.exclude_writes(1)?;
         let answers = self.ask_all(rq, read.range, None).await?;
         // Children that failed the first read have been reported already.
         for (index, member) in had_answered {

@@ -151,7 +151,7 @@ impl Requests {
         let sources = section.sources.iter().filter(has_answered).count();
         let others = self.mirror().members().len().saturating_sub(answered.len());
         let is_majority = pattern == ReadPattern::Quorum && answered.len() >= threshold && others < threshold;
-        sources > 0 && (others == 0 || is_majority)
+        sources > 0 && (others == 0 || (is_majority && !section.is_unreconciled()))
     }
 }
 

@@ -5,11 +5,12 @@
 //!
 //! A resync runs in *rounds*, which a timer starts while the node is not drained; `pace.rs` has the pauses between them. A round
 //! begins in the main loop with [`Resync::prepare`], and continues in the node's event loop with [`Resync::run`]. It counts as a request
-//! in flight. It first probes the children that have failed, then gives each working child a *turn*, continues the scrub if
-//! nothing was copied, and ends with the upkeep of the superblocks.
+//! in flight. It first probes the children that have failed, then reconciles the members after a crash, gives each working child a
+//! *turn*, continues the scrub if nothing was copied, and ends with the upkeep of the superblocks.
 //!
 //! Each copy is a repair in the sense of `fanout/repair.rs`, so it never puts old data over a newer write.
 
+mod compare;
 mod pace;
 mod permission;
 mod progress;
@@ -51,6 +52,8 @@ pub(super) struct Resync {
 struct State {
     /// A turn works on a copy of its child's progress.
     progress: BTreeMap<ChildId, Progress>,
+    /// That of the reconciliation after a crash.
+    comparison: Progress,
     /// The pause before the next round, if the last round has chosen it. Delays count pauses instead of time, as timeouts count ticks.
     pause: Option<Duration>,
     /// The pauses since the last upkeep of the superblocks.
@@ -132,7 +135,7 @@ impl Resync {
         if has_work && mirror.bs().is_writable() {
             self.permission.begin_round(mirror);
         } else if !has_work && !self.scrub.is_running() {
-            if !mirror.options().rewrite_corrupted {
+            if !mirror.options().rewrite_corrupted && mirror.ledger().unreconciled().is_empty() {
                 metadata.fanout().repairs().stop_tracking();
             }
             self.permission.give_back(mirror);
@@ -160,6 +163,9 @@ impl Resync {
         }
         let mut copied: i64 = 0;
         if self.permission.is_in_use() && metadata.fanout().repairs().start_tracking() {
+            if !node.is_quiesced() {
+                copied = self.compare(rq, metadata).await;
+            }
             for target in
                 Target::all(metadata).filter(|target| target.member.works() && self.needs_turn(*target))
             {
@@ -179,6 +185,21 @@ impl Resync {
         let pause = self.pace.pause(copied, began.elapsed());
         self.state.lock().pause = Some(pause);
         node.schedule_resync(pause);
+    }
+
+    /// Returns how many bytes were reconciled.
+    async fn compare(&self, rq: &Request, metadata: &Metadata) -> i64 {
+        let mut progress = std::mem::take(&mut self.state.lock().comparison);
+        if metadata.mirror().ledger().unreconciled().is_empty() {
+            return 0;
+        }
+        let (bytes, written) = compare::run(rq, metadata, &mut progress, self.pace.batch_bytes()).await;
+        let mut state = self.state.lock();
+        state.comparison = progress;
+        written
+            .into_iter()
+            .for_each(|(child, bytes)| state.progress.entry(child).or_default().note_copy(bytes));
+        bytes
     }
 
     /// Returns how many bytes were copied.
@@ -202,7 +223,8 @@ impl Resync {
             (state.pause.take().unwrap_or(FIRST_DELAY), std::mem::take(&mut state.has_changed));
         state.waited = state.waited.saturating_add(pause);
         state.progress.retain(|child, _| mirror.member_by_id(*child).is_some());
-        for progress in state.progress.values_mut() {
+        let State { progress, comparison, .. } = &mut *state;
+        for progress in progress.values_mut().chain([comparison]) {
             progress.note_pause(pause);
             if has_changed {
                 progress.forget_stalls();
@@ -219,9 +241,12 @@ impl Resync {
 
     /// Whether a round has something to do, or a child to wait for.
     fn has_work(&self, metadata: &Metadata) -> bool {
-        metadata.mirror().catch_up();
+        let mirror = metadata.mirror();
+        mirror.catch_up();
+        let is_unreconciled = mirror.bs().is_writable() && !mirror.ledger().unreconciled().is_empty();
         metadata.is_ready()
-            && Target::all(metadata).any(|target| !target.member.works() || self.needs_turn(target))
+            && (is_unreconciled
+                || Target::all(metadata).any(|target| !target.member.works() || self.needs_turn(target)))
     }
 
     /// Whether rounds are needed although all children are in sync.

@@ -307,7 +307,7 @@ async fn compare(rq: &Request, metadata: &Metadata, Chunk { range, has_failed, .
     let sections: Vec<_> = mirror.ledger().sections(range).collect();
     for section in sections {
         sources.retain(|source| {
-            source.member.works() && section.sources.contains(&source.member.id) && !section.is_unsettled
+            source.member.works() && section.sources.contains(&source.member.id) && section.is_definite()
         });
     }
     if sources.len() < 2 {

@@ -119,7 +119,7 @@ impl<'a> Target<'a> {
         let mut section = ledger.first_section(range);
         let is_source = section.sources.contains(&self.member.id);
         section.sources.retain(|source| *source != self.member.id);
-        (is_source == (reason == Reason::Unreadable) && !section.is_unsettled).then_some(section)
+        (is_source == (reason == Reason::Unreadable) && section.is_definite()).then_some(section)
     }
 
     /// Copies the first section of a chunk to the child. Zeroes are written as such, so that the child stays thin.

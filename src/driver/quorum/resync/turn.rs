@@ -16,9 +16,9 @@ use crate::host::Request;
 use crate::range::{ByteRange, Exact};
 
 /// The largest chunk in bytes. A guest write waits for at most one chunk's write.
-const CHUNK: i64 = 1 << 20;
+pub(super) const CHUNK: i64 = 1 << 20;
 /// The most chunks of a *batch*, which are in flight together: as many as an NBD client sends at once.
-const BATCH_CHUNKS: usize = 16;
+pub(super) const BATCH_CHUNKS: usize = 16;
 /// The most ranges that the search for a batch passes over, as they can't be copied now.
 const SKIPPED_RANGES: usize = 1024;
 /// After this many turns without enough working sources a warning is due. A source that only reconnects is back earlier.
@@ -92,7 +92,7 @@ impl Turn<'_> {
             let mut range = ByteRange::between(section.range.offset(), section.range.end().min(until));
             if is_stalled || !ledger.can_copy(&section) {
                 skipped = skipped.saturating_add(1);
-                starved = starved.or((!is_stalled && !section.is_unsettled).then_some(range));
+                starved = starved.or((!is_stalled && section.is_definite()).then_some(range));
             } else {
                 range = range.truncate(CHUNK.minus(range.offset().rem_euclid(CHUNK)).min(budget));
                 budget = budget.minus(range.bytes());

@@ -40,6 +40,13 @@ impl Candidate {
         }
     }
 
+    /// Whether the member is current by its own record, and has missed no record but one whose write the crash may have interrupted.
+    fn was_current_at_the_end(&self, newest: &Record) -> bool {
+        self.record().zip(self.member()).is_some_and(|(own, member)| {
+            own.is_current(member) && own.written.events.saturating_add(1) >= newest.content.events
+        })
+    }
+
     /// What a member may lack if it has missed records up to the `newest`. Its disk may be a copy from the time of its own record.
     pub(super) fn own_doubts(&self, newest: &Record) -> Ranges {
         let own = self.record().filter(|own| own.written.events < newest.written.events).zip(self.member());
@@ -72,8 +79,8 @@ pub(crate) struct Assembly {
     /// Whether enough members are known to have stored the record.
     pub(super) is_committed: bool,
     pub(super) children: Vec<(Candidate, Standing)>,
-    /// The child whose data counts where the members may differ.
-    pub(super) source: ChildId,
+    /// The children whose data counts where the members may differ. The first has the newest record of them, and wins ties.
+    pub(super) sources: Vec<ChildId>,
 }
 
 impl Assembly {
@@ -122,12 +129,15 @@ impl Assembly {
             return Err(Refusal::MayBeNewer(missing));
         }
         let current = || record.entries.iter().filter(|entry| entry.is_current).map(|entry| entry.member);
-        let sources = current()
+        let mut sources: Vec<&Candidate> = current()
             .filter_map(|member| find(member, Standing::Member))
-            .filter(|child| child.length >= record.size);
-        let source = sources.min_by_key(|child| (Reverse(child.events()), child.child));
-        let source = source.ok_or_else(|| Refusal::NoSource(current().collect()))?.child;
-        Ok(Self { record, is_committed, children, source })
+            .filter(|child| child.length >= record.size)
+            .collect();
+        sources.sort_by_key(|child| (Reverse(child.events()), child.child));
+        let (first, others) = sources.split_first().ok_or_else(|| Refusal::NoSource(current().collect()))?;
+        let peers = others.iter().filter(|child| child.was_current_at_the_end(&record));
+        let sources = [first].into_iter().chain(peers).map(|child| child.child).collect();
+        Ok(Self { record, is_committed, children, sources })
     }
 
     /// Takes the data of the `winner` for right, whatever the other members have. The record is the first of `session`.
@@ -175,7 +185,7 @@ impl Assembly {
         {
             *standing = Standing::Foreign(Foreign::OtherMember);
         }
-        Ok(Self { record, is_committed: false, children, source: winner.child })
+        Ok(Self { record, is_committed: false, children, sources: vec![winner.child] })
     }
 
     /// The length of the disk in bytes.
@@ -189,6 +199,18 @@ impl Assembly {
             let is_current = child.member().is_some_and(|member| self.record.is_current(member));
             (child.child, *standing, is_current && *standing == Standing::Member)
         })
+    }
+
+    /// The ranges in which the sources may differ.
+    pub(super) fn unreconciled(&self) -> Ranges {
+        let sources = self.children.iter().filter(|(child, _)| self.sources.contains(&child.child));
+        let mut ranges = self.record.intent.clone();
+        sources.for_each(|(child, _)| ranges.extend(child.own_doubts(&self.record).iter()));
+        if self.sources.len() > 1 {
+            ranges
+        } else {
+            Ranges::default()
+        }
     }
 
     /// The child that is this member.

@@ -103,12 +103,14 @@ impl Membership {
         Some(Self::new(record, false, labels.iter().map(seat).collect(), threshold, session))
     }
 
-    /// Opens a set, and tells the ledger what each member lacks. `new_id` numbers the missing members.
+    /// Opens a set, and tells the ledger what each member lacks. `new_id` numbers the missing members. The
+    /// caller has to flush the members of a set that `is_writable`.
     pub(crate) fn open(
         assembly: &Assembly,
         ledger: &mut Ledger,
         threshold: usize,
         session: u64,
+        is_writable: bool,
         mut new_id: impl FnMut() -> ChildId,
     ) -> Self {
         let (record, mut seats) = (&assembly.record, Vec::new());
@@ -135,11 +137,18 @@ impl Membership {
                 lacks.extend(
                     candidate.own_doubts(record).iter().chain([record.whole().advance(candidate.length)]),
                 );
-                let lacks = if seat.child == assembly.source { &Ranges::default() } else { &lacks };
+                let lacks = if assembly.sources.contains(&seat.child) { &Ranges::default() } else { &lacks };
                 let has_flushed_data = is_current && candidate.length >= record.size;
                 ledger.apply(Event::Assigned { child: seat.child, lacks, has_flushed_data });
             }
             seats.push(seat);
+        }
+        if let Some(&preferred) = assembly.sources.first() {
+            ledger.apply(Event::Crashed {
+                ranges: &assembly.unreconciled(),
+                preferred,
+                is_flush_due: is_writable,
+            });
         }
         Self::new(record.clone(), assembly.is_committed, seats, threshold, session)
     }
@@ -334,6 +343,12 @@ impl Membership {
             && self.seat(is_behind).is_none()
     }
 
+    /// Whether the next open could take a member for a source of the range, although that member lacks a part of it.
+    pub(crate) fn overrates(&self, ledger: &Ledger, range: ByteRange) -> bool {
+        let may_be_current = |seat: &Seat| seat.was_current || self.record.is_current(seat.member);
+        self.seat(|seat| may_be_current(seat) && !ledger.lacking(seat.child, range).is_empty()).is_some()
+    }
+
     /// Whether a member has all data of the last flush, so that the flush may be acknowledged once the set is settled.
     pub(crate) fn has_complete_member(&self, ledger: &Ledger) -> bool {
         self.seat(|seat| seat.is_complete(ledger)).is_some()
@@ -420,7 +435,9 @@ impl Membership {
             }
             next.intent.extend(self.writes.iter().copied());
             next.resize(self.size);
-            next.is_closed = std::mem::take(&mut self.is_closing) && next.intent.is_empty();
+            let unreconciled = ledger.unreconciled().widened(next.chunk, self.whole());
+            next.is_closed = std::mem::take(&mut self.is_closing)
+                && next.intent.iter().eq(Ranges::from_iter(unreconciled).iter());
         }
         self.record = next;
     }
