@@ -5,7 +5,8 @@ import random
 
 from lib.guest import Guest
 from lib.harness import Skip, check, memory_folder, test
-from lib.quorum import EVENTS, file_node, is_self, our_cell, quorum_node
+from lib.quorum import EVENTS, file_node, is_self, our_cell, quorum_node, raw_files
+from test_quorum_members import HEADER, act
 
 BLOCK, COUNT = 64 << 10, 384
 
@@ -83,3 +84,23 @@ def children_that_agree_are_never_reported_and_never_changed(t):
     base, _ = base_and_damaged()
     events, after = hostile(t, our_cell(t), (base, base, base), read_all, threshold=3, **{"rewrite-corrupted": True})
     check(events == [] and after == [base] * 3, events)
+
+
+@test(alone=True)
+def members_get_the_same_bytes(t):
+    paths = raw_files(t, 3, HEADER + BLOCK * COUNT)
+    act(t, nodes := [file_node(path) for path in paths], 2, "create", superblock_size=BLOCK * COUNT)
+    with Guest(our_cell(t), t.work) as guest:
+        guest.add(quorum_node(nodes, 2))
+        guest.plug("q")
+        with guest.scribbler(BLOCK) as scribbler:
+            try:
+                check(not any(guest.write(number * BLOCK, BLOCK) for number in range(COUNT)), "a write has failed")
+            finally:
+                scribbler.kill()
+        guest.unplug()
+    disks = []
+    for path in paths:
+        with open(path, "rb") as file:
+            disks.append(file.read()[HEADER:])
+    check(any(disks[0]) and len(set(disks)) == 1, f"blocks that differ: {[blocks_that_differ(disks[0], disk) for disk in disks]}")

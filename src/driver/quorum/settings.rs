@@ -7,8 +7,10 @@ use std::env;
 use std::time::Duration;
 
 use super::options::OptionsError;
+use crate::host::qemu::report_warning;
 
 const TIMEOUT: &str = "QBR_QUORUM_TIMEOUT";
+/// A variable of version 0.3.0.
 const BOUNCE: &str = "QBR_QUORUM_BOUNCE";
 
 /// Half of the 30 s after which a Linux guest gives up on a SCSI command.
@@ -19,8 +21,6 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
 pub struct Settings {
     /// How long a child may be silent after enough others have answered; `None` for no limit.
     pub timeout: Option<Duration>,
-    /// Whether local children get bounce buffers too, and not only remote ones.
-    pub bounces_all: bool,
 }
 
 impl Settings {
@@ -30,10 +30,13 @@ impl Settings {
     /// If a variable has a value that is not allowed.
     pub fn from_environment() -> Result<Self, OptionsError> {
         let value = |key| env::var_os(key).map(|value| value.to_string_lossy().into_owned());
-        Self::parse(value(TIMEOUT), value(BOUNCE))
+        if value(BOUNCE).is_some() {
+            report_warning(&format!("{BOUNCE} has no effect any more: members always get bounce buffers, and local plain children never"));
+        }
+        Self::parse(value(TIMEOUT))
     }
 
-    fn parse(timeout: Option<String>, bounce: Option<String>) -> Result<Self, OptionsError> {
+    fn parse(timeout: Option<String>) -> Result<Self, OptionsError> {
         let timeout = match timeout {
             None => DEFAULT_TIMEOUT,
             Some(value) => {
@@ -42,14 +45,7 @@ impl Settings {
                 )?
             }
         };
-        let bounces_all = match bounce {
-            None => false,
-            Some(value) if value == "all" || value == "remote" => value == "all",
-            Some(value) => {
-                return Err(OptionsError::Value { key: BOUNCE, expected: "'remote' or 'all'", value })
-            }
-        };
-        Ok(Self { timeout: (!timeout.is_zero()).then_some(timeout), bounces_all })
+        Ok(Self { timeout: (!timeout.is_zero()).then_some(timeout) })
     }
 }
 
@@ -58,13 +54,13 @@ mod tests {
     use super::*;
 
     fn timeout(text: &str) -> Result<Option<Duration>, OptionsError> {
-        Settings::parse(Some(text.to_owned()), None).map(|settings| settings.timeout)
+        Settings::parse(Some(text.to_owned())).map(|settings| settings.timeout)
     }
 
     #[test]
     fn parse_of_nothing_gives_15_seconds() {
-        let expected = Settings { timeout: Some(Duration::from_secs(15)), bounces_all: false };
-        assert_eq!(Settings::parse(None, None), Ok(expected));
+        let expected = Settings { timeout: Some(Duration::from_secs(15)) };
+        assert_eq!(Settings::parse(None), Ok(expected));
     }
 
     #[test]
@@ -78,6 +74,5 @@ mod tests {
         for text in ["", "-1", "15s", "inf", "nan"] {
             assert!(timeout(text).unwrap_err().to_string().contains(TIMEOUT), "{text}");
         }
-        assert!(Settings::parse(None, Some("on".to_owned())).unwrap_err().to_string().contains(BOUNCE));
     }
 }

@@ -8,7 +8,8 @@
  * durable on some disk. The other trials leave as many children as the threshold in sync, so every request must succeed.
  *
  * In half of the trials the children have superblocks. Then the node is also closed, or crashes between any two operations, and is opened
- * again. The open must succeed, and show all flushed data. Faults may come before the members were reconciled.
+ * again. The open must succeed, and show all flushed data. Faults may come before the members were reconciled. The guest changes the
+ * buffers of its writes in flight.
  *
  * All runs in one thread, and the trial chooses which operation of a child ends next. So a seed repeats a trial.
  */
@@ -45,6 +46,8 @@ struct job {
     struct quorum_request *rq;
     unsigned begin, count;
     uint32_t version;
+    /* What the guest has put into the buffer of a write in flight, or 0. */
+    uint32_t changed;
 };
 
 /* What the guest may expect of a sector. */
@@ -126,6 +129,23 @@ static void start_job(enum quorum_op op)
     }
 }
 
+/* Linux changes the pages of a mapped file while they are written back. Either version may be written, but members have to get the same. */
+static void change_buffer(struct job *job)
+{
+    unsigned i;
+
+    if (!t.offset || !job->rq || job->rq->op != Q_WRITE || job->changed) {
+        return;
+    }
+    job->changed = ++t.last_version;
+    for (i = 0; i < job->count; i++) {
+        sector_fill(memory_of(job, i), job->changed);
+        versions_add(&t.sectors[job->begin + i].readable, job->changed);
+        versions_add(&t.sectors[job->begin + i].durable, job->changed);
+        versions_add(&t.sectors[job->begin + i].flushing, job->changed);
+    }
+}
+
 /* Whether each sector's flushed data, or newer data, is durable on a disk besides that of @spared. The disk may be removed. */
 static bool is_flushed_data_safe(const struct member *spared)
 {
@@ -173,6 +193,9 @@ static void end_job(struct job *job)
     for (i = 0; i < job->count; i++) {
         if (is_change(job->rq->op) && job->rq->ret == 0) {
             versions_set(&t.sectors[job->begin + i].readable, job->version);
+            if (job->changed) {
+                versions_add(&t.sectors[job->begin + i].readable, job->changed);
+            }
         } else if (job->rq->op == Q_READ && job->rq->ret == 0) {
             sector_check(memory_of(job, i), &t.sectors[job->begin + i].readable, job->begin + i);
             note_first_read(&t.sectors[job->begin + i], sector_version(memory_of(job, i)), !t.is_reckless);
@@ -664,6 +687,9 @@ static void do_something(void)
         choose(&t.members[chaos_below(t.count)]);
     } else if (choice < 145 && t.offset) {
         reopen();
+    } else if (choice < 200) {
+        change_buffer(&t.jobs[chaos_below(MAX_JOBS)]);
+        step();
     } else {
         step();
     }

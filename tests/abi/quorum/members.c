@@ -212,6 +212,62 @@ TEST(write_whose_mark_is_not_stored_reaches_no_member)
     finish(&voters);
 }
 
+/* A set of three files whose first chunk is marked. Its first write of news has reached all members but the last. */
+static struct quorum_request *start_write_to_files(struct voters *voters, QEMUIOVector *news)
+{
+    struct quorum_request *write;
+    unsigned i;
+
+    create(voters, 3, TWO);
+    quorum.close(&voters->bs);
+    for (i = 0; i < 3; i++) {
+        voters->disk[i]->is_remote = voters->disk[i]->is_nbd = false;
+    }
+    OPEN(voters, ABC TWO);
+    write_durably(voters, BYTES);
+    disk_hang(voters->disk[2]);
+    write = quorum_start(loop_main(), (struct quorum_request) { .op = Q_WRITE, .bs = &voters->bs, .bytes = BYTES, .qiov = news });
+    loop_main_turn();
+    return write;
+}
+
+TEST(members_get_the_same_bytes_although_the_guest_changes_its_buffer)
+{
+    unsigned has_timeout;
+
+    for (has_timeout = 0; has_timeout < 2; has_timeout++) {
+        QEMUIOVector *news = qiov_of_news(BYTES);
+        struct quorum_request *write;
+        struct voters voters;
+
+        setenv("QBR_QUORUM_TIMEOUT", has_timeout ? "15" : "0", 1);
+        write = start_write_to_files(&voters, news);
+        memset(news->iov[0].iov_base, 0, BYTES);
+        disk_resume(voters.disk[2]);
+        loop_main_turn();
+        CHECK_INT(quorum_finish(write), 0);
+        CHECK(disk_has_news(voters.disk[0], DATA_OFFSET, BYTES) && disk_has_news(voters.disk[2], DATA_OFFSET, BYTES));
+        qiov_free(news);
+        finish(&voters);
+    }
+}
+
+TEST(write_goes_on_without_a_silent_member_that_is_a_file)
+{
+    QEMUIOVector *news = qiov_of_news(BYTES);
+    struct voters voters;
+    struct quorum_request *write = start_write_to_files(&voters, news);
+
+    quorum_tick(&voters.bs, 160);
+    CHECK(write->has_ended);
+    CHECK_INT(quorum_finish(write), 0);
+    disk_resume(voters.disk[2]);
+    quorum_tick(&voters.bs, 1);
+    heal(&voters);
+    qiov_free(news);
+    finish(&voters);
+}
+
 TEST(members_get_no_fua_for_zeroes_as_only_a_flush_updates_the_superblocks)
 {
     struct voters voters;

@@ -244,14 +244,14 @@ TEST(write_of_guest_memory_waits_for_a_silent_local_child_and_later_requests_do_
     qiov_free(news);
 }
 
-TEST(write_goes_on_without_a_silent_local_child_if_all_get_bounce_buffers)
+TEST(setting_of_bounce_buffers_is_not_ignored_without_a_word)
 {
     struct voters voters;
 
     setenv("QBR_QUORUM_BOUNCE", "all", 1);
     voters_open(&voters, 3, LENGTH, MAJORITY);
-    abandon_write(&voters, 2);
-    resume_and_close(&voters);
+    CHECK_CONTAINS(warnings_keep(0), "QBR_QUORUM_BOUNCE has no effect");
+    voters_close(&voters);
 }
 
 TEST(each_of_two_silent_children_comes_back_by_itself)

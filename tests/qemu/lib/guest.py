@@ -80,8 +80,15 @@ class Guest(Machine):
 
     def read(self, offset, length):
         """Read into the buffer; virtio's status."""
-        struct.pack_into("<IIQ", self.memory, HEADER, 0, 0, offset // 512)
-        for index, entry in enumerate(((HEADER, 16, NEXT, 1), (BUFFER, length, NEXT | WRITABLE, 2), (STATUS, 1, WRITABLE, 0))):
+        return self._transfer(0, offset, length, WRITABLE)
+
+    def write(self, offset, length):
+        """Write the buffer; virtio's status."""
+        return self._transfer(1, offset, length, 0)
+
+    def _transfer(self, kind, offset, length, flags):
+        struct.pack_into("<IIQ", self.memory, HEADER, kind, 0, offset // 512)
+        for index, entry in enumerate(((HEADER, 16, NEXT, 1), (BUFFER, length, NEXT | flags, 2), (STATUS, 1, WRITABLE, 0))):
             struct.pack_into("<QIHH", self.memory, QUEUE + 16 * index, *entry)
         self.memory[STATUS] = 0xFF
         struct.pack_into("<H", self.memory, self._available + 4 + 2 * (self._count % self._size), 0)

@@ -4,8 +4,8 @@
 //! Runs a job on the children, and goes on without those that are silent.
 //!
 //! A child is silent if it has not answered within the timeout after enough others have. The request then abandons the child's
-//! operation, unless that uses guest memory. So remote children get bounce buffers. Local ones don't by default, as the copy would
-//! cost more than all else that the driver does.
+//! operation, unless that uses guest memory. So members and remote children get bounce buffers. Local plain children don't, as
+//! the copy would make them slower than with the C driver.
 
 mod repair;
 mod tally;
@@ -89,14 +89,14 @@ impl Fanout {
     /// Whether the child gets a bounce buffer in the place of guest memory, so that its operation can be abandoned.
     #[inline]
     pub(crate) fn bounces(&self, member: &Member) -> bool {
-        (self.settings.bounces_all || member.is_remote()) && self.timeout().is_some()
+        (self.mirror.has_superblocks() || member.is_remote()) && self.timeout().is_some()
     }
 
-    /// Whether writes go through a bounce buffer.
+    /// Whether all children get a write from one bounce buffer. Members always do: the guest may change its memory meanwhile, and members
+    /// that count as equal have to be equal.
     #[inline]
     pub(crate) fn bounces_writes(&self) -> bool {
-        (self.settings.bounces_all || self.mirror.members().iter().any(Member::is_remote))
-            && self.timeout().is_some()
+        self.mirror.has_superblocks() || self.mirror.members().iter().any(|member| self.bounces(member))
     }
 
     /// How long a child may be silent; `None` if jobs wait for all children.
