@@ -405,6 +405,24 @@ def resize_survives_a_kill_and_reaches_a_member_that_was_left_out(t):
 
 
 @test()
+def shrink_that_fails_keeps_the_end_of_the_disk(t):
+    with members(t, "ab", 1) as (daemon, a, b):
+        daemon.add(quorum_node(nodes_of((a, b)), 1, **FIFO))
+        a.kill()
+        b.kill()
+        with contextlib.suppress(QmpError):
+            daemon.command("block_resize", node_name="q", size=MIB)
+            check(False, "the shrink has succeeded")
+        a.start()
+        b.start()
+        wait_until_in_sync(daemon)
+        with guest_of(t, daemon) as guest:
+            guest.write(2 * MIB, NEW[:4096])
+        daemon.unexport("q")
+        check_reads(t, daemon, OLD[:2 * MIB] + NEW[:4096] + OLD[2 * MIB + 4096:])
+
+
+@test()
 def guest_can_not_make_plain_children_look_like_members(t):
     path, = raw_files(t, 1, HEADER + SIZE, "member")
     act(t, [file_node(path)], 1, "create", superblock_size=SIZE)

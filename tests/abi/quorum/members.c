@@ -1315,6 +1315,30 @@ TEST(disk_that_shrinks_and_grows_has_zeroes_also_on_a_device_and_on_a_member_tha
     finish(&voters);
 }
 
+TEST(resize_that_the_superblocks_can_not_store_changes_nothing)
+{
+    static const int64_t lengths[] = { CHUNK, 2 * LENGTH };
+    unsigned i;
+
+    for (i = 0; i < 2; i++) {
+        struct voters voters;
+
+        create(&voters, 2, ONE);
+        write_durably(&voters, LENGTH - BYTES);
+        disk_fail(voters.disk[0], QBR_CHILD_WRITE, ENOSPC);
+        disk_fail(voters.disk[1], QBR_CHILD_WRITE, ENOSPC);
+        CHECK_INT(resize(&voters, lengths[i]), -ENOSPC);
+        CHECK_INT(quorum.getlength(&voters.bs), LENGTH);
+        disk_restart(voters.disk[0]);
+        disk_restart(voters.disk[1]);
+        write_durably(&voters, LENGTH - 2 * BYTES);
+        crash(&voters);
+        OPEN(&voters, AB ONE);
+        CHECK(voters.bs.length == LENGTH && reads_news(&voters, LENGTH - BYTES));
+        finish(&voters);
+    }
+}
+
 TEST(member_that_was_away_during_a_resize_grows_when_it_returns)
 {
     struct voters voters;

@@ -35,9 +35,10 @@ pub(crate) async fn grow(metadata: &Metadata, rq: &Request, end: i64) -> Result<
     extend(metadata, rq, length, false).await.map_err(|error| error.errno())
 }
 
-/// Resizes the disk. It grows only if all members that work can; the others follow when they return.
+/// Resizes the disk. It grows only if all members that work can; the others follow when they return. If the superblocks can't
+/// store the new length, the old one stays.
 pub(crate) async fn resize(metadata: &Metadata, rq: &Request, length: NewLength) -> Result<(), Error> {
-    let (mirror, updating) = (metadata.mirror(), metadata.updates.write(rq).await?);
+    let (mirror, _updating) = (metadata.mirror(), metadata.updates.write(rq).await?);
     let (old, bytes) =
         (mirror.whole().end(), ByteRange::between(0, length.bytes.min(MAX_SIZE)).widen_to(SECTOR).end());
     if length.bytes > MAX_SIZE {
@@ -47,11 +48,14 @@ pub(crate) async fn resize(metadata: &Metadata, rq: &Request, length: NewLength)
     if bytes > old {
         extend(metadata, rq, NewLength { bytes, ..length }, true).await?;
     } else if is_shrink {
-        set_size(metadata, bytes, ByteRange::ALL.advance(bytes), &[]);
+        // The ledger keeps what it knows of the end of the disk until the record is committed.
+        metadata.with_set(|set| set.resize(bytes));
     }
-    drop(updating);
-    metadata.settle(rq).await?;
-    let _updating = metadata.updates.write(rq).await?;
+    let settled = metadata.settle_alone(rq).await;
+    if let Some(end) = if settled.is_ok() { is_shrink.then_some(bytes) } else { Some(old) } {
+        set_size(metadata, end, ByteRange::ALL.advance(end), &[]);
+    }
+    settled?;
     for member in mirror.members().iter().filter(|member| is_shrink && member.works()) {
         // This only gives space back: a member may be longer than the disk.
         let bytes = mirror.whole().end().saturating_add(DATA_OFFSET);

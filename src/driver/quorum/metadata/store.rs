@@ -197,6 +197,14 @@ impl Metadata {
         self.update_until(rq, Membership::is_settled).await
     }
 
+    /// Like [`Metadata::settle`], for a caller that holds `updates`.
+    pub(super) async fn settle_alone(&self, rq: &Request) -> Result<(), Errno> {
+        while self.ask(Membership::is_settled) == Some(false) {
+            self.update(rq).await?;
+        }
+        Ok(())
+    }
+
     async fn update_until(
         &self,
         rq: &Request,

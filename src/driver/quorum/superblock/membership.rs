@@ -255,7 +255,7 @@ impl Membership {
         self.record.chunk
     }
 
-    /// Sets the length of the disk for the next record. The ledger knows of the resize.
+    /// Sets the length of the disk for the next record. The ledger knows of a growth.
     pub(crate) fn resize(&mut self, size: i64) {
         (self.size, self.needs_review) = (size, true);
         self.marked = self.marked.within(self.whole()).collect();
