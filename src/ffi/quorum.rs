@@ -61,7 +61,7 @@ pub unsafe extern "C" fn qbr_quorum_open(
         let mut map = unsafe { take_from_qdict(dict, &RUNTIME_OPTIONS) };
         let (options, action) = (Options::parse(&mut map, count)?, Action::parse(&mut map)?);
         let stats = Stats::new("quorum", &bs.name());
-        let quorum = Quorum::new(bs, options, Settings::from_environment()?, stats.clone());
+        let quorum = Quorum::new(bs, options, Settings::from_environment(&bs.name())?, stats.clone());
         // The block layer calls `child_perm` while it attaches the children, so the state must be stored first.
         // SAFETY: the slot belongs to the node, and is NULL before open.
         unsafe { guard::store(bs.state(), quorum, stats) };

@@ -6,6 +6,7 @@ import errno
 import json
 import os
 import random
+import shutil
 import struct
 
 from lib.harness import Skip, cases, check, check_equal, test, wait_for
@@ -430,6 +431,16 @@ def guest_can_not_make_plain_children_look_like_members(t):
         daemon.add(quorum_node([file_node(path) for path in raw_files(t, 2, SIZE)], 1))
         with guest_of(t, daemon) as guest:
             check_equal(answer(guest.write, 0, file.read(HEADER))[0], 1)
+
+
+@test()
+def children_that_are_declared_plain_show_the_superblock_of_their_guest(t):
+    first, second = raw_files(t, 2, HEADER + SIZE)
+    act(t, [file_node(first)], 1, "create", superblock_size=SIZE)
+    shutil.copyfile(first, second)
+    node = quorum_node([file_node(first), file_node(second)], 2)
+    done = t.cell.run("qemu-img", "compare", "-F", "raw", "-U", "json:" + json.dumps(node), first, cwd=t.work, variables={"QBR_QUORUM_PLAIN": "q"})
+    check(done.status == 0 and "mismatch" not in done.out, done)
 
 
 @test()

@@ -13,7 +13,7 @@ use super::options::{Action, Options, ReadPattern};
 use super::report::{self, Report};
 use super::requests::{BlockStatus, Requests};
 use super::resync::Resync;
-use super::roster::{Change, Finding, Role};
+use super::roster::{Kind, Role};
 use super::settings::Settings;
 use crate::abi::QBR_REQ_FUA;
 use crate::host::graph::{Child, ChildReport, GraphLocked, NewLength, Permissions, ScrubReport};
@@ -72,18 +72,18 @@ impl Quorum {
     // DIVERGES: a set is opened without the members that it can do without; the C driver fails if a child can't be opened.
     pub fn open(&self, action: Option<Action>, unopened: Vec<(String, HostError)>) -> Result<(), Error> {
         let (mirror, node) = (self.mirror(), self.mirror().node());
+        // A node that is opened for its properties only may be unable to read its children.
+        let can_read = mirror.members().iter().all(|member| member.child.allow_reads());
+        let is_declared = !can_read || (action.is_none() && self.requests.fanout().settings().is_plain);
+        mirror.decide(if is_declared { Kind::Declared } else { Kind::Plain });
         mirror.note_open();
+        self.metadata().set_loaded(is_declared && can_read);
         if action.is_some_and(|action| (action == Action::Examine) == mirror.bs().is_writable()) {
             return Err(Error::WrongMode);
         }
         let find = async |rq: &Request| metadata::find_members(self.metadata(), rq).await;
-        let can_read = mirror.members().iter().all(|member| member.child.allow_reads());
         let is_set =
-            can_read && !mirror.members().is_empty() && (action.is_some() || node.run_in_open(find)?);
-        for member in mirror.members().iter().filter(|_| !can_read) {
-            // The node is opened for its properties only.
-            mirror.note(member.id, Change::Found(Finding::Plain, mirror.now()));
-        }
+            !is_declared && !mirror.members().is_empty() && (action.is_some() || node.run_in_open(find)?);
         let (threshold, children) = (mirror.options().threshold, mirror.members().len());
         for (name, error) in unopened {
             // Another VM runs on the set then. QEMU's error has no number that would tell.

@@ -10,6 +10,7 @@
 //! | --- | --- | --- |
 //! | `Absent` | [`Change::Attached`], at the open or to plain children | `Unread` |
 //! | `Absent` | [`Change::Attached`], to a set or to undecided children | `Unidentified` |
+//! | `Absent` | [`Change::Attached`], to children that are declared plain | `Plain` |
 //! | attached | [`Finding::Plain`] | `Plain` |
 //! | attached | [`Finding::Member`] | `Member` |
 //! | `Joining` | [`Finding::Nothing`], [`Finding::Flaw`] | `Joining` |
@@ -31,6 +32,8 @@ pub(crate) enum Kind {
     /// They have no superblocks.
     #[default]
     Plain,
+    /// They count as plain without a read.
+    Declared,
     /// Those that have answered are blank, and another one may be a member. No child is used.
     Undecided,
     /// They are the members of a set.
@@ -146,6 +149,7 @@ impl Roster {
         let (old, works) = (self.role(child), ledger.works(child));
         let new = match (old, change) {
             (Role::Absent, Change::Attached) if self.kind == Kind::Plain => Role::Unread,
+            (Role::Absent, Change::Attached) if self.kind == Kind::Declared => Role::Plain,
             (Role::Absent, Change::Attached) => Role::Unidentified,
             (Role::Absent, _) | (_, Change::Attached) => return None,
             (_, Change::Found(Finding::Plain, _)) => Role::Plain,

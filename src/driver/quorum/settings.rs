@@ -10,6 +10,7 @@ use super::options::OptionsError;
 use crate::host::qemu::report_warning;
 
 const TIMEOUT: &str = "QBR_QUORUM_TIMEOUT";
+const PLAIN: &str = "QBR_QUORUM_PLAIN";
 /// A variable of version 0.3.0.
 const BOUNCE: &str = "QBR_QUORUM_BOUNCE";
 
@@ -21,19 +22,22 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
 pub struct Settings {
     /// How long a child may be silent after enough others have answered; `None` for no limit.
     pub timeout: Option<Duration>,
+    /// Whether the operator says that the children are plain, whatever their first bytes are.
+    pub is_plain: bool,
 }
 
 impl Settings {
-    /// Reads the environment of the process.
+    /// Reads the environment of the process, for the node with this name.
     ///
     /// # Errors
     /// If a variable has a value that is not allowed.
-    pub fn from_environment() -> Result<Self, OptionsError> {
+    pub fn from_environment(node: &str) -> Result<Self, OptionsError> {
         let value = |key| env::var_os(key).map(|value| value.to_string_lossy().into_owned());
         if value(BOUNCE).is_some() {
             report_warning(&format!("{BOUNCE} has no effect any more: members always get bounce buffers, and local plain children never"));
         }
-        Self::parse(value(TIMEOUT))
+        let is_plain = value(PLAIN).is_some_and(|nodes| nodes.split(',').any(|name| name == node));
+        Ok(Self { is_plain, ..Self::parse(value(TIMEOUT))? })
     }
 
     fn parse(timeout: Option<String>) -> Result<Self, OptionsError> {
@@ -45,7 +49,7 @@ impl Settings {
                 )?
             }
         };
-        Ok(Self { timeout: (!timeout.is_zero()).then_some(timeout) })
+        Ok(Self { timeout: (!timeout.is_zero()).then_some(timeout), is_plain: false })
     }
 }
 
@@ -59,7 +63,7 @@ mod tests {
 
     #[test]
     fn parse_of_nothing_gives_15_seconds() {
-        let expected = Settings { timeout: Some(Duration::from_secs(15)) };
+        let expected = Settings { timeout: Some(Duration::from_secs(15)), is_plain: false };
         assert_eq!(Settings::parse(None), Ok(expected));
     }
 

@@ -318,6 +318,30 @@ TEST(guest_can_not_write_a_label_to_plain_children)
     qiov_free(label);
 }
 
+TEST(children_that_are_declared_plain_may_begin_with_a_label)
+{
+    QEMUIOVector *label = qiov_flat(512);
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    quorum.close(&voters.bs);
+    restore(voters.disk[1], image_of(voters.disk[0]));
+    setenv("QBR_QUORUM_PLAIN", "qq,r", 1);
+    CHECK_CONTAINS(try_open(&voters, AB ONE), "QBR_QUORUM_PLAIN");
+    setenv("QBR_QUORUM_PLAIN", "r,q", 1);
+    OPEN(&voters, AB ONE);
+    CHECK_INT(voters.bs.length, DATA_OFFSET + LENGTH);
+    CHECK_INT(quorum_read(&voters.bs, 0, label), 0);
+    CHECK(!memcmp(label->iov[0].iov_base, voters.disk[0]->content, 512));
+    CHECK_INT(quorum_write(&voters.bs, 0, label), 0);
+    disk_fail_some(voters.disk[1], QBR_CHILD_WRITE, 0, 1, EIO);
+    write_durably(&voters, CHUNK);
+    quorum_rounds(&voters.bs, ENOUGH);
+    CHECK(voters_agree(&voters));
+    qiov_free(label);
+    finish(&voters);
+}
+
 /* --- Crashes --------------------------------------------------------------------------------------------------------------- */
 
 TEST(member_that_had_dropped_out_is_stale_after_a_crash)

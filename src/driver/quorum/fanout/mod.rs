@@ -60,6 +60,10 @@ impl Fanout {
         &self.mirror
     }
 
+    pub(crate) fn settings(&self) -> Settings {
+        self.settings
+    }
+
     /// Keeps copies and writes apart.
     #[inline]
     pub(crate) fn repairs(&self) -> &Repairs {

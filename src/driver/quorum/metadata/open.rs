@@ -171,7 +171,7 @@ fn refused(mirror: &Mirror, refusal: &Refusal, headers: &Headers) -> Error {
         }
         Refusal::Clones(one, other) => {
             format!(
-                "{} and {} are copies of the same member; leave out the one that is the clone",
+                "{} and {} are copies of the same member; leave out the one that is the clone, or for plain children set QBR_QUORUM_PLAIN",
                 label(one),
                 label(other)
             )

@@ -10,6 +10,7 @@ use crate::abi::{QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK};
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::Stamp;
 use crate::driver::quorum::metadata::{FlushFailure, Retries};
+use crate::driver::quorum::roster::Kind;
 use crate::driver::quorum::superblock::LABEL_MAGIC;
 use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, Job, Op, QuorumEvent, QuorumOp};
@@ -175,7 +176,7 @@ impl Requests {
         let event = QuorumEvent::new(QuorumOp::Write, range);
         let _write = self.begin_write(rq, range).await?;
         // The guest may change its memory at any time, so only a copy can be checked.
-        let is_checked = range.offset() == 0 && !self.mirror().has_superblocks();
+        let is_checked = range.offset() == 0 && matches!(self.mirror().kind(), Kind::Plain | Kind::Undecided);
         let bounced = if let Op::Write(iov, flags) = op {
             (is_checked || self.fanout().bounces_writes()).then_some((iov, flags))
         } else {
