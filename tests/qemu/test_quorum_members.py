@@ -225,6 +225,23 @@ def split_brain_stops_the_open_and_changes_nothing(t):
         check_healed(daemon, (a, b), NEW)
 
 
+@test(core=True)
+def vm_stops_writing_when_a_second_one_opens_its_set(t):
+    with members(t, "ab", 1) as (first, a, b), Daemon(t.cell, t.work) as second:
+        first.add(node := quorum_node(nodes_of((a, b)), 1, **FIFO))
+        with guest_of(t, first) as guest:
+            guest.write(0, OLD[:4096])
+            second.add(node)
+            wait_for(lambda: answer(guest.write, 0, OLD[:4096])[0], 30, "a failed write")
+        check("another process has opened the set" in first.output(), first.output())
+        write(t, second, NEW)
+        check_healed(second, (a, b), NEW)
+        before = a.content()[HEADER:]
+        first.quit()
+        write(t, second, NEW)
+        check(a.content()[HEADER:] == before and "another process" not in second.output(), second.output())
+
+
 # --- crashes ------------------------------------------------------------------------------------------------------------
 
 

@@ -18,6 +18,7 @@
 //! | any other that is attached | [`Finding::Flaw`] | `Unfit` |
 //! | attached, and doesn't work | [`Change::Announced`] | `Joining` |
 //! | attached | [`Change::Removed`] | `Absent` |
+//! | attached | any finding, after [`Roster::supersede`] | `Unfit` |
 //!
 //! A child that doesn't work is identified again and again, unless it is `Plain`: another disk may have taken its place. Two kinds of plain
 //! children are taken for `Plain` without a read: a replication node, which answers no read, and a child that the operator wants overwritten.
@@ -119,6 +120,7 @@ impl Role {
 #[derive(Debug, Default, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Roster {
     kind: Kind,
+    is_superseded: bool,
     /// In the ledger's order.
     roles: Vec<(ChildId, Role)>,
 }
@@ -131,7 +133,16 @@ impl Roster {
     /// Records what the first bytes of all children have shown. A set stays a set.
     pub(crate) fn decide(&mut self, kind: Kind) {
         debug_assert!(self.kind != Kind::Set || kind == Kind::Set);
-        self.kind = kind;
+        (self.kind, self.is_superseded) = (kind, false);
+    }
+
+    /// Records that another process has opened the set. No child is admitted any more, until the next [`Roster::decide`].
+    pub(crate) fn supersede(&mut self) {
+        self.is_superseded = true;
+    }
+
+    pub(crate) fn is_superseded(&self) -> bool {
+        self.is_superseded
     }
 
     pub(crate) fn role(&self, child: ChildId) -> Role {
@@ -152,6 +163,7 @@ impl Roster {
             (Role::Absent, Change::Attached) if self.kind == Kind::Declared => Role::Plain,
             (Role::Absent, Change::Attached) => Role::Unidentified,
             (Role::Absent, _) | (_, Change::Attached) => return None,
+            (_, Change::Found(..)) if self.is_superseded => Role::Unfit(Flaw::Foreign(Foreign::Claimed)),
             (_, Change::Found(Finding::Plain, _)) => Role::Plain,
             (_, Change::Found(Finding::Member, _)) => Role::Member,
             (Role::Joining(_), Change::Found(Finding::Nothing, _)) => Role::Joining(None),

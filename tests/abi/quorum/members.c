@@ -564,8 +564,8 @@ TEST(blank_disk_that_was_being_filled_at_a_crash_is_no_source)
     disk_restart(voters.disk[0]);
     quorum_rounds(&voters.bs, 2);
     CHECK_TEXT(voters_resync(&voters, "new:disk0"), "");
-    /* The label is written, and the first copy fails. */
-    disk_fail_some(voters.disk[0], QBR_CHILD_WRITE, 1, 1, ENOSPC);
+    /* The label and the claim are written, and the first copy fails. */
+    disk_fail_some(voters.disk[0], QBR_CHILD_WRITE, 2, 1, ENOSPC);
     quorum_rounds(&voters.bs, 1);
     crash(&voters);
     OPEN(&voters, AB ONE);
@@ -605,7 +605,7 @@ static void crash_anywhere_in_a_refill(bool is_blank)
 {
     unsigned writes0, writes1;
 
-    for (writes0 = 0; writes0 < 6; writes0++) {
+    for (writes0 = 0; writes0 < 7; writes0++) {
         for (writes1 = 0; writes1 < 4; writes1++) {
             crash_in_a_refill(is_blank, writes0, writes1);
         }
@@ -1144,6 +1144,68 @@ TEST(copies_of_a_set_that_have_both_run_are_a_split_brain)
     restore(voters.disk[0], original);
     CHECK_CONTAINS(try_open(&voters, AB ONE), "split brain");
     finish(&voters);
+}
+
+/* A session is open, with marks if it @is_busy, and the disks are as another session has left them since. */
+static void let_another_session_open(struct voters *voters, bool is_busy, struct image theirs[2])
+{
+    unsigned i;
+
+    create(voters, 2, ONE);
+    write_durably(voters, CHUNK);
+    for (i = 0; i < 2; i++) {
+        theirs[i] = image_of(voters->disk[i]);
+    }
+    quorum.close(&voters->bs);
+    OPEN(voters, AB ONE);
+    if (is_busy) {
+        write_durably(voters, 0);
+    }
+    for (i = 0; i < 2; i++) {
+        restore(voters->disk[i], theirs[i]);
+        theirs[i] = image_of(voters->disk[i]);
+    }
+}
+
+static void check_has_stopped(struct voters *voters, struct image theirs[2])
+{
+    CHECK_CONTAINS(warnings_keep(0), "another process has opened the set");
+    check_unchanged(voters->disk[0], theirs[0]);
+    check_unchanged(voters->disk[1], theirs[1]);
+    finish(voters);
+}
+
+TEST(busy_session_stops_within_seconds_after_another_one_has_opened_the_set)
+{
+    struct image theirs[2];
+    struct voters voters;
+
+    let_another_session_open(&voters, true, theirs);
+    CHECK(quorum_rounds(&voters.bs, ENOUGH) < 10);
+    CHECK(quorum_write_news(&voters.bs, 0, BYTES) < 0 && quorum_flush(&voters.bs) < 0);
+    CHECK_CONTAINS(states(&voters), "disk0:foreign:");
+    quorum.close(&voters.bs);
+    check_has_stopped(&voters, theirs);
+}
+
+TEST(idle_session_writes_nothing_after_another_one_has_opened_the_set)
+{
+    struct image theirs[2];
+    struct voters voters;
+
+    let_another_session_open(&voters, false, theirs);
+    CHECK(quorum_write_news(&voters.bs, 0, BYTES) < 0);
+    check_has_stopped(&voters, theirs);
+}
+
+TEST(session_does_not_close_the_set_under_another_one)
+{
+    struct image theirs[2];
+    struct voters voters;
+
+    let_another_session_open(&voters, true, theirs);
+    quorum.close(&voters.bs);
+    check_has_stopped(&voters, theirs);
 }
 
 TEST(member_that_works_is_not_given_up_before_its_removal)

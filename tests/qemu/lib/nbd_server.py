@@ -56,7 +56,7 @@ class Server:
                 file.write(BAD_SECTOR.format(bad_sector))
             image[-1] = f"blkdebug:{rules}:{self.path}"
         address = ("-k", f"/proc/self/cwd/{self._socket}") if self._socket else ("-b", "127.0.0.1", "-p", str(self._port))
-        self._process = self._t.cell.start("qemu-nbd", "-t", *address, f"--discard={self._discard}", *image,
+        self._process = self._t.cell.start("qemu-nbd", "-t", "--shared=0", *address, f"--discard={self._discard}", *image,
                                            cwd=self._t.work, stderr=subprocess.DEVNULL)
         if self._socket:
             connect_unix(self._t.work, self._socket, 60).close()

@@ -8,7 +8,8 @@ use crate::driver::quorum::fanout::Fanout;
 use crate::driver::quorum::ledger::ChildId;
 use crate::driver::quorum::mirror::Member;
 use crate::driver::quorum::superblock::{
-    Candidate, Header, Label, COPIES, DATA_OFFSET, HEADER_BYTES, LABEL_MAGIC, RECORD_BYTES, RECORD_MAGIC,
+    Candidate, Header, Label, CLAIM, COPIES, DATA_OFFSET, HEADER_BYTES, LABEL_MAGIC, RECORD_BYTES,
+    RECORD_MAGIC,
 };
 use crate::driver::quorum::vote::is_zero;
 use crate::errno::Errno;
@@ -74,11 +75,11 @@ pub(super) async fn read_headers(
 ) -> Result<Vec<(ChildId, Result<Candidate, Errno>)>, Errno> {
     // A bad sector between the label and the copies must not matter.
     let mut headers = read(rq, fanout, range(0, SECTOR), chosen, |bytes| bytes.to_vec()).await?;
-    for offset in COPIES {
+    for (offset, length) in [(CLAIM, SECTOR), (COPIES[0], RECORD_BYTES), (COPIES[1], RECORD_BYTES)] {
         let is_readable =
             |member: &Member| headers.iter().any(|(child, bytes)| *child == member.id && bytes.is_ok());
         for (child, copy) in
-            read(rq, fanout, range(offset, RECORD_BYTES), is_readable, |bytes| bytes.to_vec()).await?
+            read(rq, fanout, range(offset, length), is_readable, |bytes| bytes.to_vec()).await?
         {
             for (_, header) in headers.iter_mut().filter(|(own, _)| *own == child) {
                 *header = header.clone().and_then(|mut bytes| {
@@ -95,6 +96,16 @@ pub(super) async fn read_headers(
     Ok(headers.into_iter().map(|(child, bytes)| (child, bytes.map(|bytes| decode(child, bytes)))).collect())
 }
 
+/// The sessions that have claimed the members that work.
+pub(super) async fn read_claims(rq: &Request, fanout: &Fanout) -> Result<Vec<(ChildId, u64)>, Errno> {
+    let working: Vec<ChildId> =
+        fanout.mirror().members().iter().filter(|member| member.works()).map(|member| member.id).collect();
+    let claims =
+        read(rq, fanout, range(CLAIM, SECTOR), |member| working.contains(&member.id), Label::claim_in)
+            .await?;
+    Ok(claims.into_iter().filter_map(|(child, claim)| Some((child, claim.ok()??))).collect())
+}
+
 /// Replaces a child's header by one with this label and without a record, durably.
 pub(super) async fn write_label(
     rq: &Request,
@@ -102,10 +113,29 @@ pub(super) async fn write_label(
     child: ChildId,
     label: Label,
 ) -> Result<(), Errno> {
-    let mut bytes = label.encode();
-    bytes.resize(HEADER_BYTES, 0);
-    let stored = write(rq, fanout, range(0, HEADER_BYTES), &bytes, &[child]).await?;
-    if stored.is_empty() {
+    write_padded(rq, fanout, child, range(0, HEADER_BYTES), label.encode()).await
+}
+
+/// Claims a member for a session.
+pub(super) async fn write_claim(
+    rq: &Request,
+    fanout: &Fanout,
+    child: ChildId,
+    label: Label,
+    session: u64,
+) -> Result<(), Errno> {
+    write_padded(rq, fanout, child, range(CLAIM, PAGE), label.claimed_by(session)).await
+}
+
+async fn write_padded(
+    rq: &Request,
+    fanout: &Fanout,
+    child: ChildId,
+    range: ByteRange,
+    mut bytes: Vec<u8>,
+) -> Result<(), Errno> {
+    bytes.resize(range.len(), 0);
+    if write(rq, fanout, range, &bytes, &[child]).await?.is_empty() {
         return Err(fanout.mirror().ledger().error(child).unwrap_or(Errno::EIO));
     }
     Ok(())

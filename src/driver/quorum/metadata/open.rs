@@ -65,6 +65,10 @@ pub(crate) async fn open(metadata: &Metadata, rq: &Request, action: Option<Actio
             FlushFailure::Children(errno) | FlushFailure::Own(errno) => Error::Start(errno),
             FlushFailure::NoCompleteMember => Error::Start(Errno::EIO),
         })?;
+        // An open that fails stops no VM. A member that fails here is claimed when it is identified.
+        let working = mirror.members().iter().filter(|member| member.works()).map(|member| member.id);
+        let claim = async |rq: &Request, child| metadata.claim(rq, child).await;
+        let _claimed = rq.join_all(working.collect::<Vec<_>>().into_iter(), claim).await;
     }
     metadata.set_loaded(!mirror.bs().is_inactive());
     mirror.wake_resync();

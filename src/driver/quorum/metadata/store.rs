@@ -22,6 +22,9 @@ use crate::range::ByteRange;
 /// A chunk loses its mark after one to two of these intervals without a write.
 const SWEEP: Duration = Duration::from_secs(5);
 
+/// While the node writes, it reads the claims of the members at this interval.
+const CONFIRMATION: Duration = Duration::from_secs(1);
+
 /// The superblocks of a node. Any thread.
 #[derive(Debug)]
 pub(crate) struct Metadata {
@@ -48,6 +51,7 @@ struct State {
     /// The names of the members that were removed, and of their nodes.
     removed: BTreeMap<ChildId, (String, String)>,
     since_sweep: Duration,
+    since_confirmation: Duration,
     /// Whether a warning has said that records can't be committed.
     is_stuck: bool,
 }
@@ -226,6 +230,10 @@ impl Metadata {
         {
             return Err(Errno::EPERM);
         }
+        // Without marks no round runs, so the last confirmation may be old.
+        if self.with_set(|set| set.has_marks()) == Some(false) {
+            self.confirm(rq).await;
+        }
         let update = self.with_set(|set| {
             let (record, targets) = set.begin_update(&mirror.ledger());
             (record.encode(), targets)
@@ -286,11 +294,15 @@ impl Metadata {
         if !self.mirror().has_superblocks() || !self.mirror().bs().is_writable() {
             return;
         }
-        let is_due = {
-            let since = &mut self.state.lock().since_sweep;
-            *since = Some(since.saturating_add(elapsed)).filter(|since| *since < SWEEP).unwrap_or_default();
+        let has_passed = |since: &mut Duration, interval| {
+            *since =
+                Some(since.saturating_add(elapsed)).filter(|since| *since < interval).unwrap_or_default();
             since.is_zero() && !elapsed.is_zero()
         };
+        if has_passed(&mut self.state.lock().since_confirmation, CONFIRMATION) {
+            self.confirm(rq).await;
+        }
+        let is_due = has_passed(&mut self.state.lock().since_sweep, SWEEP);
         let sweeps = is_due && self.ask(Membership::can_clear) == Some(true);
         if sweeps || self.ask(is_outdated) == Some(true) {
             let _flushed = self.flush(rq, None).await;
@@ -300,8 +312,37 @@ impl Metadata {
         self.with_set(|set| is_due.then(|| set.forget_writes()));
     }
 
+    /// Takes all members out of use if another session has claimed one of them. Two sessions overwrite each other's records, so these can't
+    /// show which session is the newer one.
+    pub(crate) async fn confirm(&self, rq: &Request) {
+        let (mirror, session) = (self.mirror(), self.with_set(|set| set.session()));
+        if session.is_none() || !self.is_ready() {
+            return;
+        }
+        let claims = header::read_claims(rq, &self.fanout).await.unwrap_or_default();
+        let other = claims.into_iter().find(|(_, claim)| Some(*claim) != session);
+        let Some(member) = other.and_then(|(child, _)| mirror.member_by_id(child)) else { return };
+        self.set_loaded(false);
+        if mirror.supersede() {
+            mirror.stats().warning(&format!(
+                "quorum node '{}': another process has opened the set, as {} shows, so all requests fail from now on; stop this VM, and \
+                 check the file systems of the other one",
+                mirror.bs().name(),
+                member.label()
+            ));
+        }
+    }
+
+    /// Writes the claim of this session to a member.
+    pub(super) async fn claim(&self, rq: &Request, child: ChildId) -> Result<(), Errno> {
+        let own = self.with_set(|set| Some((set.label_of(child)?, set.session()))).flatten();
+        let (label, session) = own.filter(|_| !self.mirror().is_superseded()).ok_or(Errno::EINVAL)?;
+        header::write_claim(rq, &self.fanout, child, label, session).await
+    }
+
     /// Ends the session, so that the next open has nothing to reconcile. After a failure that open finds the state of a crash.
     pub(crate) async fn close(&self, rq: &Request) {
+        self.confirm(rq).await;
         // After the last record no member can drop out any more. So an ordinary one shows first which members have died unnoticed.
         self.with_set(Membership::review);
         let _settled = self.settle(rq).await;
@@ -325,7 +366,7 @@ impl Metadata {
     /// Reads the first bytes of a child that needs it, and lets the child work if it is what it should be. Returns whether the child works.
     pub(crate) async fn identify(&self, rq: &Request, member: &Member) -> bool {
         self.mirror().catch_up();
-        if !member.needs_identification() {
+        if !member.needs_identification() || self.mirror().is_superseded() {
             return member.works();
         }
         let Ok(_probing) = self.probes.write(rq).await else { return false };
@@ -358,6 +399,10 @@ impl Metadata {
         let is_foreign = matches!(standing, Some(Standing::Foreign(_)));
         if is_foreign && matches!(mirror.role(child), Role::Joining(_)) && !self.is_needed(member) {
             return self.join(rq, member).await;
+        }
+        let claim = candidate.header.as_ref().ok().and_then(|header| header.claim);
+        if !is_foreign && mirror.bs().is_writable() && claim != self.with_set(|set| set.session()) {
+            self.claim(rq, child).await?;
         }
         Ok(self.finding_of(member, standing))
     }
@@ -424,6 +469,7 @@ impl Metadata {
         }
         header::write_label(rq, &self.fanout, member.id, label).await?;
         self.with_set(|set| self.mirror().edit(|ledger| set.join(member.id, label.member, ledger)));
+        self.claim(rq, member.id).await?;
         Ok(Finding::Member)
     }
 

@@ -304,6 +304,22 @@ impl Mirror {
         self.update_atomics(&state);
     }
 
+    /// Takes all children out of use, as another process has opened the set. Returns whether that is news.
+    pub(crate) fn supersede(&self) -> bool {
+        self.change(|state| {
+            let (is_news, began) = (!state.roster.is_superseded(), state.ledger.now());
+            state.roster.supersede();
+            self.members()
+                .iter()
+                .for_each(|member| self.cast(state, member.id, Change::Found(Finding::Nothing, began)));
+            is_news
+        })
+    }
+
+    pub(crate) fn is_superseded(&self) -> bool {
+        self.lock().roster.is_superseded()
+    }
+
     pub(crate) fn role(&self, child: ChildId) -> Role {
         self.lock().roster.role(child)
     }

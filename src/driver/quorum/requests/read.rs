@@ -243,6 +243,8 @@ impl Requests {
         if !answers.reading.as_ref().is_some_and(Tracked::begin_repair) {
             return;
         }
+        // The writes of another process would explain the difference too.
+        self.metadata.confirm(rq).await;
         let answered: Vec<ChildId> =
             self.answered(&answers.operations).iter().map(|(_, member)| member.id).collect();
         // The read has succeeded whatever becomes of this.

@@ -287,7 +287,7 @@ mod tests {
             intent: Ranges::default(),
             missed: Ranges::default(),
         };
-        let header = Header { label: Label { set, member: Uuid(3) }, record: Some(record), spare: 0 };
+        let header = Header::of(Label { set, member: Uuid(3) }, [None, Some(record)]);
         Candidate { child: ChildId(0), header: Ok(header), length: 512 }
     }
 

@@ -13,6 +13,8 @@ use crate::range::ByteRange;
 pub(crate) const DATA_OFFSET: i64 = 1 << 20;
 /// Where the two copies of the record are. They are written in turn, so a torn write leaves the other one.
 pub(crate) const COPIES: [i64; 2] = [64 << 10, 128 << 10];
+/// Where the label is a second time, with the session that has *claimed* the member.
+pub(crate) const CLAIM: i64 = 32 << 10;
 pub(crate) const RECORD_BYTES: usize = 8 << 10;
 /// The label and both copies.
 pub(crate) const HEADER_BYTES: usize = 136 << 10;
@@ -44,6 +46,8 @@ pub struct Header {
     pub record: Option<Record>,
     /// The index of the copy to overwrite next.
     pub(crate) spare: usize,
+    /// The session that has last claimed the member.
+    pub(crate) claim: Option<u64>,
 }
 
 impl Header {
@@ -53,18 +57,16 @@ impl Header {
     /// If there is no valid label.
     pub fn decode(bytes: &[u8]) -> Result<Self, BadLabel> {
         let label = Label::decode(bytes)?;
-        let copies = COPIES.map(|offset| {
-            let copy = bytes.get(usize::try_from(offset).ok()?..)?;
-            Record::decode(copy).filter(|record| record.set == label.set)
-        });
-        Ok(Self::of(label, copies))
+        let copies =
+            COPIES.map(|offset| Record::decode(from(bytes, offset)).filter(|record| record.set == label.set));
+        Ok(Self { claim: Label::claim_in(from(bytes, CLAIM)), ..Self::of(label, copies) })
     }
 
     /// The header that has these valid copies of the record.
     pub(crate) fn of(label: Label, [first, second]: [Option<Record>; 2]) -> Self {
         let events = |copy: &Option<Record>| copy.as_ref().map(|record| record.written.events);
         let (record, spare) = if events(&first) > events(&second) { (first, 1) } else { (second, 0) };
-        Self { label, record, spare }
+        Self { label, record, spare, claim: None }
     }
 }
 
@@ -72,10 +74,23 @@ impl Label {
     /// The first sector of a member.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
+        self.claimed_by(0)
+    }
+
+    /// The sector at [`CLAIM`].
+    pub(crate) fn claimed_by(&self, session: u64) -> Vec<u8> {
         let mut bytes = LABEL_MAGIC.to_vec();
         bytes.extend(VERSION.to_be_bytes());
         bytes.extend([self.set, self.member].iter().flat_map(|uuid| uuid.0.to_be_bytes()));
+        bytes.extend(session.to_be_bytes());
         seal(bytes, LABEL_BYTES)
+    }
+
+    /// The session in the sector at [`CLAIM`], which may be anything.
+    pub(crate) fn claim_in(bytes: &[u8]) -> Option<u64> {
+        let mut reader = unseal(bytes, LABEL_MAGIC, LABEL_BYTES)?;
+        let _label: [u8; 36] = reader.take()?;
+        reader.take().map(u64::from_be_bytes)
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, BadLabel> {
@@ -156,6 +171,10 @@ impl Record {
             missed,
         })
     }
+}
+
+fn from(bytes: &[u8], offset: i64) -> &[u8] {
+    usize::try_from(offset).ok().and_then(|offset| bytes.get(offset..)).unwrap_or_default()
 }
 
 /// Pads a block with zeroes, and ends it with its checksum.
@@ -286,7 +305,7 @@ mod tests {
         for (copies, spare) in [([9, 8], 1), ([8, 9], 0)] {
             assert_eq!(
                 Header::decode(&header(copies)),
-                Ok(Header { label: LABEL, record: Some(largest(9)), spare })
+                Ok(Header { spare, ..Header::of(LABEL, [Some(largest(9)), None]) })
             );
         }
     }
@@ -314,7 +333,7 @@ mod tests {
         fn decode_of_a_torn_copy_gives_the_other(at in 0..RECORD_BYTES, change in 1..=u8::MAX) {
             let mut bytes = header([8, 9]);
             bytes[HEADER_BYTES - RECORD_BYTES..][at] ^= change;
-            prop_assert_eq!(Header::decode(&bytes), Ok(Header { label: LABEL, record: Some(largest(8)), spare: 1 }));
+            prop_assert_eq!(Header::decode(&bytes), Ok(Header { spare: 1, ..Header::of(LABEL, [None, Some(largest(8))]) }));
         }
 
         #[test]

@@ -233,6 +233,14 @@ impl Membership {
         self.seat(|seat| seat.child == child).map(|seat| seat.member)
     }
 
+    pub(crate) fn session(&self) -> u64 {
+        self.session
+    }
+
+    pub(crate) fn label_of(&self, child: ChildId) -> Option<Label> {
+        self.member_of(child).map(|member| Label { set: self.record.set, member })
+    }
+
     /// Whether the next open would know that the child has all flushed data.
     pub(crate) fn is_current(&self, child: ChildId) -> bool {
         self.seat(|seat| seat.child == child)

@@ -128,6 +128,7 @@ pub(crate) enum Foreign {
     Diverged,
     Forgotten,
     OtherMember,
+    Claimed,
 }
 
 impl fmt::Display for Foreign {
@@ -139,6 +140,7 @@ impl fmt::Display for Foreign {
             Self::Removed => "is no longer a member of this set",
             Self::Diverged => "was written apart from the other members (split brain)",
             Self::Forgotten => "has been away for so long that a split brain can't be ruled out",
+            Self::Claimed => "was taken over by another process",
             Self::OtherMember => "has the superblock of another child",
         })
     }
