@@ -217,8 +217,8 @@ static int coroutine_fn qbr_child_transfer(QbrChildIo *io)
     QEMUIOVector local;
     QEMUIOVector *qiov = io->qiov;
 
-    /* The identification of a member begins at offset 0, and comes before any other request. */
-    if (io->op == QBR_CHILD_READ && io->offset == 0 && qbr_child_has_shrunk(io->child)) {
+    /* The identification of a member reads within its first MiB, and comes before any other request. */
+    if (io->op == QBR_CHILD_READ && io->offset < (1 << 20) && qbr_child_has_shrunk(io->child)) {
         return -ERANGE;
     }
     if (!qiov) {

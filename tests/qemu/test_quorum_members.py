@@ -135,6 +135,19 @@ def server_that_returns_with_a_file_of_no_bytes_does_not_abort_qemu(t):
         check_reads(t, daemon, NEW)
 
 
+def bad_sector_in_the_header(t, sector):
+    with members(t, "ab", 1) as (daemon, a, b):
+        a.kill()
+        a.start(bad_sector=sector)
+        daemon.add(quorum_node(nodes_of((a, b)), 1, **FIFO))
+        check_healed(daemon, (a, b), OLD)
+        check_equal(children(daemon)["a"]["copied-bytes"], 0)
+
+
+cases("quorum_members", [(f"member is used with a bad sector in {part}", bad_sector_in_the_header, sector)
+                         for part, sector in (("its label", 0), ("one record", 128), ("the other record", 271))])
+
+
 @test()
 def two_empty_disks_do_not_outvote_the_third(t):
     with members(t, "abc", 2) as (daemon, a, b, c):

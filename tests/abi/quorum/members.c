@@ -4,6 +4,7 @@
 
 #include "quorum.h"
 
+#include <endian.h>
 #include <stdio.h>
 
 #define BYTES 4096
@@ -1046,6 +1047,110 @@ TEST(bad_sector_in_an_unused_part_of_the_header_does_no_harm)
     voters.disk[0]->bad_bytes = 512;
     OPEN(&voters, AB ONE);
     CHECK_TEXT(states(&voters), IN_SYNC);
+    finish(&voters);
+}
+
+/* The first and the last sector of each part of a header. */
+static const int64_t header_sectors[] = { 0, 32768, 65536, 65536 + 7680, 131072, 131072 + 7680 };
+static struct voters *ticking;
+
+/* An open waits a tick after a failed read. */
+static void run_open(QbrWorkFn work, void *opaque)
+{
+    struct co *co = co_start(loop_main(), work, opaque);
+
+    quorum_tick(&ticking->bs, ENOUGH);
+    co_join(co);
+}
+
+static const char *open_with_a_bad_sector(struct voters *voters, const char *options, int64_t offset)
+{
+    ticking = voters;
+    voters->bs.run = run_open;
+    voters->disk[0]->bad_offset = offset;
+    voters->disk[0]->bad_bytes = 512;
+    return try_open(voters, options);
+}
+
+TEST(any_bad_sector_of_a_header_is_rewritten)
+{
+    unsigned count, i;
+
+    for (count = 2; count <= 3; count++) {
+        for (i = 0; i < sizeof(header_sectors) / sizeof(*header_sectors); i++) {
+            struct voters voters;
+
+            create(&voters, count, count == 2 ? ONE : TWO);
+            write_durably(&voters, 0);
+            quorum.close(&voters.bs);
+            CHECK_TEXT(open_with_a_bad_sector(&voters, count == 2 ? AB ONE : ABC TWO, header_sectors[i]), "");
+            heal(&voters);
+            CHECK_CONTAINS(states(&voters), IN_SYNC);
+            CHECK(!voters.disk[0]->bad_bytes && quorum_query(&voters.bs)->copied_bytes <= CHUNK);
+            finish(&voters);
+        }
+    }
+}
+
+static uint64_t events_of_copy(const struct disk *disk, int64_t offset)
+{
+    uint64_t events;
+
+    memcpy(&events, disk->durable + (offset & ~0xffff) + 40, sizeof(events));
+    return be64toh(events);
+}
+
+TEST(only_the_newer_copy_of_a_record_is_needed_after_a_crash)
+{
+    unsigned i;
+
+    for (i = 2; i < sizeof(header_sectors) / sizeof(*header_sectors); i++) {
+        int64_t bad = header_sectors[i];
+        struct voters voters;
+
+        create(&voters, 2, ONE);
+        write_durably(&voters, CHUNK);
+        miss_a_write(&voters, 1);
+        crash(&voters);
+        if (events_of_copy(voters.disk[0], bad) < events_of_copy(voters.disk[0], bad ^ 0x30000)) {
+            CHECK_TEXT(open_with_a_bad_sector(&voters, AB ONE, bad), "");
+            CHECK(reads_news(&voters, 0));
+        } else {
+            CHECK_CONTAINS(open_with_a_bad_sector(&voters, AB ONE, bad), "may have had newer data");
+        }
+        finish(&voters);
+    }
+}
+
+TEST(corrupt_label_is_rewritten_and_a_wiped_one_is_not)
+{
+    struct voters voters;
+
+    create(&voters, 3, TWO);
+    quorum.close(&voters.bs);
+    corrupt_durably(voters.disk[0], 30);
+    memset(voters.disk[2]->content, 0, 512);
+    OPEN(&voters, ABC TWO);
+    CHECK_CONTAINS(states(&voters), IN_SYNC "disk2:foreign:");
+    CHECK(!memcmp(voters.disk[0]->durable, voters.disk[1]->durable, 36));
+    finish(&voters);
+}
+
+TEST(set_without_claims_opens)
+{
+    struct voters voters;
+    unsigned i;
+
+    create(&voters, 2, ONE);
+    write_durably(&voters, 0);
+    quorum.close(&voters.bs);
+    for (i = 0; i < 2; i++) {
+        memset(voters.disk[i]->content + 32768, 0, 512);
+    }
+    OPEN(&voters, AB ONE);
+    write_durably(&voters, CHUNK);
+    heal(&voters);
+    CHECK(reads_news(&voters, 0) && !warnings_reported());
     finish(&voters);
 }
 

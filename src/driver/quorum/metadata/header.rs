@@ -3,18 +3,20 @@
 
 //! Reads and writes the headers of children. The buffers don't come from the pool, as the requests that wait may hold all of that.
 
+use std::collections::BTreeMap;
+
 use crate::abi::QBR_REQ_FUA;
 use crate::driver::quorum::fanout::Fanout;
 use crate::driver::quorum::ledger::ChildId;
 use crate::driver::quorum::mirror::Member;
 use crate::driver::quorum::superblock::{
-    Candidate, Header, Label, CLAIM, COPIES, DATA_OFFSET, HEADER_BYTES, LABEL_MAGIC, RECORD_BYTES,
+    Candidate, Header, Label, CLAIM, COPIES, DATA_OFFSET, HEADER_BYTES, LABEL_MAGIC, PARTS, RECORD_BYTES,
     RECORD_MAGIC,
 };
 use crate::driver::quorum::vote::is_zero;
 use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, Job, Op};
-use crate::host::{Pooled, Request};
+use crate::host::{Mutex, Pooled, Request};
 use crate::range::ByteRange;
 
 const SECTOR: usize = 512;
@@ -67,33 +69,91 @@ pub(super) async fn has_data(
     Ok(blank.iter().any(|(_, is_blank)| *is_blank == Ok(false)))
 }
 
-/// The header of each `chosen` child.
-pub(super) async fn read_headers(
-    rq: &Request,
-    fanout: &Fanout,
-    chosen: impl Fn(&Member) -> bool,
-) -> Result<Vec<(ChildId, Result<Candidate, Errno>)>, Errno> {
-    // A bad sector between the label and the copies must not matter.
-    let mut headers = read(rq, fanout, range(0, SECTOR), chosen, |bytes| bytes.to_vec()).await?;
-    for (offset, length) in [(CLAIM, SECTOR), (COPIES[0], RECORD_BYTES), (COPIES[1], RECORD_BYTES)] {
-        let is_readable =
-            |member: &Member| headers.iter().any(|(child, bytes)| *child == member.id && bytes.is_ok());
-        for (child, copy) in
-            read(rq, fanout, range(offset, length), is_readable, |bytes| bytes.to_vec()).await?
+/// The headers of some children, or why they could not be read.
+pub(super) type Headers = Vec<(ChildId, Result<Candidate, Errno>)>;
+
+/// Reads headers, and learns from one read to the next which part of a header is bad: `qemu-nbd` ends the connection after a failed read, so
+/// one attempt can't tell a bad sector from a dead server.
+#[derive(Debug, Default)]
+pub(super) struct Reader(Mutex<BTreeMap<ChildId, Trouble>>);
+
+/// What the failed reads of one child's header have shown, by the indices of [`PARTS`].
+#[derive(Debug, Default, Clone, Copy)]
+struct Trouble {
+    /// The next read begins with this part, and comes to the part that has failed last.
+    first: usize,
+    /// The part that has failed right after another one could be read. It is left out.
+    bad: Option<usize>,
+}
+
+impl Trouble {
+    /// The part that is read in that step.
+    fn part(self, step: usize) -> Option<usize> {
+        (0..PARTS.len())
+            .cycle()
+            .skip(self.first)
+            .take(PARTS.len())
+            .filter(|part| Some(*part) != self.bad)
+            .nth(step)
+    }
+}
+
+impl Reader {
+    /// The header of each `chosen` child.
+    pub(super) async fn read(
+        &self,
+        rq: &Request,
+        fanout: &Fanout,
+        chosen: impl Fn(&Member) -> bool,
+    ) -> Result<Headers, Errno> {
+        let mirror = fanout.mirror();
+        let begin = |member: &Member| {
+            (member.id, (self.0.lock().remove(&member.id).unwrap_or_default(), Ok(vec![0; HEADER_BYTES])))
+        };
+        let mut headers: BTreeMap<ChildId, (Trouble, Result<Vec<u8>, Errno>)> =
+            mirror.members().iter().filter(|member| chosen(member)).map(begin).collect();
+        for (step, (part, (offset, bytes))) in
+            (0..PARTS.len()).flat_map(|step| std::iter::repeat(step).zip(PARTS.into_iter().enumerate()))
         {
-            for (_, header) in headers.iter_mut().filter(|(own, _)| *own == child) {
-                *header = header.clone().and_then(|mut bytes| {
-                    bytes.resize(ByteRange::between(0, offset).len(), 0);
-                    Ok([bytes, copy.clone()?].concat())
-                });
+            let is_due = |member: &Member| {
+                headers
+                    .get(&member.id)
+                    .is_some_and(|(trouble, header)| header.is_ok() && trouble.part(step) == Some(part))
+            };
+            if !mirror.members().iter().any(is_due) {
+                continue;
+            }
+            let range = ByteRange::ALL.advance(offset).truncate(bytes);
+            for (child, answer) in read(rq, fanout, range, is_due, <[u8]>::to_vec).await? {
+                let Some((trouble, header)) = headers.get_mut(&child) else { continue };
+                match (answer, header.as_mut()) {
+                    (Ok(bytes), Ok(header)) => {
+                        let place = header.iter_mut().skip(ByteRange::between(0, offset).len());
+                        place.zip(bytes).for_each(|(place, byte)| *place = byte);
+                    }
+                    (answer, _) => {
+                        let bad = (step > 0).then_some(part).or(trouble.bad);
+                        self.0.lock().insert(child, Trouble { first: part.saturating_add(1), bad });
+                        *header = answer;
+                    }
+                }
             }
         }
+        let decode = |(child, (trouble, bytes)): (ChildId, (Trouble, Result<Vec<u8>, Errno>))| {
+            let unreadable = trouble.bad.and_then(|part| PARTS.get(part)).map(|(offset, _)| *offset);
+            let length = mirror.member_by_id(child).map_or(0, |member| mirror.length_of(member));
+            (
+                child,
+                bytes.map(|bytes| Candidate {
+                    child,
+                    header: Header::decode_without(&bytes, unreadable),
+                    length,
+                }),
+            )
+        };
+        // A later child has a greater number, so this is the order of the children.
+        Ok(headers.into_iter().map(decode).collect())
     }
-    let mirror = fanout.mirror();
-    let length = |child| mirror.member_by_id(child).map_or(0, |member| mirror.length_of(member));
-    let decode =
-        |child, bytes: Vec<u8>| Candidate { child, header: Header::decode(&bytes), length: length(child) };
-    Ok(headers.into_iter().map(|(child, bytes)| (child, bytes.map(|bytes| decode(child, bytes)))).collect())
 }
 
 /// The sessions that have claimed the members that work.
@@ -114,6 +174,16 @@ pub(super) async fn write_label(
     label: Label,
 ) -> Result<(), Errno> {
     write_padded(rq, fanout, child, range(0, HEADER_BYTES), label.encode()).await
+}
+
+/// Writes a member's label again.
+pub(super) async fn rewrite_label(
+    rq: &Request,
+    fanout: &Fanout,
+    child: ChildId,
+    label: Label,
+) -> Result<(), Errno> {
+    write_padded(rq, fanout, child, range(0, PAGE), label.encode()).await
 }
 
 /// Claims a member for a session.

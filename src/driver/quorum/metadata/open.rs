@@ -5,13 +5,13 @@
 
 use serde_json::{json, Value};
 
-use super::header;
+use super::header::{self, Headers};
 use super::store::{FlushFailure, Metadata};
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::{ChildId, Event, Stamp};
 use crate::driver::quorum::mirror::{new_id, Member, Mirror};
 use crate::driver::quorum::options::Action;
-use crate::driver::quorum::roster::{Finding, Kind};
+use crate::driver::quorum::roster::{Change, Finding, Kind};
 use crate::driver::quorum::superblock::{
     Assembly, BadLabel, Candidate, Label, Membership, Refusal, Standing, Uuid, DATA_OFFSET, MAX_MEMBERS,
 };
@@ -22,9 +22,6 @@ use crate::range::ByteRange;
 
 /// How often the headers are read while they change, or can't be read.
 const ATTEMPTS: usize = 10;
-
-/// The headers of all children, or why they could not be read.
-type Headers = Vec<(ChildId, Result<Candidate, Errno>)>;
 
 /// Whether a child has a superblock. If none has, the node is ready.
 pub(crate) async fn find_members(metadata: &Metadata, rq: &Request) -> Result<bool, Error> {
@@ -42,21 +39,22 @@ pub(crate) async fn open(metadata: &Metadata, rq: &Request, action: Option<Actio
     metadata.set_loaded(false);
     mirror.decide(Kind::Set);
     let session = u64::try_from(random()? >> 64).unwrap_or_default();
-    match action {
+    let bad_labels = match action {
         Some(Action::Examine) => return examine(metadata, rq).await,
-        Some(Action::Create { size, chunk }) => create(metadata, rq, size, chunk, session).await?,
+        Some(Action::Create { size, chunk }) => {
+            create(metadata, rq, size, chunk, session).await.map(|()| Vec::new())?
+        }
         Some(Action::Choose) => {
-            let (began, headers) =
-                (mirror.now(), header::read_headers(rq, metadata.fanout(), |_| true).await?);
+            let (headers, began) = read_patiently(metadata, rq).await?;
             let winner = headers.first().map_or(Err(Errno::EINVAL), |(_, winner)| winner.clone())?;
             let assembly = Assembly::choose(&winner, &candidates(&headers), session);
-            load(metadata, &assembly.map_err(|refusal| refused(mirror, &refusal, &headers))?, session, began);
+            load(metadata, &assembly.map_err(|refusal| refused(mirror, &refusal, &headers))?, session, began)
         }
         None => {
             let (assembly, began) = assemble(metadata, rq).await?;
-            load(metadata, &assembly, session, began);
+            load(metadata, &assembly, session, began)
         }
-    }
+    };
     if mirror.bs().is_writable() {
         // The flush makes durable what the sources have kept from before a crash, as the guest may read it from now on. It has to follow a
         // write: QEMU passes no flush on to a child that it has not written.
@@ -67,8 +65,12 @@ pub(crate) async fn open(metadata: &Metadata, rq: &Request, action: Option<Actio
         })?;
         // An open that fails stops no VM. A member that fails here is claimed when it is identified.
         let working = mirror.members().iter().filter(|member| member.works()).map(|member| member.id);
-        let claim = async |rq: &Request, child| metadata.claim(rq, child).await;
-        let _claimed = rq.join_all(working.collect::<Vec<_>>().into_iter(), claim).await;
+        let claim = async |rq: &Request, child| {
+            if metadata.claim(rq, child, bad_labels.contains(&child)).await.is_err() {
+                mirror.note(child, Change::Found(Finding::Nothing, mirror.now()));
+            }
+        };
+        rq.join_all(working.collect::<Vec<_>>().into_iter(), claim).await;
     }
     metadata.set_loaded(!mirror.bs().is_inactive());
     mirror.wake_resync();
@@ -87,7 +89,7 @@ pub(crate) async fn activate(metadata: &Metadata, rq: &Request) -> Result<(), Er
 async fn assemble(metadata: &Metadata, rq: &Request) -> Result<(Assembly, Stamp), Error> {
     let (mirror, mut attempts, mut earlier) = (metadata.mirror(), 1..ATTEMPTS, Headers::new());
     loop {
-        let (began, headers) = (mirror.now(), header::read_headers(rq, metadata.fanout(), |_| true).await?);
+        let (began, headers) = (mirror.now(), metadata.headers.read(rq, metadata.fanout(), |_| true).await?);
         let readable = candidates(&headers);
         let assembly = Assembly::new(&readable).map_err(|refusal| refused(mirror, &refusal, &headers));
         let is_enough = assembly.is_ok() && readable.len() >= mirror.options().threshold;
@@ -104,11 +106,25 @@ async fn assemble(metadata: &Metadata, rq: &Request) -> Result<(Assembly, Stamp)
     }
 }
 
+/// Reads the headers of all children, again while one can't be read. Also returns the time before the last read.
+async fn read_patiently(metadata: &Metadata, rq: &Request) -> Result<(Headers, Stamp), Errno> {
+    let mut attempts = 1..ATTEMPTS;
+    loop {
+        let (began, headers) =
+            (metadata.mirror().now(), metadata.headers.read(rq, metadata.fanout(), |_| true).await?);
+        if headers.iter().all(|(_, header)| header.is_ok()) || attempts.next().is_none() {
+            return Ok((headers, began));
+        }
+        metadata.fanout().wait_a_tick(rq).await;
+    }
+}
+
 fn candidates(headers: &Headers) -> Vec<Candidate> {
     headers.iter().filter_map(|(_, candidate)| candidate.clone().ok()).collect()
 }
 
-fn load(metadata: &Metadata, assembly: &Assembly, session: u64, began: Stamp) {
+/// Returns the members whose label has to be written again.
+fn load(metadata: &Metadata, assembly: &Assembly, session: u64, began: Stamp) -> Vec<ChildId> {
     let mirror = metadata.mirror();
     mirror.set_size(assembly.size());
     metadata.load(|old, ledger| {
@@ -131,6 +147,7 @@ fn load(metadata: &Metadata, assembly: &Assembly, session: u64, began: Stamp) {
             assembly.standings().find(|(child, ..)| *child == member.id).map(|(_, standing, _)| standing);
         metadata.note_finding(member, metadata.finding_of(member, standing), began);
     }
+    assembly.with_bad_labels()
 }
 
 /// Makes the children a new set. Their data is equal.
@@ -202,7 +219,7 @@ fn refused(mirror: &Mirror, refusal: &Refusal, headers: &Headers) -> Error {
 
 /// Logs the header of each child, and what an open would decide, as JSON. The node has no data.
 async fn examine(metadata: &Metadata, rq: &Request) -> Result<(), Error> {
-    let (mirror, headers) = (metadata.mirror(), header::read_headers(rq, metadata.fanout(), |_| true).await?);
+    let (mirror, (headers, _)) = (metadata.mirror(), read_patiently(metadata, rq).await?);
     for (member, (_, candidate)) in mirror.members().iter().zip(&headers) {
         let mut line = describe(candidate);
         line.as_object_mut().map(|line| line.insert("child".to_owned(), member.child.name().into()));

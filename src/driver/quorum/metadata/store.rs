@@ -13,7 +13,7 @@ use crate::driver::quorum::fanout::Fanout;
 use crate::driver::quorum::ledger::{ChildId, Health, Ledger, Stamp};
 use crate::driver::quorum::mirror::{Member, Mirror};
 use crate::driver::quorum::roster::{Change, Finding, Flaw, Role};
-use crate::driver::quorum::superblock::{Membership, Standing, Uuid, DATA_OFFSET};
+use crate::driver::quorum::superblock::{Damage, Membership, Standing, Uuid, DATA_OFFSET};
 use crate::errno::Errno;
 use crate::host::graph::{Job, NewLength, Op, QuorumEvent};
 use crate::host::{random, Mutex, RangeLock, Request, RwLock};
@@ -41,6 +41,7 @@ pub(crate) struct Metadata {
     /// Whether the membership comes from superblocks that no other process has changed since.
     is_loaded: AtomicBool,
     pub(super) plain: Plain,
+    pub(super) headers: header::Reader,
     fanout: Fanout,
 }
 
@@ -107,6 +108,7 @@ impl Metadata {
             votes: RangeLock::default(),
             is_loaded: AtomicBool::new(false),
             plain: Plain::default(),
+            headers: header::Reader::default(),
             fanout,
         }
     }
@@ -333,10 +335,13 @@ impl Metadata {
         }
     }
 
-    /// Writes the claim of this session to a member.
-    pub(super) async fn claim(&self, rq: &Request, child: ChildId) -> Result<(), Errno> {
+    /// Writes the claim of this session to a member, and first its label if that is bad.
+    pub(super) async fn claim(&self, rq: &Request, child: ChildId, has_bad_label: bool) -> Result<(), Errno> {
         let own = self.with_set(|set| Some((set.label_of(child)?, set.session()))).flatten();
         let (label, session) = own.filter(|_| !self.mirror().is_superseded()).ok_or(Errno::EINVAL)?;
+        if has_bad_label {
+            header::rewrite_label(rq, &self.fanout, child, label).await?;
+        }
         header::write_claim(rq, &self.fanout, child, label, session).await
     }
 
@@ -389,10 +394,8 @@ impl Metadata {
     /// What a child is to the set. Makes the child a member if the operator wants that.
     async fn find(&self, rq: &Request, member: &Member) -> Result<Finding, Errno> {
         let (mirror, child) = (self.mirror(), member.id);
-        let (_, candidate) = header::read_headers(rq, &self.fanout, |other| other.id == child)
-            .await?
-            .pop()
-            .ok_or(Errno::EIO)?;
+        let (_, candidate) =
+            self.headers.read(rq, &self.fanout, |other| other.id == child).await?.pop().ok_or(Errno::EIO)?;
         let candidate = candidate?;
         let standing = self.with_set(|set| mirror.edit(|ledger| set.identify(&candidate, ledger)));
         // The operator's word was for the disk of that time. The member itself may be back, or the others may have failed since.
@@ -401,8 +404,12 @@ impl Metadata {
             return self.join(rq, member).await;
         }
         let claim = candidate.header.as_ref().ok().and_then(|header| header.claim);
-        if !is_foreign && mirror.bs().is_writable() && claim != self.with_set(|set| set.session()) {
-            self.claim(rq, child).await?;
+        let has_bad_label = candidate.damage() == Some(Damage::Label);
+        if !is_foreign
+            && mirror.bs().is_writable()
+            && (has_bad_label || claim != self.with_set(|set| set.session()))
+        {
+            self.claim(rq, child, has_bad_label).await?;
         }
         Ok(self.finding_of(member, standing))
     }
@@ -469,7 +476,7 @@ impl Metadata {
         }
         header::write_label(rq, &self.fanout, member.id, label).await?;
         self.with_set(|set| self.mirror().edit(|ledger| set.join(member.id, label.member, ledger)));
-        self.claim(rq, member.id).await?;
+        self.claim(rq, member.id, false).await?;
         Ok(Finding::Member)
     }
 

@@ -5,7 +5,7 @@
 
 use std::cmp::Reverse;
 
-use super::format::{BadLabel, Header};
+use super::format::{BadLabel, Damage, Header};
 use super::record::{Entry, Foreign, Point, Record, Standing, Uuid, Voters};
 use crate::driver::quorum::ledger::{ChildId, Ranges};
 
@@ -25,6 +25,10 @@ impl Candidate {
 
     pub(super) fn record(&self) -> Option<&Record> {
         self.header.as_ref().ok()?.record.as_ref()
+    }
+
+    pub(crate) fn damage(&self) -> Option<Damage> {
+        self.header.as_ref().ok()?.damage
     }
 
     fn events(&self) -> Option<u64> {
@@ -111,13 +115,17 @@ impl Assembly {
                 .find(|(child, standing)| child.member() == Some(member) && *standing == wanted);
             found.map(|(child, _)| child)
         };
-        let is_witness = |member| find(member, Standing::Member).is_some();
+        let is_witness = |member| {
+            find(member, Standing::Member).is_some_and(|child| child.damage() != Some(Damage::AnyCopy))
+        };
         let holds_newest =
             |member| find(member, Standing::Member).is_some_and(|child| child.events() == Some(events));
         let is_committed = record.previous.agree(holds_newest, |_| true);
-        // After a close all voters have to store the next record, so an older copy of one of them can't hide that record.
+        // After a close all voters have to store the next record, so an older or damaged copy of one of them can't hide that record.
         let is_present = |member| {
-            is_witness(member) || (needs_all_voters(&record) && find(member, Standing::Older).is_some())
+            is_witness(member)
+                || (needs_all_voters(&record)
+                    && find(member, Standing::Older).or(find(member, Standing::Member)).is_some())
         };
         if !record.voters.would_show(is_present) || !(is_committed || record.previous.would_show(is_witness))
         {
@@ -199,6 +207,12 @@ impl Assembly {
             let is_current = child.member().is_some_and(|member| self.record.is_current(member));
             (child.child, *standing, is_current && *standing == Standing::Member)
         })
+    }
+
+    /// The children whose label has to be written again.
+    pub(crate) fn with_bad_labels(&self) -> Vec<ChildId> {
+        let children = self.children.iter().map(|(child, _)| child);
+        children.filter(|child| child.damage() == Some(Damage::Label)).map(|child| child.child).collect()
     }
 
     /// The ranges in which the sources may differ.

@@ -25,6 +25,31 @@ const VERSION: u32 = 1;
 const LABEL_BYTES: usize = 512;
 const CHECKSUM_BYTES: usize = 32;
 const BITMAP_BYTES: usize = 2048;
+const HALF: i64 = 4096;
+/// Where the point `written` and the list of members are in a record: one in each half.
+const WRITTEN_AT: i64 = 32;
+const ENTRIES_AT: i64 = 4178;
+
+/// The offsets and lengths of the parts of a header. A member is still identified if any one of them can't be read.
+pub(crate) const PARTS: [(i64, i64); 6] = [
+    (0, 512),
+    (CLAIM, 512),
+    (COPIES[0], HALF),
+    (COPIES[0] + HALF, HALF),
+    (COPIES[1], HALF),
+    (COPIES[1] + HALF, HALF),
+];
+
+/// A part of a header that has to be written again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Damage {
+    /// The label is known from the claim.
+    Label,
+    /// A copy of the record can't be read, and is not newer than the other one.
+    OlderCopy,
+    /// Likewise, but it may be newer.
+    AnyCopy,
+}
 
 /// Why the start of a child has no label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,6 +73,7 @@ pub struct Header {
     pub(crate) spare: usize,
     /// The session that has last claimed the member.
     pub(crate) claim: Option<u64>,
+    pub(crate) damage: Option<Damage>,
 }
 
 impl Header {
@@ -56,17 +82,47 @@ impl Header {
     /// # Errors
     /// If there is no valid label.
     pub fn decode(bytes: &[u8]) -> Result<Self, BadLabel> {
-        let label = Label::decode(bytes)?;
+        Self::decode_without(bytes, None)
+    }
+
+    /// Like [`Header::decode`], if the part at the offset `unreadable` is missing, and has zeroes in its place.
+    pub(crate) fn decode_without(bytes: &[u8], unreadable: Option<i64>) -> Result<Self, BadLabel> {
+        // A label without its magic was wiped, and the claim must not bring it back.
+        let first = if unreadable == Some(0) { Err(BadLabel::Damaged) } else { Label::decode(bytes) };
+        let label = match first {
+            Err(BadLabel::Damaged) => Label::decode(from(bytes, CLAIM)).map_err(|_| BadLabel::Damaged)?,
+            other => other?,
+        };
         let copies =
             COPIES.map(|offset| Record::decode(from(bytes, offset)).filter(|record| record.set == label.set));
-        Ok(Self { claim: Label::claim_in(from(bytes, CLAIM)), ..Self::of(label, copies) })
+        let header = Self::of(label, copies);
+        let of_copy = unreadable.and_then(|part| header.damage_of_copy(bytes, part));
+        let damage = of_copy.or(first.is_err().then_some(Damage::Label));
+        Ok(Self { claim: Label::claim_in(from(bytes, CLAIM)), damage, ..header })
+    }
+
+    /// Tells the age of a copy from the half that can be read. The first half has the event count. The second has the count that the member
+    /// had stored before.
+    fn damage_of_copy(&self, bytes: &[u8], unreadable: i64) -> Option<Damage> {
+        let start =
+            COPIES.into_iter().find(|start| [0, HALF].contains(&unreadable.saturating_sub(*start)))?;
+        let (copy, events) = (from(bytes, start), self.record.as_ref().map(|record| record.written.events));
+        let is_older = if unreadable == start {
+            let entries = Reader(from(copy, ENTRIES_AT)).list(MAX_MEMBERS, Reader::entry);
+            entries.is_some_and(|entries| {
+                entries.iter().all(|own| own.member != self.label.member || Some(own.events) < events)
+            })
+        } else {
+            Reader(from(copy, WRITTEN_AT)).point().is_some_and(|written| Some(written.events) <= events)
+        };
+        Some(if is_older { Damage::OlderCopy } else { Damage::AnyCopy })
     }
 
     /// The header that has these valid copies of the record.
     pub(crate) fn of(label: Label, [first, second]: [Option<Record>; 2]) -> Self {
         let events = |copy: &Option<Record>| copy.as_ref().map(|record| record.written.events);
         let (record, spare) = if events(&first) > events(&second) { (first, 1) } else { (second, 0) };
-        Self { label, record, spare, claim: None }
+        Self { label, record, spare, claim: None, damage: None }
     }
 }
 
@@ -148,10 +204,7 @@ impl Record {
         }
         let (intent, missed) = (reader.bitmap(chunk, size)?, reader.bitmap(chunk, size)?);
         let (threshold, is_closed) = (reader.count()?, reader.flag()?);
-        let entries = reader.list(MAX_MEMBERS, |reader| {
-            let (member, events) = (reader.uuid()?, reader.number()?.unsigned_abs());
-            Some(Entry { member, events, is_current: reader.flag()? })
-        })?;
+        let entries = reader.list(MAX_MEMBERS, Reader::entry)?;
         let (voters, previous) = (reader.voters()?, reader.voters()?);
         let history = reader.list(MAX_HISTORY, Reader::point)?;
         let is_valid = threshold > 0 && are_distinct(entries.iter().map(|entry| entry.member).collect());
@@ -237,6 +290,11 @@ impl Reader<'_> {
 
     fn point(&mut self) -> Option<Point> {
         Some(Point { session: u64::from_be_bytes(self.take()?), events: self.number()?.unsigned_abs() })
+    }
+
+    fn entry(&mut self) -> Option<Entry> {
+        let (member, events) = (self.uuid()?, self.number()?.unsigned_abs());
+        Some(Entry { member, events, is_current: self.flag()? })
     }
 
     fn list<T>(&mut self, most: usize, item: impl Fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {

@@ -193,6 +193,8 @@ impl Membership {
             self.needs_review = true;
         }
         seat.note_header(candidate, &self.record);
+        // The next record replaces a damaged copy.
+        self.needs_review |= candidate.damage().is_some();
         if standing == Standing::Older {
             (seat.trust, seat.has_record, self.needs_review) = (Trust::Suspect, false, true);
             ledger.apply(Event::Lacks { child, ranges: &Ranges::from_iter([whole]) });
