@@ -239,6 +239,16 @@
 #define qbr_op_unblock_dataplane(bs, reason) bdrv_op_unblock(bs, BLOCK_OP_TYPE_DATAPLANE, reason)
 #endif
 
+/*
+ * The connection of an NBD node, or NULL. QEMU has no function for it; it is the first field of the driver's private state.
+ * scripts/test/check-adapters.py checks that, so a version that nobody has checked goes without.
+ */
+#ifdef QBR_UNTESTED_QEMU
+#define QBR_NBD_CHANNEL(bs) NULL
+#else
+#define QBR_NBD_CHANNEL(bs) (*(QIOChannel **) (bs)->opaque)
+#endif
+
 /* The options of a backup that came later: 10.1 what happens to a guest if it fails, 9.1 whether the source is emptied. */
 #if QBR_QEMU_AT_LEAST(10, 1)
 #define qbr_backup_job_create(bs, target, perf, cb, opaque, errp)                                              \

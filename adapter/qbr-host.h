@@ -340,10 +340,15 @@ QBR_HOST_API bool qbr_host_child_is_remote(BdrvChild *child);
 /* Whether the child's image is on an NBD node with a reconnect-delay. With the graph locked. */
 QBR_HOST_API bool qbr_host_child_hides_reconnects(BdrvChild *child);
 /*
- * Ends the connection of the NBD node that has the child's image for good, so that its requests fail. False if there is no such node.
- * Main loop, outside of coroutines.
+ * Ends the connection of the NBD node that has the child's image for good, so that its requests fail, and the kernel sends no more
+ * of them. False if there is no such node. Main loop, outside of coroutines.
  */
 QBR_HOST_API bool qbr_host_child_yank(BdrvChild *child);
+/*
+ * Has the kernel discard what the server of an NBD child has not received, when the current connection is closed or the process dies.
+ * Does nothing for other children. In a request, while the child has no other operation that could make it reconnect.
+ */
+QBR_HOST_API void qbr_host_child_reset_at_close(BdrvChild *child);
 /* The absolute file name, or the URI, of the child's image; never NULL. Main loop. */
 QBR_HOST_API char *qbr_host_child_filename(BdrvChild *child);
 

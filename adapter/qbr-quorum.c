@@ -6,6 +6,8 @@
 
 #include "block/block_int.h"
 #include "block/replication.h"
+#include "io/channel-socket.h"
+#include "io/channel-tls.h"
 #include "qapi/error.h"
 #include "qapi/qapi-commands-yank.h"
 #include "qapi/visitor.h"
@@ -466,16 +468,45 @@ bool qbr_host_child_hides_reconnects(BdrvChild *child)
     return delay && qdict_get_try_int(bs->options, "reconnect-delay", 0) > 0;
 }
 
+/* The socket of the NBD node that has the child's image, or -1. */
+static int qbr_nbd_socket(BdrvChild *child)
+{
+    BlockDriverState *bs = qbr_protocol_node(child);
+    Object *channel = qbr_has_driver(bs, "nbd") ? OBJECT(QBR_NBD_CHANNEL(bs)) : NULL;
+
+    if (object_dynamic_cast(channel, TYPE_QIO_CHANNEL_TLS)) {
+        channel = OBJECT(((QIOChannelTLS *) channel)->master);
+    }
+    return object_dynamic_cast(channel, TYPE_QIO_CHANNEL_SOCKET) ? ((QIOChannelSocket *) channel)->fd : -1;
+}
+
+void qbr_host_child_reset_at_close(BdrvChild *child)
+{
+    const struct linger at_once = { .l_onoff = 1, .l_linger = 0 };
+    int fd = qbr_nbd_socket(child);
+
+    if (fd >= 0 && setsockopt(fd, SOL_SOCKET, SO_LINGER, &at_once, sizeof(at_once)) < 0) {
+        warn_report("node '%s': the kernel may send requests after their connection was closed: %s", child->bs->node_name, strerror(errno));
+    }
+}
+
 bool qbr_host_child_yank(BdrvChild *child)
 {
     BlockDriverState *bs = qbr_protocol_node(child);
     YankInstance instance = { .type = YANK_INSTANCE_TYPE_BLOCK_NODE, .u.block_node.node_name = bs->node_name };
     YankInstanceList instances = { .value = &instance };
+    const struct sockaddr nowhere = { .sa_family = AF_UNSPEC };
+    int fd;
 
     if (!qbr_has_driver(bs, "nbd")) {
         return false;
     }
     qmp_yank(&instances, NULL);
+    /* After that shutdown TCP would still retransmit. This resets the connection; a Unix socket refuses it, and holds nothing back. */
+    fd = qbr_nbd_socket(child);
+    if (fd >= 0) {
+        (void) connect(fd, &nowhere, sizeof(nowhere));
+    }
     /* Requests that wait for a new connection (reconnect-delay) have none that could be ended. */
     bdrv_cancel_in_flight(bs);
     return true;

@@ -10,6 +10,7 @@ import shutil
 import struct
 
 from lib.harness import Skip, cases, check, check_equal, test, wait_for
+from lib.lossy_link import LossyLink
 from lib.nbd import WRITE, Client
 from lib.nbd_server import Server
 from lib.qmp import Daemon, Machine, QmpError
@@ -253,6 +254,29 @@ def vm_stops_writing_when_a_second_one_opens_its_set(t):
         first.quit()
         write(t, second, NEW)
         check(a.content()[HEADER:] == before and "another process" not in second.output(), second.output())
+
+
+def abandoned_write(t, end):
+    with members(t, "ab", 1, variables={"QBR_QUORUM_TIMEOUT": "2"}) as (daemon, a, b), LossyLink(a) as link:
+        daemon.add(node := quorum_node([link.node(), b.node()], 1, **FIFO))
+        with guest_of(t, daemon) as guest:
+            guest.write(0, OLD[:4096])
+            link.cut()
+            guest.write(0, b"1" * 4096)
+            guest.write(0, b"2" * 4096)
+            guest.flush()
+        check(link.unsent_bytes() > 0, "the link has dropped nothing")
+        end(daemon)
+        check_equal(link.unsent_bytes(), 0)
+        daemon.kill()
+        link.mend()
+        with Daemon(t.cell, t.work) as later:
+            later.add(node)
+            check_healed(later, (a, b), b"2" * 4096)
+
+
+cases("quorum_members", [(f"write that a link has dropped is not sent after {name}", abandoned_write, end)
+                         for name, end in (("a quit", Daemon.quit), ("a kill", Daemon.kill))])
 
 
 # --- crashes ------------------------------------------------------------------------------------------------------------

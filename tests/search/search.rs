@@ -288,6 +288,10 @@ fn cases(is_long: bool) -> Vec<Case> {
         after_a_crash().with_old_rule(OldRule::OnlyTheFirstMemberCounts, IS_AVAILABLE),
         Case::new(3, 2, false, 1, 0, if is_long { 6 } else { 4 }).with_forgotten_child(),
     ];
+    if is_long {
+        let case = Case::new(2, 1, true, 1, 0, 4).with_all_events(false).with_superblocks(true);
+        cases.push(case.with_old_rule(OldRule::ConnectionsOutliveTheirSession, READS_NEW_DATA));
+    }
     for (children, sectors, overlap, has_all_events, depths) in SEARCHES {
         for (threshold, is_fifo) in
             (1..=children).flat_map(|threshold| [(threshold, true), (threshold, false)])

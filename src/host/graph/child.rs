@@ -184,6 +184,13 @@ impl Child {
         unsafe { raw::qbr_host_child_yank(self.as_raw()) }
     }
 
+    /// Has the kernel discard the requests that the server of an NBD child has not received, when the current connection is closed or the
+    /// process dies. In a request, while the child has no other operation that could make it reconnect.
+    pub fn reset_at_close(self) {
+        // SAFETY: valid by the constructor's contract.
+        unsafe { raw::qbr_host_child_reset_at_close(self.as_raw()) }
+    }
+
     /// Whether write-zeroes with `QBR_REQ_MAY_UNMAP` deallocates space.
     #[must_use]
     pub fn unmaps(self) -> bool {

@@ -134,6 +134,11 @@ bool qbr_host_child_hides_reconnects(BdrvChild *child)
     return child_disk(child)->hides_reconnects;
 }
 
+void qbr_host_child_reset_at_close(BdrvChild *child)
+{
+    CHECK(qbr_host_in_coroutine() && child_disk(child));
+}
+
 bool qbr_host_child_yank(BdrvChild *child)
 {
     struct disk *disk = child_disk(child);

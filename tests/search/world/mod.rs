@@ -49,6 +49,8 @@ pub enum OldRule {
     AddedChildrenAreNotRead,
     /// After a crash one member is the only source of the marked chunks.
     OnlyTheFirstMemberCounts,
+    /// The kernel goes on sending the writes of a process that has ended.
+    ConnectionsOutliveTheirSession,
 }
 
 /// What is searched.
@@ -110,7 +112,7 @@ struct Disk {
     is_silent: bool,
     /// It is a member of some set, among plain children.
     is_labelled: bool,
-    /// The write that a silent disk may still carry out.
+    /// The write that a silent disk may still carry out. After the end of the process it arrives before the next connection, or never.
     late_write: Option<(usize, Version)>,
 }
 
@@ -337,6 +339,9 @@ impl<'a> World<'a> {
         if self.setup.has_superblocks {
             self.set_actions(actions);
         }
+        let haunted =
+            (0..CHILDREN).filter(|child| disks[*child].late_write.is_some() && !disks[*child].is_silent);
+        actions.extend(haunted.map(|child| Action::Answer { child, is_applied: true }));
         if self.is_down() {
             return actions.extend((0..self.setup.children).map(|child| Action::Restart {
                 child,
@@ -424,8 +429,8 @@ impl<'a> World<'a> {
         for fails in subsets(failing) {
             fates.push(Fate { fails, ..Fate::default() });
             fates.extend((fails & written != 0).then_some(Fate { fails, is_applied: true, silent: None }));
-            let silent =
-                (0..CHILDREN).filter(|child| self.has_all_plain_events() && has(written & !fails, *child));
+            let may_hang = self.has_all_plain_events() || (self.setup.has_superblocks && fails == 0);
+            let silent = (0..CHILDREN).filter(|child| may_hang && has(written & !fails, *child));
             fates.extend(silent.map(|child| Fate { fails, is_applied: false, silent: Some(child) }));
         }
         fates
@@ -799,8 +804,9 @@ impl<'a> World<'a> {
         if let Some((sector, version)) = disk.late_write.take().filter(|_| is_applied) {
             disk.cache[sector] = version;
         }
-        disk.is_silent = false;
-        self.ledger.apply(Event::Answered(id(child)));
+        if std::mem::take(&mut disk.is_silent) {
+            self.ledger.apply(Event::Answered(id(child)));
+        }
     }
 
     fn probe(&mut self) {

@@ -8,8 +8,8 @@
 use std::sync::Arc;
 
 use super::{
-    has, id, range, require, subsets, Action, Disk, Fate, Request, Set, World, CHILDREN, READS_NEW_DATA,
-    SPARES_OTHERS,
+    has, id, range, require, subsets, Action, Disk, Fate, OldRule, Request, Set, World, CHILDREN,
+    READS_NEW_DATA, SPARES_OTHERS,
 };
 use crate::driver::quorum::ledger::{ChildId, Ledger, Origin};
 use crate::driver::quorum::roster::{Change, Finding, Kind, Roster};
@@ -190,7 +190,8 @@ impl World<'_> {
             }
             SetAction::Backup(child) => {
                 require(self.superblocks().backup.is_none() && !self.superblocks().has_operator)?;
-                let disk = Disk { durable: self.outside.disks[child].cache, ..self.outside.disks[child] };
+                let cache = self.outside.disks[child].cache;
+                let disk = Disk { cache, durable: cache, ..Disk::default() };
                 self.superblocks().backup = Some((child, disk, self.superblocks().headers[child].clone()));
             }
             SetAction::Restore => {
@@ -309,11 +310,16 @@ impl World<'_> {
     fn die(&mut self) {
         (self.superblocks().membership, self.ledger) = (None, Ledger::new(self.setup.rules));
         self.outside.roster = Roster::default();
+        self.outside.disks.iter_mut().for_each(|disk| disk.is_silent = false);
         self.outside.operations.clear();
         self.outside.promises.iter_mut().for_each(|promise| promise.acknowledged = promise.flushed);
     }
 
+    /// Reads a header, on a new connection or after all operations have ended.
     fn candidate(&mut self, child: usize) -> Candidate {
+        if self.setup.old_rule != Some(OldRule::ConnectionsOutliveTheirSession) {
+            self.outside.disks[child].late_write = None;
+        }
         let copies =
             |copies: &[Option<Arc<Record>>; 2]| copies.each_ref().map(|copy| copy.as_deref().cloned());
         let header =
@@ -451,7 +457,7 @@ impl World<'_> {
 
     /// The probe of a member that has failed.
     pub(super) fn identify(&mut self, child: usize) {
-        if !has(self.present() & !self.working(), child) {
+        if !has(self.present() & !self.working(), child) || self.outside.disks[child].is_silent {
             return;
         }
         self.outside.disks[child].has_restarted.then(|| self.fail(child, true));
@@ -480,6 +486,7 @@ impl World<'_> {
     /// The operator puts another disk under a child's address, but not in the place of the last copy of some data.
     fn exchange(&mut self, child: usize, disk: Disk, headers: Headers) -> Option<()> {
         require(self.superblocks().headers[child].is_some() && self.superblocks().strangers == 0)?;
+        require(!self.outside.disks[child].is_silent)?;
         self.outside.disks[child] = Disk { has_restarted: true, ..disk };
         (self.superblocks().headers[child], self.superblocks().has_operator) = (headers, true);
         self.superblocks().has_had_fault = true;

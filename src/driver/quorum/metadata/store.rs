@@ -434,6 +434,10 @@ impl Metadata {
         if finding == Finding::Flaw(Flaw::Labelled) && mirror.role(member.id).flaw().is_none() {
             mirror.note_lack(member.id, mirror.whole());
         }
+        if finding == Finding::Member {
+            // Otherwise a write of this session could reach the member in a later session, and overwrite newer data.
+            member.child.reset_at_close();
+        }
         let old = mirror.note(member.id, Change::Found(finding, began));
         let Finding::Flaw(flaw) = finding else { return };
         if old.flaw() == Some(flaw) {

@@ -1,0 +1,69 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""A TCP proxy on loopback that can drop the packets of its clients, as a broken link does."""
+
+import contextlib
+import ctypes
+import socket
+import struct
+import threading
+
+SO_ATTACH_FILTER, SO_DETACH_FILTER = 26, 27
+# A socket filter of one instruction: accept 0 bytes.
+DROP = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))
+
+
+def _forward(source, target):
+    with contextlib.suppress(OSError):
+        while data := source.recv(1 << 16):
+            target.sendall(data)
+    with contextlib.suppress(OSError):
+        target.shutdown(socket.SHUT_RDWR)
+
+
+class LossyLink:
+    """Leads to a Server; use as a context."""
+
+    def __init__(self, server):
+        self._node = server.node()
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._clients, self._upstreams, self._cut = [], [], {}
+        threading.Thread(target=self._serve, daemon=True).start()
+
+    def _serve(self):
+        with contextlib.suppress(OSError):
+            while True:
+                client, _ = self._listener.accept()
+                upstream = socket.create_connection(("127.0.0.1", int(self._node["server"]["port"])))
+                self._clients.append(client)
+                self._upstreams.append(upstream)
+                for pair in ((client, upstream), (upstream, client)):
+                    threading.Thread(target=_forward, args=pair, daemon=True).start()
+
+    def node(self):
+        return {**self._node, "server": {**self._node["server"], "port": str(self._listener.getsockname()[1])}}
+
+    def cut(self):
+        """Drops all packets of the latest connection."""
+        client = self._clients[-1]
+        self._cut[client] = client.getpeername()[1]
+        client.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(DROP)))
+
+    def mend(self):
+        for client in self._cut:
+            client.setsockopt(socket.SOL_SOCKET, SO_DETACH_FILTER, 0)
+
+    def unsent_bytes(self):
+        """What the kernel still tries to send on the connections that were cut."""
+        ends = [(f":{port:04X}", f":{self._listener.getsockname()[1]:04X}") for port in self._cut.values()]
+        with open("/proc/net/tcp", encoding="ascii") as table:
+            rows = [line.split() for line in table][1:]
+        return sum(int(row[4].partition(":")[0], 16) for row in rows if (row[1][-5:], row[2][-5:]) in ends)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        for own in (self._listener, *self._clients, *self._upstreams):
+            with contextlib.suppress(OSError):
+                own.shutdown(socket.SHUT_RDWR)
+            own.close()
