@@ -249,6 +249,13 @@
 #define QBR_NBD_CHANNEL(bs) (*(QIOChannel **) (bs)->opaque)
 #endif
 
+/* A section of the migration stream that comes before the guest's memory: since 8.0. */
+#if QBR_QEMU_AT_LEAST(10, 0)
+#define QBR_EARLY_SETUP .early_setup = true,
+#else
+#define QBR_EARLY_SETUP
+#endif
+
 /* The options of a backup that came later: 10.1 what happens to a guest if it fails, 9.1 whether the source is emptied. */
 #if QBR_QEMU_AT_LEAST(10, 1)
 #define qbr_backup_job_create(bs, target, perf, cb, opaque, errp)                                              \

@@ -34,7 +34,7 @@ typedef struct QemuOpts QemuOpts;
 typedef struct ReplicationState ReplicationState;
 
 /* Raised whenever a declaration below changes; an adapter and an archive with different numbers do not register. */
-#define QBR_HOST_VERSION 30u
+#define QBR_HOST_VERSION 31u
 
 /* Modules and built-in drivers alike keep these services to themselves. */
 #ifndef QBR_HOST_API
@@ -286,6 +286,10 @@ QBR_HOST_API void qbr_host_quorum_schedule_watch(QbrQuorumNode *node, uint32_t d
  * thread.
  */
 QBR_HOST_API void qbr_host_quorum_schedule_resync(QbrQuorumNode *node, uint32_t delay_ms);
+/* Lets this process take the migration of a VM that has a set. Once, when the driver is registered. */
+QBR_HOST_API void qbr_host_quorum_accept_migrations(void);
+/* Until the node is unregistered, a migration fails unless its target has called that function. Once, in the open. */
+QBR_HOST_API void qbr_host_quorum_guard_migrations(QbrQuorumNode *node);
 /* Asks .bdrv_child_perm for each child again. 0, or -errno with *errp set. In the open, and in qbr_quorum_co_prepare_resync(). */
 QBR_HOST_API int qbr_host_quorum_refresh_perms(QbrQuorumNode *node, Error **errp);
 typedef void (*QbrWorkFn)(void *opaque);

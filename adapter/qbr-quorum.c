@@ -8,6 +8,7 @@
 #include "block/replication.h"
 #include "io/channel-socket.h"
 #include "io/channel-tls.h"
+#include "migration/vmstate.h"
 #include "qapi/error.h"
 #include "qapi/qapi-commands-yank.h"
 #include "qapi/visitor.h"
@@ -36,6 +37,7 @@ struct QbrQuorumNode {
     QEMUTimer *resync_timer;
     /* The value of the property. */
     uint64_t resync_speed;
+    bool guards_migrations;
 };
 
 /* --- The replication core ------------------------------------------------------------------------------------------------- */
@@ -67,6 +69,42 @@ static ReplicationOps qbr_colo_ops = {
 #define replication_new(opaque, ops) NULL
 #define replication_remove(rs) ((void)(rs))
 #endif
+
+/* --- Migration ------------------------------------------------------------------------------------------------------------ */
+
+/* Only the emulators migrate. */
+#pragma weak vmstate_register_with_alias_id
+
+/* The open nodes with superblocks. */
+static unsigned qbr_sets;
+
+static bool qbr_has_sets(void *opaque)
+{
+    return qatomic_read(&qbr_sets) > 0;
+}
+
+/* An empty section. A target with QEMU's own driver, which would show the guest the superblock, fails with this name in its message. */
+static const VMStateDescription qbr_vmstate = {
+    .name = "quorum-with-superblocks-needs-qemu-block-rs",
+    .version_id = 1,
+    .minimum_version_id = 1,
+    QBR_EARLY_SETUP
+    .needed = qbr_has_sets,
+    .fields = (const VMStateField[]) { VMSTATE_END_OF_LIST() },
+};
+
+void qbr_host_quorum_accept_migrations(void)
+{
+    if (vmstate_register_with_alias_id) {
+        vmstate_register_with_alias_id(NULL, 0, &qbr_vmstate, &qbr_sets, -1, 0, &error_abort);
+    }
+}
+
+void qbr_host_quorum_guard_migrations(QbrQuorumNode *node)
+{
+    node->guards_migrations = true;
+    qatomic_inc(&qbr_sets);
+}
 
 /* --- Timers --------------------------------------------------------------------------------------------------------------- */
 
@@ -392,6 +430,9 @@ QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs)
 
 void qbr_host_quorum_unregister(QbrQuorumNode *node)
 {
+    if (node->guards_migrations) {
+        qatomic_dec(&qbr_sets);
+    }
     replication_remove(node->replication);
     timer_free(node->watch_timer);
     timer_free(node->resync_timer);

@@ -51,6 +51,7 @@ static void qbr_quorum_init(void)
 {
     if (qbr_host_accepts_archive("quorum")) {
         bdrv_register(&qbr_quorum);
+        qbr_host_quorum_accept_migrations();
     }
 }
 

@@ -570,6 +570,36 @@ def vm_migrates_with_a_member_missing_which_rejoins_on_the_target(t):
         check_healed(target, (a,), NEW)
 
 
+def migrate_to_the_c_driver(t, source, node):
+    """The status of the migration, and the target's log."""
+    with Machine(t.cell.with_c_drivers(), t.work, "-incoming", "defer") as target:
+        target.add(node)
+        for machine in (source, target):
+            machine.raw("migrate-set-capabilities", {"capabilities": [{"capability": "return-path", "state": True}]})
+        target.raw("migrate-incoming", {"uri": "unix:move"})
+        source.raw("migrate", {"uri": "unix:move"})
+        wait_for(lambda: source.command("query-migrate").get("status") in ("completed", "failed"), 60, "the end of the migration")
+        return source.command("query-migrate")["status"], target.output()
+
+
+@test()
+def vm_with_a_set_does_not_migrate_to_the_c_driver(t):
+    with members(t, "ab", 1, program=Machine) as (source, a, b):
+        source.add(node := quorum_node(nodes_of((a, b)), 1, **FIFO))
+        status, log = migrate_to_the_c_driver(t, source, node)
+        check(status == "failed" and "needs-qemu-block-rs" in log, (status, log))
+        wait_for(lambda: source.command("query-status")["running"], 60, "the source")
+        write(t, source, NEW)
+        check_healed(source, (a, b), NEW)
+
+
+@test()
+def vm_with_plain_children_migrates_to_the_c_driver(t):
+    with cluster(t, "ab", program=Machine) as (source, a, b):
+        source.add(node := quorum_node(nodes_of((a, b)), 1, **FIFO))
+        check_equal(migrate_to_the_c_driver(t, source, node)[0], "completed")
+
+
 # --- random kills -------------------------------------------------------------------------------------------------------
 
 # Each block has a cluster of its own, so a server that is killed loses the first write to it since a flush.

@@ -98,6 +98,7 @@ impl Quorum {
         }
         if is_set {
             mirror.set_size(0);
+            node.guard_migrations();
             // The locks on the images come before the superblocks are read.
             node.refresh_permissions().map_err(Error::Child)?;
             node.run_in_open(async |rq| metadata::open(self.metadata(), rq, action).await)?;

@@ -51,6 +51,12 @@ impl QuorumNode {
         unsafe { raw::qbr_host_quorum_schedule_resync(self.0, milliseconds(delay)) }
     }
 
+    /// Makes migrations fail unless their target has this driver. Once, in the open.
+    pub fn guard_migrations(&self) {
+        // SAFETY: the node is registered.
+        unsafe { raw::qbr_host_quorum_guard_migrations(self.0) }
+    }
+
     /// Has the block layer ask for the node's permissions on its children again. Only in the open, and in
     /// `qbr_quorum_co_prepare_resync`.
     ///

@@ -46,6 +46,11 @@ void qbr_host_quorum_schedule_resync(QbrQuorumNode *node, uint32_t delay_ms)
     node->bs->has_round = true;
 }
 
+void qbr_host_quorum_guard_migrations(QbrQuorumNode *node)
+{
+    CHECK(node->bs->is_registered);
+}
+
 int qbr_host_quorum_refresh_perms(QbrQuorumNode *node, Error **errp)
 {
     BlockDriverState *bs = node->bs;
