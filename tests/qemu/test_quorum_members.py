@@ -204,6 +204,15 @@ def server_that_is_down_at_the_start_gets_what_it_has_missed_when_it_is_added(t)
 
 
 @test()
+def server_that_hangs_at_the_start_is_left_out_after_its_open_timeout(t):
+    with members(t, "abc", 2) as (daemon, a, b, c):
+        a.stop()
+        daemon.add(quorum_node([{**a.node(), "open-timeout": 1}, b.node(), c.node()], 2))
+        check("children.0 can't be opened, and is left out" in daemon.output(), daemon.output())
+        check_reads(t, daemon, OLD)
+
+
+@test()
 def old_command_line_after_a_replacement_gives_no_old_data(t):
     with members(t, "abc", 2) as (daemon, a, b, c), Server(t, "n", HEADER + SIZE) as blank:
         daemon.add(node := quorum_node(nodes_of((a, b, c)), 2, **FIFO))
