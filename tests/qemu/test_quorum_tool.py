@@ -252,6 +252,19 @@ def split_brain_ends_with_the_chosen_member(t):
     check(disk_of(t, "a") == disk_of(t, "b") == NEW + DATA[4096:], "the members")
 
 
+@test(core=True)
+def stale_member_is_shown_and_needs_force_to_win(t):
+    create(t, "a", "b", "c")
+    tool(t, "add", "--new", "d", "a", "b", "c")
+    guest(t, "abc", 2, "write -P 0x6e 0 4k")
+    shown = tool(t, "examine", "a", "d", status=4).out
+    check("a: current" in shown and "d: stale" in shown, shown)
+    before = content(t, "a")
+    refused(t, "d is stale, and lacks data that a has", "choose", "d", "a")
+    check(content(t, "a") == before, "the current member was changed")
+    tool(t, "choose", "--force", "d", "a")
+
+
 @test()
 def last_survivor_of_three_is_chosen_and_gets_two_new_members(t):
     create(t, "a", "b", "c")

@@ -116,8 +116,8 @@ def state_text(header: Options, state: str | None) -> str:
     if header["kind"] != "member":
         return {"none": "not a member", "damaged": "damaged", "unreadable": "unreadable"}[header["kind"]] + (
             f" ({header['error']})" if "error" in header else "")
-    texts: dict[str | None, str] = {"older": "an older copy of a member", "foreign": "foreign (removed from the set, or of another set)", None: "a member"}
-    return texts.get(state, str(state))
+    texts = {"older": "an older copy of a member", "foreign": "foreign (removed from the set, or of another set)"}
+    return texts.get(state, state) if state else "current" if header["current"] else "stale"
 
 
 def status_of(found: Findings) -> int:
@@ -367,6 +367,9 @@ def run_choose(qemu: Qemu, arguments: argparse.Namespace) -> None:
     for image, header in zip(images, found.headers):
         if header.get("set") != winner["set"]:
             raise Failure(f"{image} is not a member of the set of {images[0]}; leave it out")
+    if not winner["current"] and not arguments.force:
+        current = " and ".join(str(image) for image, header in zip(images, found.headers) if header["current"]) or "another member"
+        raise Failure(f"{images[0]} is stale, and lacks data that {current} has; --force discards that data")
     check_unused(arguments, found)
     open_once(qemu, f"{images[0]} can't be chosen", images, 1, superblock="choose")
     threshold, missing = winner["vote-threshold"], examine(qemu, images).verdict.get("missing", ())
@@ -450,7 +453,7 @@ def parser() -> Parser:
         own.add_argument("--new", type=Image, required=True, metavar="IMAGE", help="the new member")
     for own in (replace, remove):
         own.add_argument("--old", metavar="IMAGE|UUID", help="the member to remove; by default the one that is missing")
-    command("choose", run_choose, "end a split brain, or go on without members that may be newer", "choose although the set can be opened")
+    command("choose", run_choose, "end a split brain, or go on without members that may be newer", "choose a stale member, or although the set can be opened")
     export = command("export", run_export, "copy the disk to a plain image", "overwrite an image that has data")
     export.add_argument("--to", dest="target", type=Image, required=True, metavar="IMAGE", help="the plain image, such as qcow2:disk.qcow2")
     return top

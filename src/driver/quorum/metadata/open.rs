@@ -222,7 +222,10 @@ async fn examine(metadata: &Metadata, rq: &Request) -> Result<(), Error> {
     let (mirror, (headers, _)) = (metadata.mirror(), read_patiently(metadata, rq).await?);
     for (member, (_, candidate)) in mirror.members().iter().zip(&headers) {
         let mut line = describe(candidate);
-        line.as_object_mut().map(|line| line.insert("child".to_owned(), member.child.name().into()));
+        let is_current = candidate.as_ref().is_ok_and(|own| own.is_current_among(&candidates(&headers)));
+        let more =
+            [("child".to_owned(), member.child.name().into()), ("current".to_owned(), is_current.into())];
+        line.as_object_mut().into_iter().for_each(|line| line.extend(more.clone()));
         report_info(&format!("superblock: {line}"));
     }
     let is_plain = candidates(&headers).iter().all(|candidate| candidate.header == Err(BadLabel::NoMagic));

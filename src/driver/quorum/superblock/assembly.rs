@@ -44,6 +44,19 @@ impl Candidate {
         }
     }
 
+    /// Whether the newest of the `candidates`' records that continue the member's own history calls the member current. Each side of a
+    /// split brain has current members.
+    pub(crate) fn is_current_among(&self, candidates: &[Self]) -> bool {
+        let judge =
+            |record: &Record| self.standing(record, |member| record.entry(member).map(|entry| entry.events));
+        let is_related = |record: &&Record| {
+            !matches!(judge(record), Standing::Foreign(Foreign::OtherSet | Foreign::Diverged))
+        };
+        let records = candidates.iter().filter_map(Self::record).filter(is_related);
+        let newest = records.max_by_key(|record| record.written.events).zip(self.member());
+        newest.is_some_and(|(record, member)| judge(record) == Standing::Member && record.is_current(member))
+    }
+
     /// Whether the member is current by its own record, and has missed no record but one whose write the crash may have interrupted.
     fn was_current_at_the_end(&self, newest: &Record) -> bool {
         self.record().zip(self.member()).is_some_and(|(own, member)| {
