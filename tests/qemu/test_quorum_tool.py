@@ -236,6 +236,17 @@ def interrupted_replacement_is_continued_and_leaves_no_process(t):
     check(disk_of(t, "d") == DATA, "the new member")
 
 
+@test()
+def source_is_not_overwritten_under_another_name(t):
+    write(t, "disk", DATA)
+    with Server(t, "served", HEADER + SIZE, DATA) as server:
+        port = server.node()["server"]["port"]
+        for source, name in (("raw:disk", "file:disk"), ("raw:disk", 'json:{"driver": "file", "filename": "./disk"}'),
+                             (f"raw:{server.uri()}", f"nbd:localhost:{port}"), (f"raw:{server.uri()}", "json:" + json.dumps(server.node()))):
+            refused(t, "are the same image", "create", "--force", "--from", source, "a", name)
+        check(content(t, "disk") == DATA and server.content().startswith(DATA), "a source was changed")
+
+
 @test(core=True)
 def split_brain_ends_with_the_chosen_member(t):
     create(t, "a", "b")

@@ -5,11 +5,13 @@ import contextlib
 import json
 import os
 import re
+import socket
 import stat
 import subprocess
 import sys
 import tempfile
 import time
+import urllib.parse
 from collections.abc import Iterable, Iterator, Sequence
 from typing import IO, Any
 
@@ -57,6 +59,44 @@ def flattened(value: object, key: str = "") -> Iterator[tuple[str, str]]:
 def image_options(options: Options) -> str:
     """Nested options as the text for --image-opts."""
     return ",".join(f"{key}={value.replace(',', ',,')}" for key, value in flattened(options))
+
+
+def file_identity(path: str) -> object:
+    """Equal for two names of one file or device."""
+    if not os.path.exists(path):
+        return os.path.realpath(path)
+    found = os.stat(path)
+    return found.st_rdev if stat.S_ISBLK(found.st_mode) else (found.st_dev, found.st_ino)
+
+
+def options_of(name: str) -> dict[str, str]:
+    """The options that QEMU makes of the name of a remote image, as far as they say where the image is."""
+    if name.startswith("rbd:"):
+        parts = re.split("[:@]", name)[1].split("/")
+        return {"driver": "rbd", "pool": parts[0], "image": parts[-1]}
+    if old := re.fullmatch(r"nbd:(?!//)(?:unix:(.*?)|(.*?):(\d+))(?::exportname=(.*))?", name):
+        return {"driver": "nbd", "server.path": old[1] or "", "server.host": old[2] or "", "server.port": old[3] or "", "export": old[4] or ""}
+    url = urllib.parse.urlsplit(name)
+    path = urllib.parse.unquote(url.path).removeprefix("/")
+    volume, _, file = path.partition("/")
+    return {"driver": url.scheme.partition("+")[0], "server.host": url.hostname or "", "server.port": str(url.port or ""), "export": path,
+            "server.path": dict(urllib.parse.parse_qsl(url.query)).get("socket", ""), "volume": volume, "path": file}
+
+
+def places_of(node: dict[str, str]) -> set[object]:
+    """Where the image of a remote node may be. Any server of Ceph or Gluster leads to the whole cluster, so these servers don't count."""
+    if node["driver"] == "rbd":
+        return {("rbd", node.get("pool"), node.get("image"))}
+    if node["driver"] == "gluster":
+        return {("gluster", node.get("volume"), os.path.normpath(node.get("path", "")).lstrip("/"))}
+    if node["driver"] != "nbd":
+        return set()
+    if node.get("server.path"):
+        return {(file_identity(node["server.path"]), node.get("export", ""))}
+    with contextlib.suppress(OSError):
+        addresses = socket.getaddrinfo(node.get("server.host"), node.get("server.port") or 10809, type=socket.SOCK_STREAM)
+        return {(address[4][:2], node.get("export", "")) for address in addresses}
+    return set()
 
 
 class Image:
@@ -116,10 +156,16 @@ class Image:
 
     def identity(self) -> object:
         """Equal for two names of one file or device."""
-        if not self.is_local() or not os.path.exists(self.filename):
-            return os.path.realpath(self.filename) if self.is_local() else self.filename or self.name
-        found = os.stat(self.filename)
-        return found.st_rdev if stat.S_ISBLK(found.st_mode) else (found.st_dev, found.st_ino)
+        return file_identity(self.filename) if self.is_local() else self.filename or self.name
+
+    def places(self) -> set[object]:
+        """Two images that share data have a place in common, however their names are spelled."""
+        options = dict(flattened(self.options))
+        prefixes = [key.removesuffix("driver") for key in options if key.rpartition(".")[2] == "driver"]
+        nodes = [{key.removeprefix(prefix): value for key, value in options.items() if key.startswith(prefix)} for prefix in prefixes]
+        with contextlib.suppress(ValueError):
+            nodes += [options_of(name) for name in self._values("filename", "x-image") if re.match("nbd|rbd|gluster", name) and ":" in name]
+        return {self.identity(), *map(file_identity, self.files())}.union(*map(places_of, nodes))
 
 
 class Progress:

@@ -279,8 +279,11 @@ def run_create(qemu: Qemu, arguments: argparse.Namespace) -> None:
             raise Failure(f"{source} is a member already; see the commands 'add' and 'export'")
         chain = describe(qemu, source)
         size = chain[0]["virtual-size"]
-        for layer in [source] + [Image(f"raw:{layer['filename']}") for layer in chain[1:]]:
-            check_distinct([layer, *images])
+        layers = [Image(layer["filename"] if layer["filename"].startswith("json:") else f"raw:{layer['filename']}") for layer in chain[1:]]
+        for layer in [source, *layers]:
+            for image in images:
+                if layer.places() & image.places():
+                    raise Failure(f"{layer} and {image} are the same image, or have the same name; the source can't become a member")
     lengths = [inspect_target(qemu, image, arguments.force) for image in images]
     for image, length in zip(images, lengths):
         if length:
