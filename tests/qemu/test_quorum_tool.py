@@ -247,6 +247,15 @@ def source_is_not_overwritten_under_another_name(t):
         check(content(t, "disk") == DATA and server.content().startswith(DATA), "a source was changed")
 
 
+@test()
+def disk_that_its_guest_has_made_a_member_is_exported(t):
+    create(t, "inner")
+    tool(t, "create", "--size", str(HEADER + SIZE), "a", "b")
+    guest(t, "ab", 1, f"write -s inner 0 {HEADER + SIZE}")
+    tool(t, "export", "--to", "out", "a", "b")
+    check(content(t, "out") == content(t, "inner"), "the exported disk")
+
+
 @test(core=True)
 def split_brain_ends_with_the_chosen_member(t):
     create(t, "a", "b")
@@ -321,8 +330,7 @@ def qemu_without_our_driver_is_named(t):
 
 
 @test(needs_gluster=True)
-def member_is_a_file_on_gluster(t):
-    t.img("create", "-q", "-f", "raw", t.url(), "512")
+def member_is_a_file_on_gluster_which_the_tool_creates(t):
     create(t, "a", t.url())
     tool(t, "replace", "--old", "a", "--new", "b", t.url())
     check(disk_of(t, "b") == DATA == t.gluster_bytes()[HEADER:], "the members")

@@ -160,8 +160,8 @@ def inspect_target(qemu: Qemu, image: Image, is_forced: bool) -> int | None:
     try:
         header, = examine(qemu, [image]).headers
     except Failure as failure:
-        # Unlike other drivers, rbd never creates an image over an existing one.
-        if image.filename.startswith("rbd:") and "No such file or directory" in str(failure):
+        # An NBD export can't be created.
+        if image.filename.startswith(("rbd:", "gluster")) and "No such file or directory" in str(failure):
             return None
         raise
     length: int = describe(qemu, image)[0]["virtual-size"]
@@ -486,7 +486,8 @@ def main(words: list[str]) -> int:
     user = None
     try:
         arguments = parser().parse_args(words[1:])
-        qemu = Qemu(arguments.object, CEPH_CONF=ceph_keys.default_conf() or os.devnull)
+        # The node "targets" of a copy is plain, whatever the guest has on its disk.
+        qemu = Qemu(arguments.object, QBR_QUORUM_PLAIN="targets", CEPH_CONF=ceph_keys.default_conf() or os.devnull)
         user = give_up_root(arguments)
         check_driver(qemu)
         return arguments.function(qemu, arguments) or 0
