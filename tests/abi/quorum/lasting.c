@@ -74,6 +74,28 @@ static void check_cost_is_constant(const struct fault faults[3], bool flushes)
     voters_close(&voters);
 }
 
+/* Each round of the resync publishes the status. */
+TEST(cost_of_the_status_stays_constant_while_one_child_fails_writes)
+{
+    struct voters voters;
+    double fastest[2] = { 1, 1 };
+
+    voters_open(&voters, 3, WINDOWS * BATCHES * WRITES * 2 * SECTOR, "vote-threshold=#2");
+    disk_fail(voters.disk[2], QBR_CHILD_WRITE, EIO);
+    for (unsigned window = 0; window < WINDOWS; window++) {
+        run_window(&voters, window, false);
+        for (unsigned i = 0; i < BATCHES && window % (WINDOWS - 1) == 0; i++) {
+            double began = cpu_time(), seconds;
+
+            quorum_query(&voters.bs);
+            seconds = cpu_time() - began;
+            fastest[!!window] = fastest[!!window] < seconds ? fastest[!!window] : seconds;
+        }
+    }
+    CHECK(fastest[1] < MAX_GROWTH * fastest[0]);
+    voters_close(&voters);
+}
+
 TEST(cost_stays_constant_while_all_children_fail_writes)
 {
     check_cost_is_constant((struct fault[]) { { .write = EIO }, { .write = EIO }, { .write = EIO } }, false);

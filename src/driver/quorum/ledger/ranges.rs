@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use crate::range::{ByteRange, Exact};
 
-/// Ranges that neither overlap nor touch, as a map from start to end.
+/// Ranges that neither overlap nor touch, as a map from start to end, and the sum of their bytes.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Ranges(BTreeMap<i64, i64>);
+pub(crate) struct Ranges(BTreeMap<i64, i64>, i64);
 
 impl Ranges {
     pub(crate) fn is_empty(&self) -> bool {
@@ -88,9 +88,14 @@ impl Ranges {
         })
     }
 
-    /// How many bytes of `range` the set contains.
+    /// How many bytes of `range` the set contains. For a range from offset 0 on, only the ranges beyond its end take time.
     pub(crate) fn bytes_within(&self, range: ByteRange) -> i64 {
-        self.within(range).map(ByteRange::bytes).sum()
+        let sum = |range| self.within(range).map(ByteRange::bytes).sum::<i64>();
+        if range.offset() == 0 {
+            self.1.minus(sum(ByteRange::ALL.advance(range.end())))
+        } else {
+            sum(range)
+        }
     }
 
     /// Whether the set contains a byte of `range`.
@@ -107,9 +112,11 @@ impl Ranges {
             self.last_before(end.saturating_add(1)).filter(|(_, until)| *until >= start)
         {
             self.0.remove(&other);
+            self.1 = self.1.minus(until.minus(other));
             (start, end) = (start.min(other), end.max(until));
         }
         self.0.insert(start, end);
+        self.1 = self.1.plus(end.minus(start));
     }
 
     pub(crate) fn remove(&mut self, range: ByteRange) {
@@ -119,6 +126,7 @@ impl Ranges {
         let (start, end) = (range.offset(), range.end());
         while let Some((other, until)) = self.last_before(end).filter(|(_, until)| *until > start) {
             self.0.remove(&other);
+            self.1 = self.1.minus(until.min(end).minus(other.max(start)));
             if other < start {
                 self.0.insert(other, start);
             }
@@ -216,6 +224,8 @@ mod tests {
                 let places = change.offset().try_into().unwrap()..change.end().try_into().unwrap();
                 flags.get_mut::<std::ops::Range<usize>>(places).unwrap().fill(is_missing);
             }
+            let set = flags[..50].iter().filter(|flag| **flag).count();
+            prop_assert_eq!(ranges.bytes_within(range(0, 50)), i64::try_from(set).unwrap());
             let mut end = i64::MAX;
             let mut next = None;
             for (at, flag) in flags.iter().enumerate().rev() {
