@@ -299,7 +299,7 @@ static void zero_sectors(struct node *node, unsigned sector, unsigned count)
     history_end(sector, count, begun, succeeded(is_discard ? "a discard" : "a write of zeroes", ret) && !is_discard);
 }
 
-/* What is told to be zeroes has to have been zeroes. Without the lock that may have been 200 us ago (ARCHITECTURE.md). */
+/* What is told to be zeroes has to have been zeroes. Without the lock that may have been 200 us ago (unlocked_map.rs). */
 static void ask_status(struct node *node, unsigned sector, unsigned count)
 {
     unsigned char *zeroes = calloc(count, SECTOR);

@@ -10,6 +10,13 @@
 //! - *Write-through*: the cache leaves the write to the caller, who waits for the cluster.
 //!
 //! No read, block status, removal or write may overtake acknowledged bytes, so the dispatcher asks the cache before each of them.
+//!
+//! A large write, or a write of a whole object, is a write-around. It is copied or written through instead if it is scattered, touches several
+//! objects, is encrypted, may need a copyup, or could time out.
+//!
+//! The worker starts a write-back when an object, or the cache as a whole, has enough dirty bytes. These operations are *detached*, like
+//! write-arounds: no request waits for them, and each keeps its shared guard until an OSD has answered. An outage can block the worker on one
+//! object. The watchdog then wakes the writes that wait for room, and they are written through until the worker has tried every dirty object.
 
 mod dirty;
 mod overlay;

@@ -4,6 +4,15 @@
 //! The image and its parents as something to read: data, block status, and what is known of missing objects.
 //!
 //! This layer reads the parents' headers, but never the image's own. A read returns [`Sources`], which the refresh layer validates.
+//!
+//! The content of a snapshot is constant, but its objects are not. A copyup or a flatten creates objects, and a deep copy writes older versions first.
+//!
+//! | cached | valid | enforced by |
+//! | --- | --- | --- |
+//! | bytes of an object: read-ahead, parent cache | always, as only *final* objects are fetched: no deep copy can change them | `Source::final_object`, the only source of a cache key |
+//! | that a parent lacks an object: its map, or a hole that a read has found | as long as the same parents are open: they have the data of any object that is created later | `Parents` owns both, and is replaced as a whole |
+//! | the map of the open snapshot | in the same way, and until another client notifies a change | `Chain::set_ancestry` and `Refresh::lock_changed` drop it |
+//! | that an object of a clone was missing | never: it is a hint, and the object is still read | `ExistenceCache` |
 
 mod caches;
 mod existence;

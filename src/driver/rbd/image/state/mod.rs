@@ -2,6 +2,9 @@
 // Copyright (c) 2026 The qemu-block-rs authors
 
 //! The lowest layer: what all others need to know of the open image. No I/O.
+//!
+//! In a full pool the writes in flight can't complete until discards have freed space. So a discard gets a shared guard even while a task waits
+//! for the exclusive guard; new writes queue behind that task.
 
 mod context;
 mod timed_out;

@@ -7,6 +7,16 @@
 //! jobs that wait for requests in flight, or for the cluster. They are two because the watch has to be registered again also while the worker
 //! waits for a write that no OSD answers. A request of another client has a thread `qbr-rbd-request` while it is served, and a background job
 //! has a thread `qbr-rbd-job`, as has the probe of an activation. No guest request depends on these two.
+//!
+//! All images share `qbr-timer`, which runs the watchdogs. No guest request depends on any of these threads either:
+//!
+//! | thread | runs | if it can't start |
+//! | --- | --- | --- |
+//! | `qbr-rbd-request` | a request of another client | the requester does the work; if that needs the key, it gets `EAGAIN` |
+//! | `qbr-rbd-lookup` | asks a monitor for the OSDs of slow objects. No request and no close waits for it | the OSDs are not named |
+//! | `qbr-rbd-job` | a background job: copy-on-read, timestamps, the journal's commit and trim, the pool's settings, the removal of a parent's snapshot from the trash; the probe of the header at an activation | copy-on-read and timestamps wait; the worker runs the other jobs, and refreshes without a probe |
+//! | `qbr-signal` | with a writable image that has a lock: stops the images before a signal ends a process that has no handler for it | the signal leaves the lock behind |
+//! | `qbr-blocking` | a library call that blocks; an access to the parent cache | the caller makes the call; the cluster serves the read |
 
 mod background;
 mod claim;
