@@ -4,7 +4,7 @@
 import json
 import time
 
-import hands
+import protocol
 from model import PAGE
 
 # Differences between the two drivers' images that are meant to be: part of the state, and why.
@@ -82,7 +82,7 @@ class Checks:
 
     def _expect(self, side, what, ret, expected, text=b""):
         if ret != expected:
-            raise Difference(f"{side.worker.name}: {what} gives {hands.name_of(ret)}, not {hands.name_of(expected)}"
+            raise Difference(f"{side.worker.name}: {what} gives {protocol.name_of(ret)}, not {protocol.name_of(expected)}"
                              + (f": {text.decode(errors='replace')}" if text else ""))
 
     def _patiently(self, side, ask, expected):
@@ -95,7 +95,7 @@ class Checks:
             time.sleep(0.001)
 
     def _length(self, side):
-        ret = self._patiently(side, lambda: side.worker.call(hands.LENGTH)[0], self.model.size)
+        ret = self._patiently(side, lambda: side.worker.call(protocol.LENGTH)[0], self.model.size)
         self._expect(side, "the length", ret, self.model.size)
 
     def _lengths(self):
@@ -119,8 +119,8 @@ class Checks:
     def _settle(self):
         """What a cache holds back reaches the cluster."""
         for side in self.sides:
-            if side.is_open and self.flags & hands.CACHE:
-                self._expect(side, "flush", side.worker.call(hands.FLUSH)[0], 0)
+            if side.is_open and self.flags & protocol.CACHE:
+                self._expect(side, "flush", side.worker.call(protocol.FLUSH)[0], 0)
 
     def compare_objects(self, everything=False):
         """Existence and size of the objects that were touched since the last time, or of all."""
@@ -165,7 +165,7 @@ class Checks:
             used = any(number in model.pages for number in range(begin // PAGE, (begin + ROOM) // PAGE))
             if everything or used or self.random.random() < 0.1:
                 length = min(ROOM, model.size - begin)
-                ret, _, data = side.worker.call(hands.READ, begin, length, slot=slot)
+                ret, _, data = side.worker.call(protocol.READ, begin, length, slot=slot)
                 self._expect(side, f"{what}: read of {begin}+{length}", ret, 0)
                 self._same(side, begin, data, model, what)
 
@@ -192,7 +192,7 @@ class Checks:
                 side.worker.close(slot=2)
 
     def _length_at(self, side, model, name):
-        ret, _, _ = side.worker.call(hands.LENGTH, slot=2)
+        ret, _, _ = side.worker.call(protocol.LENGTH, slot=2)
         self._expect(side, f"the length at {name!r}", ret, model.size)
 
     def _ask_the_tool(self, name):

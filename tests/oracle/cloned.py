@@ -4,9 +4,9 @@
 import json
 from dataclasses import dataclass
 
-import hands
+import protocol
 from checks import Difference
-from deeds import UNITS, Combo, Deeds, combos
+from generator import UNITS, Combo, Generator, combos
 from model import Disk, Layout
 
 # How many images a clone's data may come from. A long chain takes its time, and so is rare.
@@ -51,10 +51,10 @@ class Cloned:
         """One more image of the chain, with changes of its own, and the snapshot for the next one. Returns what that has."""
         combo = self.random.choice([one for one in combos() if one.form == 2 and one.order <= self.combo.order])
         layout = Layout(combo.order, *(self.random.choice(UNITS[combo.order]) if combo.striped else ()))
-        deeds = Deeds(self.random, combo, layout)
+        generator = Generator(self.random, combo, layout)
         name = f"{self.setup.run}-{self.combo.name}-{self.kind}-parent{level}"
         if below is None:
-            model = Disk(deeds.first_size(self.combo))
+            model = Disk(generator.first_size(self.combo))
             self.setup.create(combo, name, model.size, layout)
         else:
             model = below.copy()
@@ -64,15 +64,15 @@ class Cloned:
         clone_format = 2 if combo.namespace != self.combo.namespace else self.random.choice((1, 2))
         self.parents.append(Parent(name, combo, clone_format))
         worker = self.random.choice(self.sides).worker
-        ret, text = worker.open(self.address(name, combo=combo), hands.WRITABLE)
+        ret, text = worker.open(self.address(name, combo=combo), protocol.WRITABLE)
         if ret < 0:
             raise Difference(f"{worker.name} can't open {name}: {text}")
         if self.random.random() < 0.4:
-            size = max(1 << 20, deeds.new_size(model.size))
-            self._done(worker, name, f"truncate to {size}", worker.call(hands.TRUNCATE, size))
+            size = max(1 << 20, generator.new_size(model.size))
+            self._done(worker, name, f"truncate to {size}", worker.call(protocol.TRUNCATE, size))
             model.truncate(size)
         for _ in range(self.random.randrange(4, 20)):
-            part = deeds.request(self.random.choices(("write", "zeroes", "discard"), (8, 2, 2))[0], model.size, False)
+            part = generator.request(self.random.choices(("write", "zeroes", "discard"), (8, 2, 2))[0], model.size, False)
             self._done(worker, name, part, worker.call(*part.order()))
             self._apply(model, part, layout)
         worker.close()
@@ -89,7 +89,7 @@ class Cloned:
     def _done(worker, name, what, answer):
         ret, _, text = answer
         if ret < 0:
-            raise Difference(f"{worker.name}: {what} of {name} gives {hands.name_of(ret)}: {text.decode(errors='replace')}")
+            raise Difference(f"{worker.name}: {what} of {name} gives {protocol.name_of(ret)}: {text.decode(errors='replace')}")
 
     def _clone(self, combo, name, layout):
         parent = self.parents[-1]
@@ -118,7 +118,7 @@ class Cloned:
         """`rbd flatten` copies all that the images still take from their parents, while they are in use."""
         if self._librbd_fails_to_flatten():
             return
-        self.log.append((self.steps, "rbd", self.deeds.step("flatten")))
+        self.log.append((self.steps, "rbd", self.generator.step("flatten")))
         for side in self._active():
             # The owner of the lock does the work.
             self._take_lock(side)

@@ -6,7 +6,7 @@ import functools
 import os
 import tempfile
 
-import hands
+import protocol
 from model import Disk, EncryptedDisk
 
 # What QEMU, the rbd tool and libcryptsetup call the formats, and the bytes of a sector.
@@ -101,16 +101,16 @@ class Encrypted:
             openers = self.sides
         for one in openers:
             self._open_new(one, side.name)
-            self._expect(one, f"the length of {side.name}", one.worker.call(hands.LENGTH)[0], self.model.size)
+            self._expect(one, f"the length of {side.name}", one.worker.call(protocol.LENGTH)[0], self.model.size)
             one.worker.close()
         header, _ = quick_header(self.encryption, self.layout.object_size)
         self._open_new(other, side.name, is_plain=True)
-        self._expect(other, f"write of a header to {side.name}", other.worker.call(hands.WRITE, 0, len(header), header)[0], 0)
+        self._expect(other, f"write of a header to {side.name}", other.worker.call(protocol.WRITE, 0, len(header), header)[0], 0)
         other.worker.close()
         self._learn_extra(side.name)
 
     def _open_new(self, side, name, is_plain=False):
-        ret, text = side.worker.open(self.address(name, is_plain=is_plain), hands.WRITABLE)
+        ret, text = side.worker.open(self.address(name, is_plain=is_plain), protocol.WRITABLE)
         self._expect(side, f"open of {name}, which is new", min(ret, 0), 0, text.encode())
 
     def _learn_extra(self, name):
@@ -119,7 +119,7 @@ class Encrypted:
         self._open_new(side, name)
         self.extra = self.layout.start
         self._expect(side, "truncate", self._set_size(side, size)[0], 0)
-        if side.worker.call(hands.LENGTH)[0] != size:
+        if side.worker.call(protocol.LENGTH)[0] != size:
             self.extra = 0
             self._expect(side, "truncate", self._set_size(side, size)[0], 0)
         side.worker.close()
@@ -132,14 +132,14 @@ class Encrypted:
         again; so ours releases the lock."""
         extra, ours = self._extra_of(side), self.sides[0]
         if extra and self.locked and self.kind == "turns" and ours.is_open and not ours.worker.has_librbd:
-            for flags in (0, hands.WRITABLE):
-                self._expect(ours, "a reopen that releases the lock", ours.worker.call(hands.REOPEN, flags=flags)[0], 0)
+            for flags in (0, protocol.WRITABLE):
+                self._expect(ours, "a reopen that releases the lock", ours.worker.call(protocol.REOPEN, flags=flags)[0], 0)
         return extra
 
     def _set_size(self, side, size, flags=0):
         """Has a driver give the disk `size` bytes; its answer."""
         extra = self._prepare_resize(side)
-        return side.worker.call(hands.TRUNCATE, size + extra, flags=hands.DIRECT if extra else flags)
+        return side.worker.call(protocol.TRUNCATE, size + extra, flags=protocol.DIRECT if extra else flags)
 
     def _make_room(self, side, parts):
         """Makes the image larger before requests behind its end, if the driver would give it a wrong size, or would not notice the new one."""
@@ -147,7 +147,7 @@ class Encrypted:
         may_ask_owner = side.worker.has_librbd and self.locked and self.kind == "turns" and self.together
         if end > self.model.size and (self._extra_of(side) or may_ask_owner):
             self._expect(side, f"truncate to {end}", self._set_size(side, end)[0], 0)
-            side.worker.call(hands.LENGTH)
+            side.worker.call(protocol.LENGTH)
 
     # --- what librbd reads where nobody has written ---
 
@@ -170,9 +170,9 @@ class Encrypted:
             data = self.model.read(begin, length)
             for side in self._active():
                 if side.worker.has_librbd or sector == end:
-                    self._expect(side, f"write of the sector at {begin}", side.worker.call(hands.WRITE, begin, length, data)[0], 0)
+                    self._expect(side, f"write of the sector at {begin}", side.worker.call(protocol.WRITE, begin, length, data)[0], 0)
                 else:
-                    ret, _, found = side.worker.call(hands.READ, begin, length)
+                    ret, _, found = side.worker.call(protocol.READ, begin, length)
                     self._expect(side, f"read of the sector at {begin}", ret, 0)
                     self._same(side, begin, found, self.model, "read of a sector of which a part was written")
             self.model.write(begin, data)

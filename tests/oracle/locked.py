@@ -6,7 +6,7 @@ import os
 import subprocess
 import time
 
-import hands
+import protocol
 from checks import ROOM, Difference
 
 # How often, of all steps, a client is killed, and the tool changes the image.
@@ -179,7 +179,7 @@ class Locked:
 
     def _boot(self):
         """Our driver acquires the free lock by reads. The next steps meet that owner: of the other client, of the tool, or a kill."""
-        self.log.append((self.steps, self.sides[0].worker.name, self.deeds.step("boot")))
+        self.log.append((self.steps, self.sides[0].worker.name, self.generator.step("boot")))
         for side in self.sides:
             self._close(side)
         ours, size = self.sides[0], self.model.size
@@ -189,7 +189,7 @@ class Locked:
             self._open(side)
         for _ in range(5):
             for offset in range(0, 32 * 512, 512):
-                ret, _, data = ours.worker.call(hands.READ, offset % size, min(512, size - offset % size))
+                ret, _, data = ours.worker.call(protocol.READ, offset % size, min(512, size - offset % size))
                 self._expect(ours, "a read of a boot", ret, 0)
                 self._same(ours, offset % size, data, self.model, "read of a boot")
             if self._owners():
@@ -200,7 +200,7 @@ class Locked:
         """librbd goes back to a snapshot only if it has the lock already, or nobody has."""
         if self.locked and self.model.size:
             data = self.model.read(0, min(max(512, self.sector), self.model.size))
-            ret, _, text = side.worker.call(hands.WRITE, 0, len(data), data)
+            ret, _, text = side.worker.call(protocol.WRITE, 0, len(data), data)
             self._expect(side, "a write that changes nothing", ret, 0, text)
             self.model.write(0, data)
             if len(data) < self.sector:
@@ -227,7 +227,7 @@ class Locked:
                 self._expect(side, f"truncate to {size} for the lock", ret, 0, text)
                 # librbd asks the owner of the lock to resize, and acquires the lock only for a write.
                 if size and side.worker.has_librbd:
-                    ret, _, text = side.worker.call(hands.WRITE, 0, size, bytes(size))
+                    ret, _, text = side.worker.call(protocol.WRITE, 0, size, bytes(size))
                     self._expect(side, "a write for the lock", ret, 0, text)
 
     # --- a client is killed ---
@@ -248,9 +248,9 @@ class Locked:
         if step.parts:
             side.worker.start_batch([part.order() for part in step.parts])
         else:
-            op = {"truncate": hands.TRUNCATE, "create": hands.SNAP_CREATE, "goto": hands.SNAP_GOTO}[step.kind]
+            op = {"truncate": protocol.TRUNCATE, "create": protocol.SNAP_CREATE, "goto": protocol.SNAP_GOTO}[step.kind]
             extra = self._prepare_resize(side) if step.kind == "truncate" else 0
-            side.worker.start(op, a=step.length + extra, data=step.name.encode(), flags=hands.DIRECT if extra else 0)
+            side.worker.start(op, a=step.length + extra, data=step.name.encode(), flags=protocol.DIRECT if extra else 0)
         # Anywhere between nothing and all of it.
         time.sleep(self.random.choice((0, self.random.random() * 0.004, self.random.random() * 0.03)))
         side.worker.kill()
@@ -266,7 +266,7 @@ class Locked:
             self._open_unknown(other)
         if self.setup.journal:
             # The replay completes an operation that has begun.
-            other.worker.call(hands.READ, 0, 1)
+            other.worker.call(protocol.READ, 0, 1)
         if self._needs_source():
             # librbd reads an object whose deep copy was interrupted as it is.
             self._share_migration()
@@ -289,29 +289,29 @@ class Locked:
         kind = self.random.choice(("batch", "batch", "batch", "create") if self._needs_source() else
                                   ("batch", "batch", "batch", "truncate", "create", "goto"))
         if kind == "create" and len(self.snapshots) < 6:
-            return self.deeds.step("create", name=self.deeds.snapshot_name())
+            return self.generator.step("create", name=self.generator.snapshot_name())
         if kind == "goto" and self.snapshots:
-            return self.deeds.step("goto", name=self.random.choice(list(self.snapshots)))
+            return self.generator.step("goto", name=self.random.choice(list(self.snapshots)))
         if kind == "truncate" or not size:
-            return self.deeds.step("truncate", length=self.deeds.new_size(size))
+            return self.generator.step("truncate", length=self.generator.new_size(size))
         return self._some(("write", "zeroes", "discard"), (8, 3, 3))
 
     def _some(self, kinds, weights):
         parts, taken = [], []
         for _ in range(12):
-            part = self._whole_sectors(self.deeds.request(self.random.choices(kinds, weights)[0], self.model.size, False))
+            part = self._whole_sectors(self.generator.request(self.random.choices(kinds, weights)[0], self.model.size, False))
             end = part.offset + part.length
             if part.length and all(end <= low or high <= part.offset for low, high in taken):
                 parts.append(part)
                 taken.append((part.offset, end))
-        return self.deeds.step("batch", parts=parts)
+        return self.generator.step("batch", parts=parts)
 
     def _owners(self):
         """The addresses of whoever has the lock."""
         return {one["address"] for one in json.loads(self.setup.tool("lock", "ls", self._spec(), "--format", "json"))}
 
     def _open_unknown(self, side):
-        ret, text = side.worker.open(self.address(side.name), hands.WRITABLE | self.flags)
+        ret, text = side.worker.open(self.address(side.name), protocol.WRITABLE | self.flags)
         self._expect(side, "open after the other one was killed", min(ret, 0), 0, text.encode())
         side.is_open = True
 
@@ -352,14 +352,14 @@ class Locked:
         new.truncate(size)
         self.model = model
         written = self._written_in_both(model, new)
-        if side.worker.call(hands.LENGTH)[0] != size:
+        if side.worker.call(protocol.LENGTH)[0] != size:
             # The other one has not got round to telling of it: who takes the lock finds out, and QEMU when it is asked again.
             ret, _, text = self._set_size(side, size)
             self._expect(side, "a truncate that changes nothing", ret, 0, text)
             self._length(side)
         for at in range(0, size, ROOM):
             length = min(ROOM, size - at)
-            ret, _, data = side.worker.call(hands.READ, at, length)
+            ret, _, data = side.worker.call(protocol.READ, at, length)
             self._expect(side, f"read of {at}+{length} after the kill", ret, 0)
             data = self._seen(side, at, data, model, new)
             was, will = model.read(at, length), new.read(at, length)
@@ -399,12 +399,12 @@ class Locked:
         kinds += ["delete", "rollback"] if self.snapshots else []
         kind = self.random.choice(kinds)
         name = self.random.choice(list(self.snapshots)) if self.snapshots else ""
-        step = self.deeds.step(f"tool {kind}", name=name)
+        step = self.generator.step(f"tool {kind}", name=name)
         if kind == "create":
             # The tool takes no blanks or colons apart, but an @.
-            step.name = name = self.deeds.snapshot_name()
+            step.name = name = self.generator.snapshot_name()
         if kind == "resize":
-            step.length = self.deeds.new_size(self.model.size)
+            step.length = self.generator.new_size(self.model.size)
             step.length += step.length == self.model.size
         if self._is_left_out(step):
             return
@@ -484,7 +484,7 @@ class Locked:
         model = before.copy()
         for at in range(0, model.size, ROOM):
             length = min(ROOM, model.size - at)
-            ret, _, data = side.worker.call(hands.READ, at, length, slot=2)
+            ret, _, data = side.worker.call(protocol.READ, at, length, slot=2)
             self._expect(side, f"read at {name!r}", ret, 0)
             data = self._seen(side, at, data, before, after)
             was, will = before.read(at, length), after.read(at, length)

@@ -64,12 +64,12 @@ class Maintained:
         kinds += [] if self.encryption else ["truncate", "truncate"]
         kinds += ["flatten"] * 4 if self.cloned and not self.flattened and not self._librbd_fails_to_flatten() else []
         kinds = ["execute"] if self._needs_source() else kinds
-        step = self.deeds.step(self.random.choice(kinds), length=size)
+        step = self.generator.step(self.random.choice(kinds), length=size)
         if step.kind == "truncate":
-            step.length = self.deeds.new_size(size)
+            step.length = self.generator.new_size(size)
             step.length += step.length == size
         elif step.kind in ("create", "delete"):
-            step.name = self.deeds.snapshot_name() if step.kind == "create" else self.random.choice(list(self.snapshots))
+            step.name = self.generator.snapshot_name() if step.kind == "create" else self.random.choice(list(self.snapshots))
         return step, {"rebuild": ("object-map", "rebuild", spec), "sparsify": ("sparsify", spec), "flatten": ("flatten", spec),
                       "execute": ("migration", "execute", spec),
                       "create": ("snap", "create", f"{spec}@{step.name}"), "delete": ("snap", "rm", f"{spec}@{step.name}"),
@@ -82,7 +82,7 @@ class Maintained:
         while tool.poll() is None:
             parts = self._some(("read", "write", "zeroes", "discard"), (4, 8, 2, 2)).parts
             parts = [part for part in parts if part.offset + part.length <= step.length]
-            self.log.append((self.steps, side.worker.name, self.deeds.step("batch", parts=parts)))
+            self.log.append((self.steps, side.worker.name, self.generator.step("batch", parts=parts)))
             before = self.model.copy()
             side.worker.start_batch([part.order() for part in parts])
             # Until the operation begins, a batch every 20 ms is enough.
@@ -110,7 +110,7 @@ class Maintained:
         self.interrupted += not side.worker.wait_for_log(logged, b" is done", 0)
         self.vague = self.broken = True
         is_late = self.random.random() < 0.5
-        self.log.append((self.steps, side.worker.name, self.deeds.step(f"killed; goes on {'after' if is_late else 'beside'} the tool")))
+        self.log.append((self.steps, side.worker.name, self.generator.step(f"killed; goes on {'after' if is_late else 'beside'} the tool")))
         # What the cluster does by itself after half a minute: the watch of the killed one ends.
         self.setup.cluster.blocklist(address)
         if is_late:

@@ -86,7 +86,7 @@ class Migrated:
         return True
 
     def _migration_tool(self, stage, *options):
-        self.log.append((self.steps, "rbd", self.deeds.step(" ".join(("migration", stage, *options)))))
+        self.log.append((self.steps, "rbd", self.generator.step(" ".join(("migration", stage, *options)))))
         self.setup.tool("migration", stage, self._spec(), *options, *(() if stage == "prepare" else ("--no-progress",)))
 
     def _replace_image(self, layout, stage, *options):
@@ -94,7 +94,7 @@ class Migrated:
         for side in self.sides:
             self._close(side)
         self._migration_tool(stage, *options)
-        self.layout = self.deeds.layout = layout
+        self.layout = self.generator.layout = layout
         self.images = [Image(self.setup.cluster, self.setup.pool, self.setup.namespace if self.combo.namespace else "", self.images[0].name, 2)]
         self.dirty.clear()
         self.turn = 0 if self._is_our_migration() else self.turn

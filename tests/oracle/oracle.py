@@ -29,8 +29,8 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
 from checks import KNOWN, Difference  # noqa: E402
-from deeds import combos  # noqa: E402
-from hands import Silent, Worker, WorkerError  # noqa: E402
+from generator import combos  # noqa: E402
+from protocol import Silent, Worker, WorkerError  # noqa: E402
 from state import Cluster  # noqa: E402
 from trial import Trial  # noqa: E402
 

@@ -6,10 +6,10 @@ import errno
 import json
 import random
 
-import hands
+import protocol
 from checks import Checks, Difference
 from cloned import FLATTEN, Cloned
-from deeds import UNITS, Deeds
+from generator import UNITS, Generator
 from encrypted import SECRET, Encrypted
 from locked import Locked
 from maintained import Maintained
@@ -34,10 +34,10 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
         self.random = random.Random(f"{seed}/{combo.name}/{kind}")
         self.layout = Layout(combo.order, *(self.random.choice(UNITS[combo.order]) if combo.striped else ()))
         self._prepare_encryption()
-        self.deeds = Deeds(self.random, combo, self.layout)
-        self.deeds.sector = self.sector
-        self.deeds.grow_in_batches = not setup.quick
-        self.model = self._new_disk(self.deeds.first_size(combo))
+        self.generator = Generator(self.random, combo, self.layout)
+        self.generator.sector = self.sector
+        self.generator.grow_in_batches = not setup.quick
+        self.model = self._new_disk(self.generator.first_size(combo))
         self.snapshots = {}
         self.log = collections.deque(maxlen=4000)
         # `cached`: operations while writes were cached.
@@ -105,7 +105,7 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
         name += "".join(f":{key}={value}" for key, value in settings.items())
         options = f"cluster_size={layout.object_size}"
         options += f",encrypt.format={self.encryption},encrypt.key-secret={SECRET}" if self.encryption else ""
-        ret, _, text = side.worker.call(hands.CREATE, a=self.model.size, data=f"{name}\n{options}".encode())
+        ret, _, text = side.worker.call(protocol.CREATE, a=self.model.size, data=f"{name}\n{options}".encode())
         if ret < 0:
             raise Difference(f"{side.worker.name} can't create {name}: {text.decode()}")
 
@@ -132,7 +132,7 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
     def _many_snapshots(self, count=104):
         """More than one array of the C driver has room for."""
         names = [f"many {number}" for number in range(count)]
-        for op, what in ((hands.SNAP_CREATE, "create"), (hands.SNAP_DELETE, "delete")):
+        for op, what in ((protocol.SNAP_CREATE, "create"), (protocol.SNAP_DELETE, "delete")):
             for name in names:
                 for side in self._active():
                     ret, _, text = side.worker.call(op, data=name.encode())
@@ -148,16 +148,16 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
     def step(self):
         if self.kind == "turns" and not self._is_our_migration():
             self._pass_on()
-        self.cached += self.flags & hands.CACHE != 0
+        self.cached += self.flags & protocol.CACHE != 0
         if self.cloned and not self.flattened and self.random.random() < FLATTEN:
             self._flatten()
         if self._migrate() or self._extra():
             if self.setup.maps:
                 self._compare_maps(True)
             return
-        step = self.deeds.next(self.model.size, self.snapshots)
+        step = self.generator.next(self.model.size, self.snapshots)
         while self._is_left_out(step, not self.sides[self.turn].worker.has_librbd):
-            step = self.deeds.next(self.model.size, self.snapshots)
+            step = self.generator.next(self.model.size, self.snapshots)
         self.log.append((self.steps, self.sides[self.turn].worker.name if self.kind == "turns" else "both", step))
         getattr(self, f"_{step.kind}", self._io)(step)
         self.steps += 1
@@ -178,7 +178,7 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
             self.together = not self.together
             for side in self.sides:
                 self._close(side)
-            self.flags = 0 if self.together else self.random.choice((0, hands.CACHE))
+            self.flags = 0 if self.together else self.random.choice((0, protocol.CACHE))
             self.turn = self.random.randrange(2)
             for side in self.sides if self.together else [self.sides[self.turn]]:
                 self._open(side)
@@ -190,7 +190,7 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
                 self._open(self.sides[self.turn])
 
     def _open(self, side):
-        ret, text = side.worker.open(self.address(side.name), hands.WRITABLE | self.flags)
+        ret, text = side.worker.open(self.address(side.name), protocol.WRITABLE | self.flags)
         if ret < 0:
             raise Difference(f"{side.worker.name} can't open {side.name}: {text}")
         side.is_open = True
@@ -253,7 +253,7 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
         length = max(0, min(offset + length + 700, self.model.size) - begin)
         self._settle()
         for side in self.sides if self.kind == "twins" else [self.sides[1 - self.turn if self.together else self.turn]]:
-            ret, _, data = side.worker.call(hands.READ, begin, length)
+            ret, _, data = side.worker.call(protocol.READ, begin, length)
             self._expect(side, f"read of {begin}+{length}", ret, 0)
             self._same(side, begin, data, self.model, "read of what was done")
 
@@ -277,7 +277,7 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
 
     def _create(self, step):
         for side in self._active():
-            ret, _, _ = side.worker.call(hands.SNAP_CREATE, data=step.name.encode())
+            ret, _, _ = side.worker.call(protocol.SNAP_CREATE, data=step.name.encode())
             self._expect(side, str(step), ret, 0)
         self.snapshots[step.name] = self.model.copy()
         self._maps_after("create", step.name)
@@ -289,7 +289,7 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
             if side.worker.name != "ours":
                 self._close_reader(side)
         for side in self._active():
-            ret, _, text = side.worker.call(hands.SNAP_DELETE, data=step.name.encode())
+            ret, _, text = side.worker.call(protocol.SNAP_DELETE, data=step.name.encode())
             self._expect(side, str(step), ret, 0, text)
         self._maps_after("delete", step.name)
         deleted = self.snapshots.pop(step.name)
@@ -301,7 +301,7 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
     def _read_deleted(self, side, deleted):
         """What a reader of a snapshot sees that was deleted: what it had, as long as the cluster has that, or errors; never zeroes."""
         for offset in range(0, deleted.size, 1 << 20):
-            ret, _, data = side.worker.call(hands.READ, offset, min(1 << 20, deleted.size - offset), slot=1)
+            ret, _, data = side.worker.call(protocol.READ, offset, min(1 << 20, deleted.size - offset), slot=1)
             if ret < 0:
                 self._expect(side, "a read at a snapshot that was deleted", ret, -errno.ENOENT)
             else:
@@ -314,7 +314,7 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
             if self.kind == "turns" and self.together:
                 self._take_lock(side)
                 self._take_lock_of_nothing(side)
-            ret, _, text = side.worker.call(hands.SNAP_GOTO, data=step.name.encode())
+            ret, _, text = side.worker.call(protocol.SNAP_GOTO, data=step.name.encode())
             self._expect(side, str(step), ret, 0, text)
         old = self.model.size
         self.model = self.snapshots[step.name].copy()
@@ -329,7 +329,7 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
                 ret, text = side.worker.open(self.address(side.name, step.name), slot=1)
                 self._expect(side, f"open at {step.name!r}", ret, 0, text.encode())
                 side.reader = step.name
-            ret, _, data = side.worker.call(hands.READ, step.offset, step.length, slot=1)
+            ret, _, data = side.worker.call(protocol.READ, step.offset, step.length, slot=1)
             self._expect(side, str(step), ret, 0)
             self._same(side, step.offset, data, self.snapshots[step.name], f"read at the snapshot {step.name!r}")
 
@@ -337,13 +337,13 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
         for side in self._active():
             at, end = step.offset, step.offset + step.length
             while at < end:
-                ret, count, _ = side.worker.call(hands.STATUS, at, end - at)
+                ret, count, _ = side.worker.call(protocol.STATUS, at, end - at)
                 if ret < 0 or not 0 < count <= end - at:
-                    raise Difference(f"{side.worker.name}: status of {at}+{end - at} gives {hands.name_of(ret)} for {count} bytes")
+                    raise Difference(f"{side.worker.name}: status of {at}+{end - at} gives {protocol.name_of(ret)} for {count} bytes")
                 # librbd 16 forgets that the header is in front of the data.
                 low, high = (max(0, place - self._extra_of(side)) for place in (at, at + count))
                 # Only what was written takes a page of the model.
-                if ret & hands.ZERO and any(any(self.model.read(begin, min(PAGE, high - begin)))
+                if ret & protocol.ZERO and any(any(self.model.read(begin, min(PAGE, high - begin)))
                                             for begin in range(low, high, PAGE) if self._has_data(begin)):
                     raise Difference(f"{side.worker.name}: status calls {at}+{count} zeroes, where there is data")
                 at += count
@@ -354,26 +354,26 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
     def _again(self, step):
         """Close and open, as a rule with another cache mode."""
         if self.kind == "twins":
-            self.flags = self.random.choice((0, hands.CACHE))
+            self.flags = self.random.choice((0, protocol.CACHE))
         for side in self._active():
             self._close(side)
             self._open(side)
 
     def _reopen(self, step):
         for side in self._active():
-            for flags in (0, hands.WRITABLE):
-                ret, _, text = side.worker.call(hands.REOPEN, flags=flags)
+            for flags in (0, protocol.WRITABLE):
+                ret, _, text = side.worker.call(protocol.REOPEN, flags=flags)
                 self._expect(side, f"reopen {'read-write' if flags else 'read-only'}", ret, 0, text)
             self._length(side)
 
     def _invalidate(self, step):
         for side in self._active():
-            ret, _, text = side.worker.call(hands.INVALIDATE)
+            ret, _, text = side.worker.call(protocol.INVALIDATE)
             self._expect(side, "invalidate_cache", ret, 0, text)
 
     def _info(self, step):
         for side in self._active():
-            ret, value, _ = side.worker.call(hands.INFO)
+            ret, value, _ = side.worker.call(protocol.INFO)
             self._expect(side, "get_info", ret, 0)
             self._expect(side, "the cluster size", value, self.layout.object_size)
 
@@ -381,11 +381,11 @@ class Trial(Checks, Locked, Cloned, Encrypted, Maintained, Migrated):
         """What must be refused."""
         for side in self._active():
             for what, op, name, expected in (
-                    ("delete of a snapshot that is not there", hands.SNAP_DELETE, "nothing", -errno.ENOENT),
-                    ("goto of a snapshot that is not there", hands.SNAP_GOTO, "nothing", -errno.ENOENT),
-                    ("a snapshot without a name", hands.SNAP_CREATE, "", -errno.EINVAL),
-                    ("a snapshot with a name that is too long", hands.SNAP_CREATE, "n" * 128, -errno.ERANGE),
-                    *(("a snapshot that is there already", hands.SNAP_CREATE, name, -errno.EEXIST) for name in list(self.snapshots)[:1])):
+                    ("delete of a snapshot that is not there", protocol.SNAP_DELETE, "nothing", -errno.ENOENT),
+                    ("goto of a snapshot that is not there", protocol.SNAP_GOTO, "nothing", -errno.ENOENT),
+                    ("a snapshot without a name", protocol.SNAP_CREATE, "", -errno.EINVAL),
+                    ("a snapshot with a name that is too long", protocol.SNAP_CREATE, "n" * 128, -errno.ERANGE),
+                    *(("a snapshot that is there already", protocol.SNAP_CREATE, name, -errno.EEXIST) for name in list(self.snapshots)[:1])):
                 ret, _, text = side.worker.call(op, data=name.encode())
                 self._expect(side, what, ret, expected, text)
 

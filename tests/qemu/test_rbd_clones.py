@@ -46,7 +46,7 @@ def snapshot(t, *args):
 
 
 def write(t, name, content, offset, bytes_):
-    """Writes with ours; the content then."""
+    """Writes through our driver, and returns the content that the image then has."""
     data = some_bytes(bytes_, offset)
     with open(t.path("piece"), "wb") as file:
         file.write(data)

@@ -29,7 +29,7 @@ impl<'a> Defaults<'a> {
     /// Reads the pool's configuration. `pool` is in the default namespace.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(super) async fn read(
         rq: &Request,
         cluster: &'a Cluster,

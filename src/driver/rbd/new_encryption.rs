@@ -74,7 +74,7 @@ impl NewEncryption {
     /// Writes the header; after an error, removes the objects written so far.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(super) async fn write(
         &self,
         rq: &Request,

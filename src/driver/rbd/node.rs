@@ -189,7 +189,7 @@ impl Rbd {
     /// Reads a range. Missing objects, and bytes beyond the end of an object, read as zeroes.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub async fn read(
         &self,
         rq: &Request,
@@ -268,7 +268,7 @@ impl Rbd {
     /// The block status of the beginning of a range. Without `want_zero` everything may be reported as data.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub async fn block_status(
         &self,
         rq: &Request,

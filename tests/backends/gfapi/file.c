@@ -16,7 +16,7 @@ static unsigned open_files;
 static int read_only_error;
 static unsigned background;
 
-/* What a client has under way is told by a file of this name, which is on no brick. */
+/* The client lists its calls in flight in this virtual file. */
 #define FRAMES "/.meta/frames"
 static struct glfs_fd frames;
 

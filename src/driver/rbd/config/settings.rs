@@ -64,7 +64,7 @@ impl Settings {
     /// Reads the settings of the client and the pool. `image` has the overrides in the header.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(crate) async fn load(rq: &Request, header: &Header, image: Pairs) -> Result<Self, Error> {
         let (name, pool) = (header.text(), header.pool.in_namespace(c"")?);
         let mut sources =

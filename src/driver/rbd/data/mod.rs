@@ -148,7 +148,7 @@ impl DataObjects {
     /// Whether an object exists.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(crate) async fn exists(&self, rq: &Request, object: u64) -> Result<bool, Errno> {
         match Errno::check(self.stat(rq, object).await?) {
             Err(errno) if errno == Errno::ENOENT => Ok(false),
@@ -160,7 +160,7 @@ impl DataObjects {
     /// same content. Source: RBD format document, section 21.4.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(crate) async fn version(&self, rq: &Request, object: u64) -> Result<Option<u64>, Errno> {
         let mut stat = match self.snapshot {
             None => self.pool.exists_in_order(rq, self.identity.names.name(object).as_c_str())?,

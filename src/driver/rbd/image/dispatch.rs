@@ -457,7 +457,7 @@ impl Image {
     /// How the image is encrypted, also if this driver doesn't decrypt it.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(crate) async fn probe(&self, rq: &Request) -> Result<Option<Probe>, Errno> {
         let start = read_start(rq, self.chain.ancestry().walk(self.state.data()), 0, PROBE_SIZE).await?;
         Ok(start.first_chunk().and_then(Probe::new))

@@ -206,7 +206,7 @@ impl ExclusiveLock {
     /// acquisition reads. False if another client has broken the lock. The caller has no guard.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(super) async fn resume(&self, rq: &Request) -> Result<bool, Error> {
         let (owner, mut guard) = (self.owner(), self.state.context().block_writes(rq).await?);
         owner.transition(Event::Free);
@@ -395,7 +395,7 @@ impl ExclusiveLock {
     /// Refreshes, and loads the object map. The caller has the exclusive guard, and the cluster has granted the lock.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(super) async fn load(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
         self.state.advance_epoch();
         self.refresh.refresh(rq, context).await?;
@@ -408,7 +408,7 @@ impl ExclusiveLock {
     /// Acquires the lock again that this client has released for another one, if it is free. For the worker; blocks.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(super) async fn reacquire(&self, rq: &Request) -> Result<(), Error> {
         let owner = self.owner();
         // Further clients may be waiting for the lock.
@@ -419,7 +419,7 @@ impl ExclusiveLock {
     /// Acquires the lock if it is free, and this client wants it. Asks no owner, and breaks no lock. For the worker; blocks.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(super) async fn acquire_free(&self, rq: &Request) -> Result<(), Error> {
         let owner = self.owner();
         if !owner.lock.is_missed() {

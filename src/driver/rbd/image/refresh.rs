@@ -212,7 +212,7 @@ impl Refresh {
     /// What the header says now, and its snapshots.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(super) async fn read_header(&self, rq: &Request) -> Result<(State, Vec<Snapshot>), Error> {
         self.read_header_and(rq, None).await
     }

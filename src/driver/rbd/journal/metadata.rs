@@ -141,7 +141,7 @@ impl JournalHeader {
     /// Stores the commit position of the image. The caller owns the exclusive lock.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(crate) async fn commit(&self, rq: &Request, position: &Position) -> Result<(), Errno> {
         self.call(rq, &header::commit(position)).await
     }
@@ -173,7 +173,7 @@ impl JournalHeader {
     /// have applied. Then notifies the clients.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(super) async fn trim(&self, rq: &Request, max_sets: u64) -> Result<(), Error> {
         let Metadata { layout, minimum_set, active_set, clients, .. } = self.read(rq).await?;
         let mut needed = active_set;
@@ -248,7 +248,7 @@ impl JournalHeader {
     /// Waits until no change of the header that has timed out is on its way.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(crate) async fn settle(&self, rq: &Request) -> Result<(), Errno> {
         unless_gone(self.pool.exists_in_order(rq, &self.object)?.await.and_then(Errno::check)).map(drop)
     }
@@ -274,7 +274,7 @@ pub(crate) async fn check_primary(rq: &Request, image: &Header) -> Result<(), Er
 /// Creates the journal of a new image.
 ///
 /// # Errors
-/// The cluster's.
+/// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
 pub(crate) async fn create(lookup: Lookup<'_>, image: &ImageId, layout: Layout) -> Result<(), Errno> {
     for call in header::create(layout) {
         lookup.call(&header::object(image), &call).await?;

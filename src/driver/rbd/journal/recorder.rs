@@ -295,7 +295,7 @@ impl Journal {
     /// Waits until no change of an abandoned journal is on its way, so that the next owner of the lock replays all that it ever has.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(crate) async fn settle(&self, rq: &Request) -> Result<(), Errno> {
         let (set, is_sending) = {
             let state = self.state.lock();
@@ -314,7 +314,7 @@ impl Journal {
     /// only one who commits.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(crate) async fn commit(&self, rq: &Request) -> Result<bool, Errno> {
         self.state.lock().queue.free_buffers();
         let position = self.state.lock().queue.position();
@@ -333,7 +333,7 @@ impl Journal {
     /// Removes the journal. The caller has the exclusive guard.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(crate) async fn remove(&self, rq: &Request) -> Result<(), Error> {
         // After a crash no replay may apply the entries that are left over newer ones.
         self.commit(rq).await?;
@@ -352,7 +352,7 @@ impl Journal {
     /// Removes the entries that no client needs any more, and notifies the mirrors. Needs neither a guard nor the lock.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(crate) async fn trim(&self, rq: &Request) -> Result<(), Error> {
         self.header.trim(rq, self.owner.settings.config().journal.max_concurrent_object_sets).await
     }

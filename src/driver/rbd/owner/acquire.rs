@@ -268,7 +268,7 @@ impl Owner {
     /// Asks the cluster whether this client owns the lock. If so, returns the watch handle in the lock's cookie.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(crate) async fn find_own_cookie(&self, rq: &Request) -> Result<Cookie, Errno> {
         let info = self.header.lock_info(rq).await.map_err(|error| error.errno())?;
         let is_own = |owner: &Locker| self.header.is_own(u64::try_from(owner.entity.number).unwrap_or(0));
@@ -286,7 +286,7 @@ impl Owner {
     /// Names `watch` in a lock that this client has owned all along, in one step with the check of that. False if the lock is not its own.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(crate) async fn confirm_lock(
         &self,
         rq: &Request,

@@ -470,7 +470,7 @@ fn while_locked(op: WriteOp) -> WriteOp {
 /// Locks the map of an image, and gives it a new content; without one, removes it. For the owner of the exclusive lock.
 ///
 /// # Errors
-/// The cluster's.
+/// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
 pub(crate) async fn replace(
     header: &Header,
     rq: &Request,

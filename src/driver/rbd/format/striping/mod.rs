@@ -44,10 +44,10 @@ pub enum LayoutError {
     },
     /// Objects or a stripe unit that a new image can't have.
     #[error("a new image needs objects of at least 2^{MIN_NEW_ORDER} bytes and a stripe unit of at least {MIN_NEW_STRIPE_UNIT}")]
-    TooSmall,
+    BelowCreateMinimum,
     /// Objects or stripe units that librbd never makes. A request would need time and memory for each of them.
     #[error("the image has objects of 2^{order} bytes and a stripe unit of {unit}, which is too small")]
-    Tiny {
+    BelowOpenMinimum {
         /// The stripe unit in bytes.
         unit: u64,
         /// The size of the objects.
@@ -71,8 +71,8 @@ impl ToErrno for LayoutError {
         match self {
             Self::Order(_)
             | Self::Stripes { .. }
-            | Self::TooSmall
-            | Self::Tiny { .. }
+            | Self::BelowCreateMinimum
+            | Self::BelowOpenMinimum { .. }
             | Self::Scattered { .. } => Errno::EINVAL,
             Self::Size(_) => Errno::EFBIG,
         }
@@ -139,7 +139,7 @@ impl Layout {
         let layout =
             if unit == 0 && count == 0 { Self::plain(order)? } else { Self::striped(order, unit, count)? };
         if layout.order < MIN_NEW_ORDER || layout.stripe_unit() < MIN_NEW_STRIPE_UNIT {
-            return Err(LayoutError::TooSmall);
+            return Err(LayoutError::BelowCreateMinimum);
         }
         Ok(layout)
     }
@@ -155,7 +155,7 @@ impl Layout {
         const MAX_UNITS: u64 = (1 << MAX_ORDER) / MIN_NEW_STRIPE_UNIT;
         const MAX_OBJECTS_OF_SECTOR: u64 = 1 << (MAX_ORDER - DEFAULT_ORDER);
         if self.order < MIN_NEW_ORDER || self.object_size() >> self.unit_shift > MAX_UNITS {
-            return Err(LayoutError::Tiny { unit: self.stripe_unit(), order: self.order });
+            return Err(LayoutError::BelowOpenMinimum { unit: self.stripe_unit(), order: self.order });
         }
         if self.stripe_count().min(MIN_NEW_STRIPE_UNIT >> self.unit_shift) > MAX_OBJECTS_OF_SECTOR {
             return Err(LayoutError::Scattered { unit: self.stripe_unit(), count: self.stripe_count() });

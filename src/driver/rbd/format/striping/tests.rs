@@ -145,8 +145,8 @@ fn layouts_that_make_no_sense_are_refused() {
 fn new_layouts_have_the_limits_of_a_new_image() {
     assert_eq!(Layout::for_create(22, 0, 0), Layout::plain(22));
     assert!(Layout::for_create(22, 4 << 20, 1).unwrap().is_plain());
-    assert_eq!(Layout::for_create(11, 0, 0), Err(LayoutError::TooSmall));
-    assert_eq!(Layout::for_create(12, 256, 2), Err(LayoutError::TooSmall));
+    assert_eq!(Layout::for_create(11, 0, 0), Err(LayoutError::BelowCreateMinimum));
+    assert_eq!(Layout::for_create(12, 256, 2), Err(LayoutError::BelowCreateMinimum));
     assert_eq!(Layout::for_create(26, 0, 0), Err(LayoutError::Order(26)));
     assert!(Layout::for_create(22, 0, 4).is_err() && Layout::for_create(22, 65536, 0).is_err());
 }

@@ -85,7 +85,7 @@ impl MigrationTarget {
     /// Whether the target still needs its source. Otherwise `rbd migration commit` may be removing the source.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(super) async fn needs_source(&self, rq: &Request) -> Result<bool, Error> {
         self.needs_source_by(Lookup { rq, pool: self.header_pool() }).await
     }
@@ -120,7 +120,7 @@ impl MigrationTarget {
     /// has changed since; the source has the same data then.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(crate) async fn check_copied(&self, rq: &Request, object: u64) -> Result<bool, Errno> {
         let is_copied = match &self.newest {
             None => self.head.exists(rq, object).await?,

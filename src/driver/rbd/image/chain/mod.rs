@@ -479,7 +479,7 @@ impl Chain {
     /// A current object map for a client that does not own the lock; `None` if there is none.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(super) async fn load_unlocked_map(&self, rq: &Request) -> Result<Option<Arc<ObjectMap>>, Error> {
         self.unlocked_map.current(rq, &self.state).await
     }

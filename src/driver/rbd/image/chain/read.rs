@@ -140,7 +140,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     /// Adds a part that is one object of the image and one piece of memory, and that the caller has read with the result `ret`.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(super) fn push_result(&mut self, part: Part, object: ObjectRange, ret: i64) -> Result<(), Errno> {
         self.complete(&Task { extent: Extent::new((part, object)), target: Target::Memory }, ret, None)
     }

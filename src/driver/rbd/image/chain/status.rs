@@ -95,7 +95,7 @@ pub(super) async fn by_pieces<E>(
 /// not exist.
 ///
 /// # Errors
-/// The cluster's.
+/// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
 pub(super) async fn by_stat(
     rq: &Request,
     data: &DataObjects,

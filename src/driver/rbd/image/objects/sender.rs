@@ -228,7 +228,7 @@ impl Sender {
     /// guard, and has updated the object map.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(crate) fn roll_back(&self, pool: &PoolHandle, object: u64, snapshot: u64) -> Result<(), Errno> {
         pool.check_space()?;
         let name = self.state.data().identity.names.name(object);

@@ -77,7 +77,7 @@ impl Image {
     /// Registers the first watch. Blocks on the network.
     ///
     /// # Errors
-    /// The cluster's.
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
     pub(crate) fn watch(self: &Arc<Self>) -> Result<(), Errno> {
         self.state.owner().watcher.register(self.state.header(), &Notifications::of(self))
     }

@@ -4,7 +4,7 @@
 import itertools
 from dataclasses import dataclass, field
 
-import hands
+import protocol
 
 KIB, MIB = 1 << 10, 1 << 20
 ORDERS = {16: "64K", 22: "4M", 25: "32M"}
@@ -69,11 +69,11 @@ class Step:
 
     def order(self):
         """As the worker wants it: op, a, b, data, flags."""
-        op = {"read": hands.READ, "write": hands.WRITE, "zeroes": hands.ZEROES, "discard": hands.DISCARD, "flush": hands.FLUSH}
+        op = {"read": protocol.READ, "write": protocol.WRITE, "zeroes": protocol.ZEROES, "discard": protocol.DISCARD, "flush": protocol.FLUSH}
         return op[self.kind], self.offset, self.length, self.data, self.flags
 
 
-class Deeds:
+class Generator:
     """Random steps for an image of this combination."""
 
     def __init__(self, random, combo, layout):
@@ -152,21 +152,21 @@ class Deeds:
         # A write of nothing beyond the end makes the image longer with the C driver; nobody sends one.
         step.offset = min(step.offset, size) if not step.length else step.offset
         if kind in ("read", "write"):
-            step.flags = hands.pieces(self.random.choice((1, 1, 1, 2, 3, 7)))
+            step.flags = protocol.pieces(self.random.choice((1, 1, 1, 2, 3, 7)))
         if kind == "write":
             step.data = self.fresh(step.length)
-            step.flags |= self.random.choices((0, hands.FUA), (20, 1))[0]
+            step.flags |= self.random.choices((0, protocol.FUA), (20, 1))[0]
         if kind == "discard" and self.sector > 1:
             # Ours leaves out what is no whole sector.
             end = step.offset + step.length
             step.offset = min(end, -(-step.offset // self.sector) * self.sector)
             step.length = end - step.offset
         if kind == "zeroes":
-            step.flags = self.random.choice((0, hands.MAY_UNMAP, hands.MAY_UNMAP | hands.NO_FALLBACK, hands.NO_FALLBACK, hands.FUA,
-                                             hands.MAY_UNMAP | hands.FUA))
+            step.flags = self.random.choice((0, protocol.MAY_UNMAP, protocol.MAY_UNMAP | protocol.NO_FALLBACK, protocol.NO_FALLBACK, protocol.FUA,
+                                             protocol.MAY_UNMAP | protocol.FUA))
             if self.sector > 1:
                 # Only the block layer writes zeroes to encrypted images with ours.
-                step.flags &= ~hands.NO_FALLBACK
+                step.flags &= ~protocol.NO_FALLBACK
         return step
 
     def scan(self, size):
@@ -175,13 +175,13 @@ class Deeds:
         offset = random.choice(self.places) % size // 4096 * 4096
         length = random.choice((4, 16, 128)) * KIB
         for _ in range(random.randrange(4, 20)):
-            parts.append(Step("read", offset, min(length, size - offset), flags=hands.pieces(1)))
+            parts.append(Step("read", offset, min(length, size - offset), flags=protocol.pieces(1)))
             offset = offset + length if offset + length < size else 0
             if random.random() < 0.4:
                 part = self.request(random.choices(("write", "zeroes", "discard"), (3, 1, 1))[0], size, False)
                 start = max(0, offset + random.randrange(-2 * length, 4 * length)) // self.sector * self.sector
                 part.offset = min(start, (size - part.length) // self.sector * self.sector)
-                parts += [part, Step("read", part.offset, min(length, part.length), flags=hands.pieces(1))]
+                parts += [part, Step("read", part.offset, min(length, part.length), flags=protocol.pieces(1))]
         return Step("scan", parts=parts)
 
     def new_size(self, size):
@@ -223,7 +223,7 @@ class Deeds:
         if kind == "scan" and size:
             return self.scan(size)
         if kind == "truncate":
-            return Step(kind, length=self.new_size(size), flags=random.choice((0, 0, hands.ZERO_NEW)))
+            return Step(kind, length=self.new_size(size), flags=random.choice((0, 0, protocol.ZERO_NEW)))
         if kind == "create" and len(snapshots) < 6:
             return Step(kind, name=self.snapshot_name())
         if kind in ("delete", "goto", "snapshot", "create") and snapshots:
