@@ -5,6 +5,7 @@
 //!
 //! A coroutine sleeps in [`block_on`], or in an operation on a child that runs in the request's own coroutine.
 
+mod arena;
 mod blocking;
 mod buffer;
 mod error;
@@ -38,6 +39,7 @@ pub mod unwind;
 #[cfg(any(test, feature = "fuzzing"))]
 mod fake;
 
+pub use arena::{Arena, Extent, Vacant};
 pub use blocking::{spawn_blocking, try_blocking};
 pub use buffer::{Buffer, Lent};
 pub use error::{set_error, HostError};

@@ -18,6 +18,7 @@ use super::event::QuorumEvent;
 use super::failures::{FailedOp, Failure, Failures};
 use super::watchlist::{Latch, Watchlist};
 use crate::errno::Errno;
+use crate::host::arena::{Extent, Pin};
 use crate::host::clock;
 use crate::host::memory::Memory;
 use crate::host::pool::Pooled;
@@ -40,6 +41,8 @@ pub enum Op<'rq> {
     Read,
     /// Write guest memory, with request flags.
     Write(&'rq GuestIov<'rq>, u32),
+    /// Write the beginning of an extent, with request flags.
+    WriteExtent(&'rq Extent, u32),
     /// Write the content of one slot's buffer.
     Copy {
         /// The index of the source slot.
@@ -152,7 +155,7 @@ impl ChildOperations {
     /// runs in the caller's coroutine, and has completed when this returns.
     ///
     /// # Errors
-    /// `EINVAL` if there are more children than slots, or the range exceeds a slot's buffer. [`ChildOperations::result`] has the
+    /// `EINVAL` if there are more children than slots, or the range exceeds its memory. [`ChildOperations::result`] has the
     /// results of the children.
     #[inline]
     pub fn start<'a>(
@@ -163,9 +166,13 @@ impl ChildOperations {
         runs_last_here: bool,
         target: impl Fn(usize) -> Target,
     ) -> Result<Running<'a>, Errno> {
-        let private = matches!(job.op, Op::Read | Op::Copy { .. });
         let fits = |inner: &Inner| {
-            children.len() <= inner.slots.len() && (!private || job.range.len() <= inner.capacity)
+            let capacity = match job.op {
+                Op::Read | Op::Copy { .. } => inner.capacity,
+                Op::WriteExtent(extent, _) => extent.bytes(),
+                _ => usize::MAX,
+            };
+            children.len() <= inner.slots.len() && job.range.len() <= capacity
         };
         if !self.0.as_deref().is_some_and(fits) {
             return Err(Errno::EINVAL);
@@ -309,8 +316,12 @@ impl Inner {
                     None
                 }
             };
-            let from = if let Op::Copy { from, .. } = job.op { from } else { index };
-            let io = describe(job.op, *child, job.range, self.buffer(from).cast(), slot.reach.as_ptr());
+            let buffer = match job.op {
+                Op::WriteExtent(extent, _) => extent.as_ptr(),
+                Op::Copy { from, .. } => self.buffer(from),
+                _ => self.buffer(index),
+            };
+            let io = describe(job.op, *child, job.range, buffer.cast(), slot.reach.as_ptr());
             // SAFETY: no operation is in flight, so this function has exclusive access to the descriptor.
             unsafe { slot.io.get().write(io) }
             if let Some(errno) = refusal {
@@ -480,7 +491,12 @@ impl Running<'_> {
         }
         self.stage = Stage::Ended;
         // INVARIANT: the starter's count is never released, so no operation wakes the request, which may be gone by then.
-        Some(Abandoned(mem::replace(self.operations, replacement)))
+        Some(Abandoned(mem::replace(self.operations, replacement), self.pin()))
+    }
+
+    fn pin(&self) -> Option<Pin> {
+        let Op::WriteExtent(extent, _) = self.job.op else { return None };
+        Some(extent.pin())
     }
 
     fn latch(&self) -> Option<&Latch> {
@@ -496,7 +512,7 @@ impl Running<'_> {
                 self.rq.complete_operation();
             }
         }
-        let _leaked = ManuallyDrop::new(mem::take(self.operations));
+        let _leaked = ManuallyDrop::new((mem::take(self.operations), self.pin()));
     }
 }
 
@@ -511,7 +527,7 @@ impl Drop for Running<'_> {
 
 /// Operations that no request waits for. They use private memory only, which is leaked if this is dropped before they end.
 #[derive(Debug)]
-pub struct Abandoned(ChildOperations);
+pub struct Abandoned(ChildOperations, Option<Pin>);
 
 impl Abandoned {
     /// Whether a slot's operation is still in flight.
@@ -530,7 +546,7 @@ impl Abandoned {
 impl Drop for Abandoned {
     fn drop(&mut self) {
         if !self.has_ended() {
-            let _leaked = ManuallyDrop::new(mem::take(&mut self.0));
+            let _leaked = ManuallyDrop::new((mem::take(&mut self.0), self.1.take()));
         }
     }
 }
@@ -546,7 +562,7 @@ fn describe(
     let (op, flags, qiov): (QbrChildOp, u32, *mut QEMUIOVector) = match op {
         Op::Read => (QBR_CHILD_READ, 0, ptr::null_mut()),
         Op::Write(iov, flags) => (QBR_CHILD_WRITE, flags, iov.as_raw()),
-        Op::Copy { flags, .. } => (QBR_CHILD_WRITE, flags, ptr::null_mut()),
+        Op::WriteExtent(_, flags) | Op::Copy { flags, .. } => (QBR_CHILD_WRITE, flags, ptr::null_mut()),
         Op::WriteZeroes(flags) => (QBR_CHILD_WRITE_ZEROES, flags, ptr::null_mut()),
         Op::Discard => (QBR_CHILD_DISCARD, 0, ptr::null_mut()),
         Op::Flush => (QBR_CHILD_FLUSH, 0, ptr::null_mut()),
