@@ -34,7 +34,7 @@ typedef struct QemuOpts QemuOpts;
 typedef struct ReplicationState ReplicationState;
 
 /* Raised whenever a declaration below changes; an adapter and an archive with different numbers do not register. */
-#define QBR_HOST_VERSION 31u
+#define QBR_HOST_VERSION 32u
 
 /* Modules and built-in drivers alike keep these services to themselves. */
 #ifndef QBR_HOST_API
@@ -303,6 +303,8 @@ QBR_HOST_API bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node);
  */
 QBR_HOST_API void qbr_host_quorum_hold(QbrQuorumNode *node);
 QBR_HOST_API void qbr_host_quorum_release(QbrQuorumNode *node);
+/* Starts a flush of the node as a request of its own, whose result nobody gets. It may run before this returns. In a request of the node. */
+QBR_HOST_API void qbr_host_quorum_start_flush(QbrQuorumNode *node);
 
 /* What the monitor shows of one child. */
 typedef struct QbrChildReport {

@@ -413,6 +413,18 @@ void qbr_host_quorum_release(QbrQuorumNode *node)
     qemu_coroutine_enter(qemu_coroutine_create(qbr_release_entry, node->bs));
 }
 
+static void coroutine_fn qbr_flush_entry(void *opaque)
+{
+    bdrv_co_flush(opaque);
+    qbr_release_entry(opaque);
+}
+
+void coroutine_fn qbr_host_quorum_start_flush(QbrQuorumNode *node)
+{
+    qbr_host_quorum_hold(node);
+    qemu_coroutine_enter(qemu_coroutine_create(qbr_flush_entry, node->bs));
+}
+
 /* --- The node ------------------------------------------------------------------------------------------------------------- */
 
 QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs)

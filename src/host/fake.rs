@@ -89,6 +89,7 @@ absent! {
     qbr_host_quorum_is_quiesced(node: *mut QbrQuorumNode) -> bool;
     qbr_host_quorum_guard_migrations(node: *mut QbrQuorumNode);
     qbr_host_quorum_hold(node: *mut QbrQuorumNode);
+    qbr_host_quorum_start_flush(node: *mut QbrQuorumNode);
     qbr_host_quorum_release(node: *mut QbrQuorumNode);
     qbr_host_child_is_remote(child: *mut BdrvChild) -> bool;
     qbr_host_child_reset_at_close(child: *mut BdrvChild);

@@ -51,6 +51,12 @@ impl QuorumNode {
         unsafe { raw::qbr_host_quorum_schedule_resync(self.0, milliseconds(delay)) }
     }
 
+    /// Starts a flush of the node, and doesn't wait for it. Only in a request that holds no mutex, as the flush runs until it has to wait.
+    pub fn start_flush(&self) {
+        // SAFETY: the node is registered.
+        unsafe { raw::qbr_host_quorum_start_flush(self.0) }
+    }
+
     /// Makes migrations fail unless their target has this driver. Once, in the open.
     pub fn guard_migrations(&self) {
         // SAFETY: the node is registered.

@@ -119,6 +119,12 @@ void qbr_host_quorum_release(QbrQuorumNode *node)
     node->bs->holds--;
 }
 
+void qbr_host_quorum_start_flush(QbrQuorumNode *node)
+{
+    CHECK(qbr_host_in_coroutine());
+    node->bs->started_flushes++;
+}
+
 bool qbr_host_child_is_replication(BdrvChild *child)
 {
     return child_disk(child)->is_replication;
