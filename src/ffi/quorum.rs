@@ -330,10 +330,8 @@ pub unsafe extern "C" fn qbr_quorum_co_invalidate_cache(bs: *mut BlockDriverStat
 /// Pointers as the block layer passes them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn qbr_quorum_inactivate(bs: *mut BlockDriverState) -> c_int {
-    let body = |_: Bs, quorum: &Quorum| {
-        quorum.inactivate();
-        0
-    };
+    let body =
+        |_: Bs, quorum: &Quorum| quorum.inactivate().map_or_else(|error| error.errno().to_ret(), |()| 0);
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::query(c"qbr_quorum_inactivate", bs, Errno::to_ret, body) }
 }

@@ -199,7 +199,7 @@ def write_that_both_servers_may_have_lost_waits_for_the_operator(t):
                 server.kill()
                 server.start()
             check_equal(answer(guest.flush)[0], errno.EIO)
-            wait_for_message(daemon, "resync source:CHILD'; all flushed data is on: a, b")
+            wait_for_message(daemon, "resync source:CHILD'; a format node on top, such as qcow2, has to be opened anew then; all flushed data is on: a, b")
             wait_for(lambda: set(states(daemon).values()) == {"stale"}, 120, "the servers")
             check_equal((answer(guest.flush)[0], answer(guest.read, MIB, 512)[0], guest.read(0, 4096)), (errno.EIO, errno.EIO, NEW))
             resync(daemon, "source:b")

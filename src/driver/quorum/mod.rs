@@ -13,7 +13,7 @@
 //! | `resync` | the rounds of the resync, their pace, and their permission to write |
 //! | `colo`, `report` | COLO's checkpoints; messages and the status |
 //! | `requests` | reads, writes, flushes, block status and resize |
-//! | `metadata` | reads and writes the superblocks of children that have them |
+//! | `metadata` | the superblocks of members, and the writes that are kept until they are durable |
 //! | `fanout` | runs a job on the children; buffers, timeouts, and the exclusion of copies and writes |
 //! | `mirror` | the children, and the roster and the ledger under their mutex |
 //! | `roster` | decides what each child is, and whether it may be used; no I/O |

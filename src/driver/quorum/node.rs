@@ -16,6 +16,7 @@ use super::resync::Resync;
 use super::roster::{Kind, Role};
 use super::settings::Settings;
 use crate::abi::QBR_REQ_FUA;
+use crate::errno::Errno;
 use crate::host::graph::{Child, ChildReport, GraphLocked, NewLength, Permissions, ScrubReport};
 use crate::host::qemu::Bs;
 use crate::host::stats::Stats;
@@ -145,11 +146,15 @@ impl Quorum {
 
     /// Like [`Quorum::close`], before another process takes over the children. Waits for the round of the resync and for the abandoned
     /// operations in flight. Main loop, outside of coroutines.
-    pub fn inactivate(&self) {
+    ///
+    /// # Errors
+    /// `EIO` if acknowledged writes can't be flushed: the other process would not get them.
+    pub fn inactivate(&self) -> Result<(), Error> {
         let _drained = self.mirror().bs().drain();
         self.close();
         // The close may have abandoned operations of its own.
         drop(self.mirror().bs().drain());
+        self.metadata().kept().is_empty().then_some(()).ok_or(Errno::EIO.into())
     }
 
     /// The node's length in bytes.

@@ -3,7 +3,7 @@
 
 //! What the operator sees of the children: their states, and messages when these change. Main loop.
 
-use super::ledger::{ChildId, Event, Health};
+use super::ledger::{ChildId, Event, Health, Ranges};
 use super::metadata::{Metadata, Missing};
 use super::mirror::{Member, Mirror};
 use super::roster::Flaw;
@@ -255,27 +255,40 @@ impl Report {
         }
         said.is_degraded |= is_degraded;
         drop(said);
-        self.announce_unknown(mirror, whole);
+        self.announce_unknown(metadata);
     }
 
-    /// Warns once when ranges of the node, `whole`, have no source, and names the command that decides.
-    fn announce_unknown(&self, mirror: &Mirror, whole: ByteRange) {
-        let bytes = mirror.ledger().unknown(whole).bytes_within(whole);
+    /// Warns once when the node can't restore ranges that have no source, and says what the operator can do.
+    fn announce_unknown(&self, metadata: &Metadata) {
+        let mirror = metadata.mirror();
+        let (mut unknown, safe) = {
+            let ledger = mirror.ledger();
+            (ledger.unknown(mirror.whole()), ledger.with_flushed_data())
+        };
+        if mirror.has_superblocks() && !unknown.is_empty() {
+            unknown =
+                if safe.is_empty() { unknown.without(&metadata.kept().ranges()) } else { Ranges::default() };
+        }
+        let (name, bytes) = (mirror.bs().name(), unknown.bytes_within(ByteRange::ALL));
         if std::mem::replace(&mut self.0.lock().has_unknown, bytes > 0) || bytes == 0 {
             return;
         }
-        let (name, safe) = (mirror.bs().name(), mirror.ledger().with_flushed_data());
         let safe = mirror.members().iter().filter(|member| safe.contains(&member.id));
         let safe: Vec<String> = safe.map(|member| member.child.node_name()).collect();
-        let advice = if safe.is_empty() {
-            "no child is known to have all flushed data, so save the images first".to_owned()
+        let choose = format!(
+            "you choose a child with 'qom-set /quorum/{name} resync source:CHILD'; a format node on top, such as qcow2, has to be opened anew \
+             then"
+        );
+        let advice = if mirror.has_superblocks() {
+            "you stop the VM, and choose a member with 'qemu-block-rs quorum choose'; flushed data was lost with a member".to_owned()
+        } else if safe.is_empty() {
+            format!("{choose}; no child is known to have all flushed data, so save the images first")
         } else {
-            format!("all flushed data is on: {}", safe.join(", "))
+            format!("{choose}; all flushed data is on: {}", safe.join(", "))
         };
         mirror.stats().log_events();
         mirror.stats().warning(&format!(
-            "quorum node '{name}': no child is known to have the newest data of {bytes} bytes; reads of them and all flushes fail until \
-             you choose a child with 'qom-set /quorum/{name} resync source:CHILD'; {advice}"
+            "quorum node '{name}': no child is known to have the newest data of {bytes} bytes; reads of them and all flushes fail until {advice}"
         ));
     }
 

@@ -187,7 +187,8 @@ TEST(write_that_all_children_may_have_lost_fails_reads_and_flushes_until_the_ope
         CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
         warning = warnings_take(3);
         CHECK_CONTAINS(warning, "no child is known to have the newest data of 4096 bytes");
-        CHECK_CONTAINS(warning, "'qom-set /quorum/q resync source:CHILD'; all flushed data is on: disk0, disk1");
+        CHECK_CONTAINS(warning, "'qom-set /quorum/q resync source:CHILD'; a format node on top, such as qcow2, has to be opened anew then; "
+                                "all flushed data is on: disk0, disk1");
         CHECK_TEXT(states(&voters), "disk0:stale:4096 disk1:stale:4096 ");
         CHECK_INT(read_news(&voters, 0), -EIO);
         CHECK_INT(read_old(&voters, BYTES, BYTES), 0);

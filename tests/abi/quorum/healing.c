@@ -2,7 +2,7 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
  * Random trials of a quorum that heals: children fail, hang, lose their cache, come back and are exchanged, beside a guest that reads and
- * writes. At the end all children come back, and must become equal, if need be after the operator has chosen one.
+ * writes. At the end all children come back, and must become equal: plain ones if need be after the operator has chosen one.
  *
  * Most trials are reckless: any number of children may fail, and so may any request. No read may give old data, and flushed data must stay
  * durable on some disk. The other trials leave as many children as the threshold in sync, so every request must succeed.
@@ -498,7 +498,7 @@ static void choose(struct member *member)
         error_free(error);
         return;
     }
-    CHECK(t.is_reckless);
+    CHECK(t.is_reckless && !t.offset);
     for (sector = 0; sector < SECTORS; sector++) {
         uint32_t version = sector_version(member->disk->content + t.offset + sector * SECTOR);
 
@@ -696,12 +696,11 @@ static void do_something(void)
     turn();
 }
 
-/* A set whose flushes fail keeps its marks, and goes on trying until the operator has chosen a child. */
-static void run_rounds(bool must_end)
+static void run_rounds(void)
 {
     unsigned rounds;
 
-    for (rounds = 0; t.bs.has_round && (must_end || rounds < 100); rounds++) {
+    for (rounds = 0; t.bs.has_round; rounds++) {
         CHECK(rounds < 1000);
         name_foreign_children();
         start_round();
@@ -733,9 +732,9 @@ static void bring_all_back(void)
         }
     }
     flush_alone();
-    run_rounds(!t.offset);
+    run_rounds();
     choose(&t.members[chaos_below(t.count)]);
-    run_rounds(true);
+    run_rounds();
 }
 
 void quorum_healing_trial(void)

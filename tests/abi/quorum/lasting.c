@@ -4,6 +4,7 @@
 
 #include "quorum.h"
 
+#include <stdio.h>
 #include <time.h>
 
 #define SECTOR 512
@@ -11,6 +12,7 @@
 #define WINDOWS 40
 #define BATCHES 5
 #define WRITES 20
+#define LENGTH (WINDOWS * BATCHES * WRITES * 2 * SECTOR)
 /* Far above the noise, and below what even a quick pass over all earlier writes adds. */
 #define MAX_GROWTH 5
 
@@ -50,12 +52,27 @@ static double run_window(struct voters *voters, unsigned window, bool flushes)
     return fastest;
 }
 
-static void check_cost_is_constant(const struct fault faults[3], bool flushes)
+static void make_members(struct voters *voters)
+{
+    char options[200];
+
+    quorum.close(&voters->bs);
+    snprintf(options, sizeof(options), "children.0=disk0,children.1=disk1,children.2=disk2,vote-threshold=#2,superblock=create,"
+             "superblock-size=%u", LENGTH);
+    CHECK_INT(quorum_open(&voters->bs, options, NULL), 0);
+    /* The one chunk gets its mark. */
+    CHECK_INT(quorum_write_news(&voters->bs, 0, SECTOR), 0);
+}
+
+static void check_cost_of(bool are_members, const struct fault faults[3], bool flushes)
 {
     struct voters voters;
     double first;
 
-    voters_open(&voters, 3, WINDOWS * BATCHES * WRITES * 2 * SECTOR, "vote-threshold=#2");
+    voters_open(&voters, 3, LENGTH + are_members * DATA_OFFSET, "vote-threshold=#2");
+    if (are_members) {
+        make_members(&voters);
+    }
     for (unsigned i = 0; i < 3; i++) {
         if (faults[i].is_stale) {
             CHECK_TEXT(voters_resync(&voters, voters.disk[i]->name), "");
@@ -71,7 +88,22 @@ static void check_cost_is_constant(const struct fault faults[3], bool flushes)
             test_fail(__FILE__, __LINE__, "after %u writes, a request takes %.1f times the CPU time", window * BATCHES * WRITES, growth);
         }
     }
-    voters_close(&voters);
+    if (are_members) {
+        quorum.close(&voters.bs);
+        messages_forget();
+        events_take();
+        for (unsigned i = 0; i < 3; i++) {
+            disk_free(voters.disk[i]);
+        }
+    } else {
+        voters_close(&voters);
+    }
+}
+
+static void check_cost_is_constant(const struct fault faults[3], bool flushes)
+{
+    check_cost_of(false, faults, flushes);
+    check_cost_of(true, faults, flushes);
 }
 
 /* Each round of the resync publishes the status. */
@@ -80,7 +112,7 @@ TEST(cost_of_the_status_stays_constant_while_one_child_fails_writes)
     struct voters voters;
     double fastest[2] = { 1, 1 };
 
-    voters_open(&voters, 3, WINDOWS * BATCHES * WRITES * 2 * SECTOR, "vote-threshold=#2");
+    voters_open(&voters, 3, LENGTH, "vote-threshold=#2");
     disk_fail(voters.disk[2], QBR_CHILD_WRITE, EIO);
     for (unsigned window = 0; window < WINDOWS; window++) {
         run_window(&voters, window, false);
@@ -126,7 +158,13 @@ TEST(cost_stays_constant_while_no_child_has_space_for_flushes)
     check_cost_is_constant((struct fault[]) { { .flush = ENOSPC }, { .flush = ENOSPC }, { .flush = ENOSPC } }, true);
 }
 
-TEST(cost_stays_constant_while_each_flush_loses_the_caches_of_all_children)
+TEST(cost_stays_constant_while_two_members_have_no_space_for_flushes_and_one_is_stale)
 {
-    check_cost_is_constant((struct fault[]) { { .flush = EIO }, { .flush = EIO }, { .flush = EIO } }, true);
+    check_cost_of(true, (struct fault[]) { { .flush = ENOSPC }, { .flush = ENOSPC }, { .is_stale = true } }, true);
+}
+
+/* Members get all kept writes again before each of these flushes. */
+TEST(cost_stays_constant_while_each_flush_loses_the_caches_of_all_plain_children)
+{
+    check_cost_of(false, (struct fault[]) { { .flush = EIO }, { .flush = EIO }, { .flush = EIO } }, true);
 }

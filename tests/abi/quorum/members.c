@@ -66,19 +66,24 @@ static const char *try_open(struct voters *voters, const char *options)
 #define OPEN(voters, options) CHECK_TEXT(try_open(voters, options), "")
 
 /* A new set on servers with caches; @rules are ONE or TWO. */
-static void create(struct voters *voters, unsigned count, const char *rules)
+static void create_of_length(struct voters *voters, unsigned count, const char *rules, unsigned length)
 {
     char options[300];
     unsigned i;
 
-    voters_open_nbd(voters, count, DATA_OFFSET + LENGTH, rules);
+    voters_open_nbd(voters, count, DATA_OFFSET + length, rules);
     quorum.close(&voters->bs);
     for (i = 0; i < count; i++) {
         disk_add_cache(voters->disk[i]);
     }
     snprintf(options, sizeof(options), "%s%s,superblock=create,superblock-size=%u,superblock-chunk-size=%u", count == 2 ? AB : ABC, rules,
-             LENGTH, CHUNK);
+             length, CHUNK);
     OPEN(voters, options);
+}
+
+static void create(struct voters *voters, unsigned count, const char *rules)
+{
+    create_of_length(voters, count, rules, LENGTH);
 }
 
 static void finish(struct voters *voters)
@@ -340,6 +345,389 @@ TEST(children_that_are_declared_plain_may_begin_with_a_label)
     quorum_rounds(&voters.bs, ENOUGH);
     CHECK(voters_agree(&voters));
     qiov_free(label);
+    finish(&voters);
+}
+
+/* --- Kept writes ----------------------------------------------------------------------------------------------------------- */
+
+#define MIB (1 << 20)
+/* The memory for kept writes, and the part of it after which the node starts a flush. */
+#define KEPT (64 * MIB)
+#define FLUSHED_AFTER (16 * MIB)
+
+/* All servers lose their caches, and return. The node has not noticed. */
+static void cut_power(struct voters *voters)
+{
+    for (unsigned i = 0; i < voters->count; i++) {
+        disk_crash(voters->disk[i], true);
+        disk_restart(voters->disk[i]);
+    }
+}
+
+static void fail_all(struct voters *voters, QbrChildOp op, int error)
+{
+    for (unsigned i = 0; i < voters->count; i++) {
+        disk_fail(voters->disk[i], op, error);
+    }
+}
+
+static bool all_have_durably(struct voters *voters, const unsigned char *data, size_t bytes)
+{
+    for (unsigned i = 0; i < voters->count; i++) {
+        if (memcmp(voters->disk[i]->durable + DATA_OFFSET, data, bytes)) {
+            return false;
+        }
+    }
+    return true;
+}
+
+/* Writes the whole disk until that many bytes were written. */
+static void write_much(struct voters *voters, size_t bytes)
+{
+    QEMUIOVector *news = qiov_of_news(LENGTH);
+
+    for (size_t done = 0; done < bytes; done += LENGTH) {
+        CHECK_INT(quorum_write(&voters->bs, 0, news), 0);
+    }
+    qiov_free(news);
+}
+
+TEST(write_that_all_members_have_lost_is_read_without_a_command)
+{
+    for (unsigned count = 2; count <= 3; count++) {
+        struct voters voters;
+
+        create(&voters, count, count == 2 ? ONE : TWO);
+        CHECK_INT(quorum_write_news(&voters.bs, CHUNK, BYTES), 0);
+        cut_power(&voters);
+        CHECK(!disk_has_news(voters.disk[0], DATA_OFFSET + CHUNK, BYTES));
+        CHECK(reads_news(&voters, CHUNK));
+        finish(&voters);
+    }
+}
+
+TEST(flush_makes_a_write_durable_that_all_members_have_lost)
+{
+    struct voters voters;
+
+    create(&voters, 3, TWO);
+    CHECK_INT(quorum_write_news(&voters.bs, CHUNK, BYTES), 0);
+    cut_power(&voters);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    CHECK_TEXT(states(&voters), IN_SYNC "disk2:in-sync:0 ");
+    crash(&voters);
+    OPEN(&voters, ABC TWO);
+    CHECK(reads_news(&voters, CHUNK));
+    finish(&voters);
+}
+
+TEST(members_get_their_lost_writes_back_while_the_vm_is_paused)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
+    disk_crash(voters.disk[0], true);
+    disk_crash(voters.disk[1], true);
+    CHECK_INT(quorum_flush(&voters.bs), -EIO);
+    CHECK_INT(quorum_rounds(&voters.bs, 20), 20);
+    CHECK(!strstr(warnings_keep(0), "no child is known"));
+    disk_restart(voters.disk[0]);
+    disk_restart(voters.disk[1]);
+    heal(&voters);
+    CHECK(disk_has_news(voters.disk[1], DATA_OFFSET, BYTES));
+    finish(&voters);
+}
+
+TEST(member_that_has_lost_a_write_takes_over_from_the_dead_one_that_had_it)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    write_durably(&voters, BYTES);
+    disk_crash(voters.disk[0], true);
+    CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
+    disk_restart(voters.disk[0]);
+    disk_crash(voters.disk[1], true);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    CHECK(reads_news(&voters, 0));
+    finish(&voters);
+}
+
+TEST(overlapping_writes_zeroes_and_discards_are_sent_again_with_their_newest_data)
+{
+    static const enum quorum_op ops[] = { Q_WRITE, Q_WRITE, Q_ZERO, Q_WRITE, Q_DISCARD };
+    struct voters voters;
+    struct image right;
+
+    create(&voters, 2, ONE);
+    voters.disk[0]->unmaps = voters.disk[1]->unmaps = true;
+    for (unsigned i = 0; i < 200; i++) {
+        int64_t offset = i * 7919 % 101 * 512, bytes = (1 + i * 31 % 17) * 512;
+        QEMUIOVector *qiov = qiov_flat(bytes);
+
+        for (int64_t at = 0; at < bytes; at++) {
+            ((unsigned char *)qiov->iov[0].iov_base)[at] = i + at / 512;
+        }
+        CHECK_INT(quorum_run((struct quorum_request) { .op = ops[i % 5], .bs = &voters.bs, .offset = offset, .bytes = bytes, .qiov = qiov }), 0);
+        qiov_free(qiov);
+    }
+    right.bytes = memcpy(malloc(LENGTH), voters.disk[0]->content + DATA_OFFSET, LENGTH);
+    cut_power(&voters);
+    CHECK(!all_have_durably(&voters, right.bytes, LENGTH));
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    CHECK(all_have_durably(&voters, right.bytes, LENGTH));
+    free(right.bytes);
+    finish(&voters);
+}
+
+TEST(write_that_ends_during_a_flush_is_kept_beyond_that_flush)
+{
+    struct quorum_request *flush;
+    struct voters voters;
+    struct image before[2];
+
+    create(&voters, 2, ONE);
+    write_durably(&voters, BYTES);
+    before[0] = image_of(voters.disk[0]);
+    before[1] = image_of(voters.disk[1]);
+    voters_mode(&voters, QBR_CHILD_FLUSH, DISK_WHEN_RELEASED);
+    flush = quorum_start(loop_default(), (struct quorum_request) { .op = Q_FLUSH, .bs = &voters.bs });
+    disk_wait_held(voters.disk[1], QBR_CHILD_FLUSH, 1);
+    CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
+    disk_release(voters.disk[0], QBR_CHILD_FLUSH);
+    disk_release(voters.disk[1], QBR_CHILD_FLUSH);
+    CHECK_INT(quorum_finish(flush), 0);
+    restore(voters.disk[0], before[0]);
+    restore(voters.disk[1], before[1]);
+    cut_power(&voters);
+    CHECK(reads_news(&voters, 0));
+    finish(&voters);
+}
+
+TEST(members_are_equal_after_a_failed_write_over_a_kept_one)
+{
+    QEMUIOVector *other = qiov_flat(BYTES);
+    struct voters voters;
+
+    create(&voters, 3, TWO);
+    CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
+    memset(other->iov[0].iov_base, 7, BYTES);
+    disk_crash(voters.disk[1], true);
+    disk_crash(voters.disk[2], true);
+    CHECK_INT(quorum_write(&voters.bs, 0, other), -EIO);
+    /* The first member alone flushes the failed write. */
+    CHECK_INT(quorum_flush(&voters.bs), -EIO);
+    disk_restart(voters.disk[1]);
+    disk_restart(voters.disk[2]);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    heal(&voters);
+    qiov_free(other);
+    finish(&voters);
+}
+
+TEST(write_that_a_shrink_has_cut_off_is_not_sent_again)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    voters.disk[0]->may_grow = voters.disk[1]->may_grow = true;
+    CHECK_INT(quorum_write_news(&voters.bs, CHUNK - BYTES, 2 * BYTES), 0);
+    cut_power(&voters);
+    CHECK(!reads_news(&voters, 0));
+    CHECK_INT(resize(&voters, CHUNK), 0);
+    CHECK_INT(resize(&voters, LENGTH), 0);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    CHECK(reads_news(&voters, CHUNK - BYTES));
+    heal(&voters);
+    for (unsigned at = 0; at < BYTES; at++) {
+        CHECK_INT(voters.disk[0]->durable[DATA_OFFSET + CHUNK + at], 0);
+    }
+    finish(&voters);
+}
+
+TEST(write_that_is_larger_than_the_memory_for_kept_writes_survives_a_power_cut)
+{
+    const size_t bytes = KEPT + 5 * MIB + 512;
+    QEMUIOVector *qiov = qiov_flat(bytes);
+    struct voters voters;
+
+    for (size_t at = 0; at < bytes; at += 512) {
+        memset((char *)qiov->iov[0].iov_base + at, at / 512 % 251, 512);
+    }
+    create_of_length(&voters, 2, ONE, bytes);
+    CHECK_INT(quorum_write(&voters.bs, 0, qiov), 0);
+    cut_power(&voters);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    CHECK(all_have_durably(&voters, qiov->iov[0].iov_base, bytes));
+    qiov_free(qiov);
+    finish(&voters);
+}
+
+TEST(members_that_lose_thousands_of_small_writes_get_only_those_again)
+{
+    struct voters voters;
+
+    create_of_length(&voters, 2, ONE, 160 * MIB);
+    for (unsigned i = 0; i < 4000; i++) {
+        CHECK_INT(quorum_write_news(&voters.bs, 160 * MIB - 2048 * i - 512, 512), 0);
+    }
+    cut_power(&voters);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    CHECK_TEXT(states(&voters), IN_SYNC);
+    finish(&voters);
+}
+
+TEST(node_starts_one_flush_when_a_quarter_of_its_memory_is_unflushed)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    write_much(&voters, FLUSHED_AFTER - LENGTH);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    write_much(&voters, FLUSHED_AFTER - LENGTH);
+    CHECK_INT(voters.bs.started_flushes, 0);
+    write_much(&voters, LENGTH);
+    CHECK_INT(voters.bs.started_flushes, 1);
+    write_much(&voters, FLUSHED_AFTER);
+    CHECK_INT(voters.bs.started_flushes, 1);
+    finish(&voters);
+}
+
+TEST(writes_of_a_guest_that_never_flushes_become_durable_within_seconds)
+{
+    struct voters voters;
+    unsigned milliseconds = 0;
+
+    create(&voters, 2, ONE);
+    /* The chunk stays busy, so no flush is due to clear its mark. */
+    while (memcmp(voters.disk[0]->durable, voters.disk[0]->content, DATA_OFFSET + BYTES) || !milliseconds) {
+        CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
+        milliseconds += voters.bs.round_delay;
+        CHECK(milliseconds <= 6000 && quorum_rounds(&voters.bs, 1));
+    }
+    finish(&voters);
+}
+
+TEST(plain_children_get_no_flush_that_the_guest_has_not_sent)
+{
+    struct voters voters;
+
+    voters_open_nbd(&voters, 2, LENGTH, ONE);
+    write_much(&voters, KEPT + LENGTH);
+    quorum_rounds(&voters.bs, ENOUGH);
+    CHECK_INT(voters.bs.started_flushes + voters_calls(&voters, QBR_CHILD_FLUSH), 0);
+    voters_close(&voters);
+}
+
+TEST(writes_without_room_wait_for_the_flush_in_flight_and_need_no_other)
+{
+    QEMUIOVector *news = qiov_of_news(BYTES);
+    struct quorum_request *flush, *writes[3];
+    struct voters voters;
+    unsigned flushes;
+
+    create(&voters, 2, ONE);
+    write_much(&voters, KEPT);
+    flushes = voters_calls(&voters, QBR_CHILD_FLUSH);
+    voters_mode(&voters, QBR_CHILD_FLUSH, DISK_WHEN_RELEASED);
+    flush = quorum_start(loop_main(), (struct quorum_request) { .op = Q_FLUSH, .bs = &voters.bs });
+    for (unsigned i = 0; i < 3; i++) {
+        writes[i] = quorum_start(loop_main(), (struct quorum_request) {
+            .op = Q_WRITE, .bs = &voters.bs, .offset = i * BYTES, .bytes = BYTES, .qiov = news });
+    }
+    loop_main_turn();
+    CHECK(!writes[0]->has_ended && !writes[1]->has_ended && !writes[2]->has_ended);
+    CHECK(reads_news(&voters, 0));
+    disk_release(voters.disk[0], QBR_CHILD_FLUSH);
+    disk_release(voters.disk[1], QBR_CHILD_FLUSH);
+    loop_main_turn();
+    CHECK_INT(quorum_finish(flush), 0);
+    for (unsigned i = 0; i < 3; i++) {
+        CHECK_INT(quorum_finish(writes[i]), 0);
+    }
+    CHECK_INT(voters_calls(&voters, QBR_CHILD_FLUSH) - flushes, 2);
+    qiov_free(news);
+    finish(&voters);
+}
+
+TEST(write_without_room_fails_with_the_error_of_the_flush_until_a_flush_succeeds)
+{
+    struct voters voters;
+
+    create(&voters, 3, TWO);
+    fail_all(&voters, QBR_CHILD_FLUSH, ENOSPC);
+    write_much(&voters, KEPT);
+    CHECK_INT(quorum_write_news(&voters.bs, 512, BYTES), -ENOSPC);
+    CHECK_CONTAINS(events_take(), "failure(");
+    CHECK(reads_news(&voters, 0));
+    fail_all(&voters, QBR_CHILD_FLUSH, 0);
+    CHECK_INT(quorum_write_news(&voters.bs, 512, BYTES), 0);
+    finish(&voters);
+}
+
+TEST(silent_member_that_has_all_the_memory_in_flight_does_not_stop_the_writes)
+{
+    enum { WRITES = KEPT / LENGTH + 2 };
+    QEMUIOVector *news = qiov_of_news(LENGTH);
+    struct quorum_request *writes[WRITES];
+    struct voters voters;
+
+    create(&voters, 3, TWO);
+    write_much(&voters, LENGTH);
+    disk_hang(voters.disk[2]);
+    for (unsigned i = 0; i < WRITES; i++) {
+        writes[i] = quorum_start(loop_main(), (struct quorum_request) { .op = Q_WRITE, .bs = &voters.bs, .bytes = LENGTH, .qiov = news });
+    }
+    quorum_tick(&voters.bs, 160);
+    for (unsigned i = 0; i < WRITES; i++) {
+        CHECK(writes[i]->has_ended);
+        CHECK_INT(quorum_finish(writes[i]), 0);
+    }
+    /* The late writes still have their own data. */
+    memset(news->iov[0].iov_base, 7, LENGTH);
+    for (unsigned i = 0; i < WRITES; i++) {
+        CHECK_INT(quorum_write(&voters.bs, 0, news), 0);
+    }
+    disk_resume(voters.disk[2]);
+    quorum_tick(&voters.bs, 1);
+    CHECK(disk_has_news(voters.disk[2], DATA_OFFSET, LENGTH));
+    heal(&voters);
+    qiov_free(news);
+    finish(&voters);
+}
+
+TEST(node_with_writes_that_it_can_not_flush_refuses_to_become_inactive)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
+    cut_power(&voters);
+    fail_all(&voters, QBR_CHILD_READ, EIO);
+    CHECK_INT(qbr_quorum_inactivate(&voters.bs), -EIO);
+    CHECK_CONTAINS(warnings_keep(0), "too few members work to flush the last writes, 4096 bytes");
+    fail_all(&voters, QBR_CHILD_READ, 0);
+    CHECK(reads_news(&voters, 0));
+    CHECK_INT(qbr_quorum_inactivate(&voters.bs), 0);
+    finish(&voters);
+}
+
+TEST(flushed_data_that_is_lost_with_a_member_needs_a_new_start_and_no_source)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    miss_a_write(&voters, 0);
+    disk_crash(voters.disk[1], true);
+    disk_restart(voters.disk[0]);
+    CHECK_TEXT(voters_resync(&voters, "lost:disk1"), "");
+    quorum_rounds(&voters.bs, 3);
+    CHECK_CONTAINS(warnings_keep(0), "until you stop the VM, and choose a member");
+    CHECK_CONTAINS(voters_resync(&voters, "source:disk0"), "members need no source");
+    quorum.close(&voters.bs);
+    OPEN(&voters, "children.0=disk0," ONE ",superblock=choose");
+    write_durably(&voters, 0);
     finish(&voters);
 }
 

@@ -96,13 +96,6 @@ impl Fanout {
         (self.mirror.has_superblocks() || member.is_remote()) && self.timeout().is_some()
     }
 
-    /// Whether all children get a write from one bounce buffer. Members always do: the guest may change its memory meanwhile, and members
-    /// that count as equal have to be equal.
-    #[inline]
-    pub(crate) fn bounces_writes(&self) -> bool {
-        self.mirror.has_superblocks() || self.mirror.members().iter().any(|member| self.bounces(member))
-    }
-
     /// How long a child may be silent; `None` if jobs wait for all children.
     ///
     /// A primary of COLO has no timeout. A secondary that misses a write ends COLO, and that is the cluster manager's decision.

@@ -82,9 +82,18 @@ impl Repairs {
         self.untracked.fetch_and(!TRACKING, Ordering::AcqRel);
     }
 
+    /// Waits for overlapping repairs. No overlapping repair starts until the result is dropped.
+    #[inline]
+    pub(crate) async fn exclude(&self, rq: &Request, range: ByteRange) -> Result<Writing<'_>, Errno> {
+        match self.try_count_write() {
+            Some(counted) => Ok(Writing::Counted(counted)),
+            None => self.begin_write(rq, range).await.map(Writing::Tracked),
+        }
+    }
+
     /// Registers a write, unless it has to go through [`Repairs::begin_write`].
     #[inline]
-    pub(crate) fn try_count_write(&self) -> Option<Counted<'_>> {
+    fn try_count_write(&self) -> Option<Counted<'_>> {
         let count = |word: usize| (word & TRACKING == 0).then(|| word.saturating_add(1));
         self.untracked
             .fetch_update(Ordering::AcqRel, Ordering::Acquire, count)
@@ -103,7 +112,7 @@ impl Repairs {
     ///
     /// # Errors
     /// `ENOMEM`.
-    pub(crate) async fn begin_write(&self, rq: &Request, range: ByteRange) -> Result<Tracked<'_>, Errno> {
+    async fn begin_write(&self, rq: &Request, range: ByteRange) -> Result<Tracked<'_>, Errno> {
         loop {
             let mut tracked = None;
             let repaired = rq.submit(|token| {

@@ -76,8 +76,10 @@ pub(crate) enum Event<'a> {
     Trusted { child: ChildId, range: ByteRange },
     /// The child is to be overwritten in these ranges, where one of the `witnesses` is a source.
     Distrusted { child: ChildId, ranges: &'a Ranges, witnesses: &'a [ChildId] },
-    /// The operator takes the child's data for right in the unknown ranges. The child works.
+    /// The operator takes a plain child's data for right in the unknown ranges. The child works.
     Chosen { child: ChildId, within: ByteRange },
+    /// The node has sent its kept writes again, which cover these ranges. No write is in flight.
+    Resent { kept: &'a Ranges, whole: ByteRange },
     /// Another open takes over, which learns only what each child lacks.
     HandedOver,
 }
@@ -114,6 +116,7 @@ impl Event<'_> {
             | Self::Assigned { .. }
             | Self::Crashed { .. }
             | Self::Reconciled(_)
+            | Self::Resent { .. }
             | Self::Trusted { .. }
             | Self::HandedOver => return None,
         })

@@ -13,7 +13,7 @@
 //! | `Unflushed` | the child completes a flush that began later | `Durable` |
 //! | `Unflushed` | the child may have lost its cache: [`Event::Failed`], [`Event::TimedOut`] | `Lacks` |
 //! | `Unflushed` | a flush of the node succeeds without the child, and another source exists | `Lacks` |
-//! | `Lacks` | [`Event::Copied`], [`Event::Chosen`] | `Unflushed` |
+//! | `Lacks` | [`Event::Copied`], [`Event::Chosen`], [`Event::Resent`] | `Unflushed` |
 //! | source | the byte is unsettled, and another source is the first to complete a flush | `Lacks` |
 //! | source | [`Event::Distrusted`], if another source exists; [`Event::Lacks`] | `Lacks` |
 //! | `Lacks` | [`Event::Trusted`], [`Event::Replaced`], [`Event::Resized`] | `Durable` |
@@ -27,7 +27,11 @@
 //! distrusted: [`Event::Reconciled`]. A write ends that state too.
 //!
 //! A byte without a source is *unknown*. The ledger never guesses: reads of the byte and all flushes fail, and no child is overwritten,
-//! until the guest writes the byte again or the operator chooses a child.
+//! until the byte is written again. Among plain children the guest has to do that, or the operator chooses a child.
+//!
+//! For members the node *keeps* each write until a flush has succeeded, and such a flush needs a member that lacks nothing. So the node
+//! itself writes unknown bytes again, and to the ledger these are ordinary writes. An unknown byte that is not kept has not changed since
+//! that flush, so each member that was complete then has it: [`Event::Resent`].
 //!
 //! Apart from its data, a child has a link, which [`Health`] shows:
 //!
@@ -69,6 +73,7 @@ pub(crate) use account::Health;
 pub(crate) use event::{ChildId, Event, Origin, Stamp};
 pub(crate) use ranges::Ranges;
 pub(crate) use section::{Rules, Section};
+pub(crate) use written::EXACT_WRITES;
 
 use crate::errno::Errno;
 use crate::range::ByteRange;
@@ -192,6 +197,17 @@ impl Ledger {
         flush
     }
 
+    /// Like [`Ledger::begin_flush`], for members. The flush needs one that lacks nothing, as the superblocks can describe no other state.
+    #[inline]
+    pub(crate) fn begin_flush_of_members(&mut self, whole: ByteRange) -> Flush {
+        let mut flush = self.begin_child_flush();
+        if self.first < whole.end() {
+            flush.needs = vec![self.ids(|account| !account.lacks.overlaps(whole))];
+            flush.incomplete = self.ids(|account| account.lacks.overlaps(whole));
+        }
+        flush
+    }
+
     /// The short way of [`Ledger::end_flush`] for a flush that all children have done. Returns false and records nothing unless the children
     /// were equal all the time.
     #[inline]
@@ -306,6 +322,12 @@ impl Ledger {
                 self.change(child, |account| account.has_flushed_data = false);
             }
             Event::Chosen { child, within } => self.choose(child, within),
+            Event::Resent { kept, whole } => {
+                if let Some(&child) = self.ids(|account| account.works() && account.has_flushed_data).first()
+                {
+                    self.unknown(whole).without(kept).iter().for_each(|range| self.choose(child, range));
+                }
+            }
             Event::HandedOver => self.hand_over(),
         }
         self.end_event();
@@ -611,6 +633,21 @@ impl Ledger {
     pub(crate) fn can_reconcile(&self) -> bool {
         let needed = if self.rules.is_fifo { 1 } else { self.rules.threshold };
         self.accounts.iter().filter(|account| account.works()).count() >= needed
+    }
+
+    /// Whether a write of the range could succeed, and would reach a child that lacks a part of it.
+    pub(crate) fn is_missed(&self, range: ByteRange) -> bool {
+        let mut working = self.accounts.iter().filter(|account| account.works());
+        working.clone().count() >= self.rules.threshold && working.any(|own| own.lacks.overlaps(range))
+    }
+
+    /// Whether the kept writes are to be sent again before the range is read or flushed: they would make a working member complete, or
+    /// none has all of the range. Any other member is left to the resync, which doesn't hold up the guest.
+    pub(crate) fn needs_kept_writes(&self, range: ByteRange) -> bool {
+        let mut working = self.accounts.iter().filter(|account| account.works());
+        self.is_missed(range)
+            && (working.clone().any(|own| own.has_flushed_data && own.lacks.overlaps(range))
+                || working.all(|own| own.lacks.overlaps(range)))
     }
 
     /// The parts of the range that have no source.

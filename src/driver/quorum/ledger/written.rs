@@ -8,8 +8,8 @@
 use super::dated::Period;
 use crate::range::ByteRange;
 
-/// The capacity of the log.
-const LOG: usize = 1024;
+/// The capacity of the log. Members are flushed before it is full, so only plain children and removed ones get a bitmap.
+pub(crate) const EXACT_WRITES: usize = 1 << 14;
 /// The size of the bitmap in words of 64 bits: 32 KiB. On a disk of 1 TiB a bit stands for 4 MiB.
 const WORDS: usize = 4096;
 const BITS: i64 = 64 * 4096;
@@ -88,7 +88,13 @@ pub(super) struct Written {
 impl Written {
     /// No ranges.
     pub(super) fn new() -> Self {
-        Self { log: Vec::with_capacity(LOG), words: Vec::new(), shift: MIN_SHIFT, has_bits: false, end: 0 }
+        Self {
+            log: Vec::with_capacity(EXACT_WRITES),
+            words: Vec::new(),
+            shift: MIN_SHIFT,
+            has_bits: false,
+            end: 0,
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -102,7 +108,7 @@ impl Written {
             *last = ByteRange::between(last.offset(), range.end());
             return;
         }
-        if self.log.len() >= LOG {
+        if self.log.len() >= EXACT_WRITES {
             self.fold();
         }
         self.log.push(range);
@@ -197,7 +203,7 @@ mod tests {
         /// The offsets grow, so the granularity changes on the way.
         #[test]
         fn many_writes_are_all_covered_and_little_else(seed in 1..1_000_000_i64, bytes in 1..300_000_i64) {
-            let writes: Vec<_> = (1..5000_i64).map(|n| range(n.saturating_mul(n).saturating_mul(seed), bytes)).collect();
+            let writes: Vec<_> = (1..40_000_i64).map(|n| range(n.saturating_mul(n).saturating_mul(seed), bytes)).collect();
             let mut written = Written::new();
             writes.iter().for_each(|write| written.add(*write));
             let mut found = Ranges::default();
@@ -206,7 +212,7 @@ mod tests {
                 let (is_set, until) = found.at(write.offset());
                 prop_assert!(is_set && until >= write.end());
             }
-            let most = bytes.saturating_add(2 << written.shift).saturating_mul(5000);
+            let most = bytes.saturating_add(2 << written.shift).saturating_mul(40_000);
             prop_assert!(written.ranges().map(ByteRange::bytes).sum::<i64>() <= most);
         }
     }

@@ -1,16 +1,18 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The I/O of the superblocks: marks before a write, records before a flush ends, the identification of children, and their reconciliation
-//! after a crash. On plain children most of it does nothing.
+//! What makes members durable: marks before a write, the kept writes, records before a flush ends, the identification of children, and
+//! their reconciliation after a crash. On plain children most of it does nothing.
 
 mod header;
+mod kept;
 mod open;
 mod plain;
 mod reconcile;
 mod size;
 mod store;
 
+pub(crate) use kept::Room;
 pub(crate) use open::{activate, find_members, open};
 pub(crate) use reconcile::{reconcile, Reconciliation};
 pub(crate) use size::{grow, resize};

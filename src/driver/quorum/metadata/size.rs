@@ -38,6 +38,7 @@ pub(crate) async fn grow(metadata: &Metadata, rq: &Request, end: i64) -> Result<
 /// Resizes the disk. It grows only if all members that work can; the others follow when they return. If the superblocks can't
 /// store the new length, the old one stays.
 pub(crate) async fn resize(metadata: &Metadata, rq: &Request, length: NewLength) -> Result<(), Error> {
+    let _change = metadata.kept().begin_change(rq).await?;
     let (mirror, _updating) = (metadata.mirror(), metadata.updates.write(rq).await?);
     let (old, bytes) =
         (mirror.whole().end(), ByteRange::between(0, length.bytes.min(MAX_SIZE)).widen_to(SECTOR).end());
@@ -157,6 +158,7 @@ fn set_size(metadata: &Metadata, length: i64, changed: ByteRange, failed: &[Chil
     metadata.with_set(|set| {
         metadata.mirror().apply(Event::Resized { length, changed, failed });
         metadata.mirror().set_size(length);
+        metadata.kept().truncate(changed.offset());
         set.resize(length);
     });
 }

@@ -8,9 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::header;
+use super::kept::{Kept, Write};
 use super::plain::Plain;
 use crate::driver::quorum::fanout::Fanout;
-use crate::driver::quorum::ledger::{ChildId, Health, Ledger, Stamp};
+use crate::driver::quorum::ledger::{ChildId, Event, Flush, Health, Ledger, Stamp};
 use crate::driver::quorum::mirror::{Member, Mirror};
 use crate::driver::quorum::roster::{Change, Finding, Flaw, Role};
 use crate::driver::quorum::superblock::{Damage, Membership, Standing, Uuid, DATA_OFFSET};
@@ -19,11 +20,14 @@ use crate::host::graph::{Job, NewLength, Op, QuorumEvent};
 use crate::host::{random, Mutex, RangeLock, Request, RwLock};
 use crate::range::ByteRange;
 
-/// A chunk loses its mark after one to two of these intervals without a write.
+/// The kept writes are flushed at this interval. A chunk loses its mark after one to two intervals without a write.
 const SWEEP: Duration = Duration::from_secs(5);
 
 /// While the node writes, it reads the claims of the members at this interval.
 const CONFIRMATION: Duration = Duration::from_secs(1);
+
+/// How many kept writes are sent again at once: as many as an NBD client sends.
+const BATCH: usize = 16;
 
 /// The superblocks of a node. Any thread.
 #[derive(Debug)]
@@ -32,8 +36,10 @@ pub(crate) struct Metadata {
     state: Mutex<State>,
     /// One write of a record, or one resize, at a time.
     pub(super) updates: RwLock<()>,
-    /// One flush of members at a time: the ledger's last flush has to be the one that is acknowledged.
+    /// One flush of members at a time: the ledger's last flush has to be the one that is acknowledged. Taken before the lock of `kept`,
+    /// which is taken before `probes` and `updates`.
     flushes: RwLock<()>,
+    kept: Kept,
     /// One identification at a time: a header must not change between its read and its judgement.
     probes: RwLock<()>,
     /// The ranges that are being reconciled. Taken before the other locks.
@@ -84,7 +90,7 @@ impl Drop for Intent<'_> {
 pub(crate) enum FlushFailure {
     /// Too few children have done it, or have stored the record.
     Children(Errno),
-    /// The data is durable, but no single member has all of it, so no superblock could say where it is.
+    /// Enough members have done it, but none has all data, so no superblock could say where the data is.
     NoCompleteMember,
     /// The driver has failed.
     Own(Errno),
@@ -104,6 +110,7 @@ impl Metadata {
             state: Mutex::default(),
             updates,
             flushes,
+            kept: Kept::new(),
             probes,
             votes: RangeLock::default(),
             is_loaded: AtomicBool::new(false),
@@ -121,6 +128,11 @@ impl Metadata {
     #[inline]
     pub(crate) fn mirror(&self) -> &Mirror {
         self.fanout.mirror()
+    }
+
+    #[inline]
+    pub(crate) fn kept(&self) -> &Kept {
+        &self.kept
     }
 
     /// Waits until the superblocks mark the chunks of a write to members.
@@ -160,42 +172,120 @@ impl Metadata {
     /// One attempt to make all acknowledged writes durable, and to record which members have them.
     #[inline]
     pub(crate) async fn flush(&self, rq: &Request, event: Option<QuorumEvent>) -> Result<(), FlushFailure> {
-        if !self.mirror().has_superblocks() || !self.mirror().bs().is_writable() {
-            return self.flush_children(rq, event).await;
+        self.flush_unless(rq, event, || false).await
+    }
+
+    /// Like [`Metadata::flush`], but does nothing if that `is_needless` after the flushes of members that are in flight.
+    #[inline]
+    pub(crate) async fn flush_unless(
+        &self,
+        rq: &Request,
+        event: Option<QuorumEvent>,
+        is_needless: impl Fn() -> bool,
+    ) -> Result<(), FlushFailure> {
+        let mirror = self.mirror();
+        if !mirror.has_superblocks() || !mirror.bs().is_writable() {
+            return self.flush_children(rq, mirror.begin_flush(), event, usize::MAX).await;
         }
         let _flushing = self.flushes.write(rq).await.map_err(FlushFailure::Own)?;
-        self.flush_children(rq, event).await?;
-        self.settle(rq).await.map_err(FlushFailure::Children)?;
-        // A member that has lost its data meanwhile has left the record, and may have been the only one.
-        match self.ask(Membership::has_complete_member) {
-            Some(false) => Err(FlushFailure::NoCompleteMember),
-            _ => Ok(()),
-        }
-    }
-
-    #[inline]
-    async fn flush_children(&self, rq: &Request, event: Option<QuorumEvent>) -> Result<(), FlushFailure> {
-        let mut operations = self.fanout.slots().map_err(FlushFailure::Own)?;
-        let (flush, job) =
-            (self.mirror().begin_flush(), Job { op: Op::Flush, range: ByteRange::EMPTY, event });
-        self.fanout.run(rq, &mut operations, job, |_| true).await.map_err(FlushFailure::Own)?;
-        if self.mirror().end_flush(&flush, &self.fanout.failed_children(&operations)) {
+        if is_needless() {
             return Ok(());
         }
-        Err(FlushFailure::Children(self.fanout.error_of(&operations)))
+        self.resend_alone(rq, mirror.whole()).await.map_err(FlushFailure::Own)?;
+        let covered = self.kept.begin_flush();
+        self.flush_children(rq, mirror.begin_flush_of_members(), event, mirror.options().threshold).await?;
+        self.settle(rq).await.map_err(FlushFailure::Children)?;
+        // A member that has lost its data meanwhile has left the record, and may have been the only one.
+        if self.ask(Membership::has_complete_member) == Some(false) {
+            return Err(FlushFailure::NoCompleteMember);
+        }
+        self.kept.end_flush(covered);
+        Ok(())
     }
 
-    /// Whether a request that has failed is worth another attempt; see [`Fanout::has_stand_in`]. Once for each request, it also
-    /// identifies the children that get no requests until then: the resync may be a second away, and doesn't run in a drain.
+    /// A flush that fails although `enough` members have done it lacks a complete member.
+    #[inline]
+    async fn flush_children(
+        &self,
+        rq: &Request,
+        flush: Flush,
+        event: Option<QuorumEvent>,
+        enough: usize,
+    ) -> Result<(), FlushFailure> {
+        let mut operations = self.fanout.slots().map_err(FlushFailure::Own)?;
+        let job = Job { op: Op::Flush, range: ByteRange::EMPTY, event };
+        self.fanout.run(rq, &mut operations, job, |_| true).await.map_err(FlushFailure::Own)?;
+        let failed = self.fanout.failed_children(&operations);
+        if self.mirror().end_flush(&flush, &failed) {
+            Ok(())
+        } else if self.mirror().members().len().saturating_sub(failed.len()) >= enough {
+            Err(FlushFailure::NoCompleteMember)
+        } else {
+            Err(FlushFailure::Children(self.fanout.error_of(&operations)))
+        }
+    }
+
+    /// Sends the kept writes again, if a read of the range needs them. What fails stays lacked.
+    #[cold]
+    pub(crate) async fn resend(&self, rq: &Request, range: ByteRange) -> Result<(), Errno> {
+        let mirror = self.mirror();
+        if !mirror.has_superblocks()
+            || !mirror.bs().is_writable()
+            || !mirror.ledger().needs_kept_writes(range)
+        {
+            return Ok(());
+        }
+        // A flush in flight would forget writes that are unflushed again.
+        let _flushing = self.flushes.write(rq).await?;
+        self.resend_alone(rq, range).await
+    }
+
+    /// Like [`Metadata::resend`], for a caller that holds `flushes`.
+    #[inline]
+    async fn resend_alone(&self, rq: &Request, range: ByteRange) -> Result<(), Errno> {
+        let mirror = self.mirror();
+        if !mirror.ledger().needs_kept_writes(range) {
+            return Ok(());
+        }
+        let _alone = self.kept.exclude_changes(rq).await?;
+        for batch in self.kept.newest().chunks(BATCH) {
+            let missed = batch.iter().filter(|write| mirror.ledger().is_missed(write.range));
+            let sent = rq.join_all(missed, async |rq, write| self.send(rq, write).await).await;
+            // The caller's request fails for want of the data, with the members' error.
+            if !sent.iter().all(|sent| *sent == Ok(true)) {
+                break;
+            }
+        }
+        mirror.apply(Event::Resent { kept: &self.kept.ranges(), whole: mirror.whole() });
+        Ok(())
+    }
+
+    /// Repeats a write, and returns whether it has succeeded. It goes to all members: a failed write may have changed those that had it.
+    async fn send(&self, rq: &Request, write: &Write) -> Result<bool, Errno> {
+        let _intent = self.mark(rq, write.range).await?;
+        let _writing = self.fanout.repairs().exclude(rq, write.range).await?;
+        let (mut operations, began) = (self.fanout.slots()?, self.mirror().now());
+        self.fanout.run(rq, &mut operations, write.job(), |_| true).await?;
+        Ok(self.mirror().end_write(write.range, began, &self.fanout.failed_children(&operations)))
+    }
+
+    /// Whether a request that has failed is worth another attempt; see [`Fanout::has_stand_in`] and [`Metadata::has_returned`].
     #[cold]
     pub(crate) async fn has_stand_in(&self, rq: &Request, began: Stamp, retries: &mut Retries) -> bool {
+        self.has_returned(rq, retries).await || self.fanout.has_stand_in(rq, began).await
+    }
+
+    /// Once for each request, identifies the children that get no requests until then: the resync may be a second away, and doesn't run
+    /// in a drain. Returns whether one of them works.
+    #[cold]
+    pub(crate) async fn has_returned(&self, rq: &Request, retries: &mut Retries) -> bool {
         let mut is_back = false;
         if !std::mem::replace(&mut retries.has_identified, true) {
             for member in self.mirror().members().iter().filter(|member| member.needs_identification()) {
                 is_back |= self.identify(rq, member).await;
             }
         }
-        is_back || self.fanout.has_stand_in(rq, began).await
+        is_back
     }
 
     /// Writes records until they say all that the ledger knows.
@@ -288,10 +378,11 @@ impl Metadata {
     pub(crate) fn needs_upkeep(&self) -> bool {
         self.mirror().bs().is_writable()
             && self.ask(|set, ledger| set.has_marks() || is_outdated(set, ledger)) == Some(true)
+            || self.kept.has_memory()
     }
 
-    /// Records which members are in sync, also if the guest never flushes, and clears the marks of idle chunks. `elapsed` is the time
-    /// since the last call. A failure leaves the work to a later call.
+    /// Flushes the kept writes and records which members are in sync, also if the guest never flushes. Clears the marks of idle chunks.
+    /// `elapsed` is the time since the last call. A failure leaves the work to a later call.
     pub(crate) async fn upkeep(&self, rq: &Request, elapsed: Duration) {
         if !self.mirror().has_superblocks() || !self.mirror().bs().is_writable() {
             return;
@@ -306,12 +397,15 @@ impl Metadata {
         }
         let is_due = has_passed(&mut self.state.lock().since_sweep, SWEEP);
         let sweeps = is_due && self.ask(Membership::can_clear) == Some(true);
-        if sweeps || self.ask(is_outdated) == Some(true) {
+        if sweeps || (is_due && !self.kept.is_empty()) || self.ask(is_outdated) == Some(true) {
             let _flushed = self.flush(rq, None).await;
             self.with_set(|set| sweeps.then(|| set.review()));
             let _settled = self.settle(rq).await;
         }
-        self.with_set(|set| is_due.then(|| set.forget_writes()));
+        if is_due {
+            self.with_set(Membership::forget_writes);
+            self.kept.trim();
+        }
     }
 
     /// Takes all members out of use if another session has claimed one of them. Two sessions overwrite each other's records, so these can't
@@ -357,6 +451,13 @@ impl Metadata {
         // If the node stays active, because its parents refuse the inactivation, the upkeep goes on with the session.
         self.with_set(Membership::review);
         self.mirror().wake_resync();
+        if !self.kept.is_empty() {
+            self.mirror().stats().warning(&format!(
+                "quorum node '{}': too few members work to flush the last writes, {} bytes; they may be lost if QEMU closes the node",
+                self.mirror().bs().name(),
+                self.kept.ranges().bytes_within(ByteRange::ALL)
+            ));
+        }
     }
 }
 

@@ -252,6 +252,13 @@ impl Mirror {
         self.lock().ledger.begin_flush(whole)
     }
 
+    /// See [`Ledger::begin_flush_of_members`].
+    #[inline]
+    pub(crate) fn begin_flush_of_members(&self) -> Flush {
+        let whole = self.whole();
+        self.lock().ledger.begin_flush_of_members(whole)
+    }
+
     /// See [`Ledger::end_flush`].
     #[inline]
     pub(crate) fn end_flush(&self, flush: &Flush, failed: &[ChildId]) -> bool {

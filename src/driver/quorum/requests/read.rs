@@ -91,6 +91,7 @@ impl Requests {
     #[inline]
     async fn attempt(&self, rq: &Request, read: &Read<'_>) -> Result<(), Miss> {
         if self.mirror().may_differ(read.range) {
+            self.metadata.resend(rq, read.range).await?;
             self.reconcile_first(rq, read.range).await?;
         }
         match self.mirror().options().pattern {

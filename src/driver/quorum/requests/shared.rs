@@ -7,13 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use super::slow_zeroes::SlowZeroes;
 use crate::driver::quorum::error::Error;
-use crate::driver::quorum::fanout::{Fanout, Writing};
-use crate::driver::quorum::metadata::{self, Intent, Metadata};
+use crate::driver::quorum::fanout::Fanout;
+use crate::driver::quorum::metadata::Metadata;
 use crate::driver::quorum::mirror::Mirror;
 use crate::errno::Errno;
-use crate::host::graph::{QuorumEvent, QuorumOp};
-use crate::host::Request;
-use crate::range::ByteRange;
+use crate::host::graph::QuorumEvent;
 
 /// Carries out the requests to a node.
 #[derive(Debug)]
@@ -61,35 +59,6 @@ impl Requests {
     pub(super) fn let_waiting_reads_go_first(&self) {
         if self.waiting_reads.load(Ordering::Relaxed) > 0 {
             self.mirror().bs().wait_for_serialising();
-        }
-    }
-
-    /// Begins a write: members get room for it, and their superblocks mark it until the result is dropped.
-    #[inline]
-    pub(super) async fn begin_write(
-        &self,
-        rq: &Request,
-        range: ByteRange,
-    ) -> Result<(Writing<'_>, Option<Intent<'_>>), Error> {
-        let mut intent = None;
-        if self.mirror().has_superblocks() {
-            let fail = |errno| self.fail(errno, QuorumEvent::new(QuorumOp::Write, range));
-            if range.end() > self.mirror().whole().end() {
-                metadata::grow(&self.metadata, rq, range.end()).await.map_err(fail)?;
-            }
-            intent = Some(self.metadata.mark(rq, range).await.map_err(fail)?);
-        }
-        Ok((self.exclude_repairs(rq, range).await?, intent))
-    }
-
-    /// Waits for overlapping reads that want exclusive access, and for overlapping repairs. No overlapping repair starts until the
-    /// result is dropped.
-    #[inline]
-    pub(super) async fn exclude_repairs(&self, rq: &Request, range: ByteRange) -> Result<Writing<'_>, Errno> {
-        self.let_waiting_reads_go_first();
-        match self.fanout().repairs().try_count_write() {
-            Some(counted) => Ok(Writing::Counted(counted)),
-            None => self.fanout().repairs().begin_write(rq, range).await.map(Writing::Tracked),
         }
     }
 

@@ -8,13 +8,14 @@
 use super::shared::Requests;
 use crate::abi::{QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK};
 use crate::driver::quorum::error::Error;
+use crate::driver::quorum::fanout::Writing;
 use crate::driver::quorum::ledger::Stamp;
-use crate::driver::quorum::metadata::{FlushFailure, Retries};
+use crate::driver::quorum::metadata::{self, FlushFailure, Intent, Retries, Room};
 use crate::driver::quorum::roster::Kind;
 use crate::driver::quorum::superblock::LABEL_MAGIC;
 use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, Job, Op, QuorumEvent, QuorumOp};
-use crate::host::Request;
+use crate::host::{Arena, Request};
 use crate::iov::GuestIov;
 use crate::range::{ByteRange, Exact};
 
@@ -24,6 +25,15 @@ const PIECE: i64 = 16 << 20;
 
 /// For how many ticks of the node's timer a flush waits until the resync has made one member complete.
 const PATIENCE: u32 = 100;
+
+/// What a write holds until it ends.
+#[derive(Debug)]
+struct Change<'a> {
+    _writing: Writing<'a>,
+    _intent: Option<Intent<'a>>,
+    /// Only for members.
+    room: Option<Room<'a>>,
+}
 
 impl Requests {
     /// Writes a range.
@@ -39,7 +49,14 @@ impl Requests {
         flags: u32,
     ) -> Result<(), Error> {
         range.check_memory(iov.bytes())?;
-        self.change(rq, Op::Write(iov, flags), range).await
+        if !self.mirror().has_superblocks() {
+            return self.change(rq, Op::Write(iov, flags), range, None).await;
+        }
+        for piece in range.chunks(i64::try_from(Arena::BLOCK).unwrap_or(i64::MAX)) {
+            let at = ByteRange::between(range.offset(), piece.offset()).len();
+            self.change(rq, Op::Write(iov, flags), piece, Some((iov, at))).await?;
+        }
+        Ok(())
     }
 
     /// Writes zeroes.
@@ -51,9 +68,8 @@ impl Requests {
     // counts as failed, and keeps its old data if enough others succeed.
     pub(crate) async fn write_zeroes(&self, rq: &Request, range: ByteRange, flags: u32) -> Result<(), Error> {
         if flags & QBR_REQ_NO_FALLBACK == 0 {
-            return self.change(rq, Op::WriteZeroes(flags), range).await;
+            return self.change(rq, Op::WriteZeroes(flags), range, None).await;
         }
-        let _write = self.begin_write(rq, range).await?;
         self.zero_quickly(rq, range, flags, || false).await
     }
 
@@ -65,7 +81,7 @@ impl Requests {
     pub(crate) async fn discard(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
         // A single child can't differ from another.
         if self.mirror().members().len() == 1 {
-            return self.change(rq, Op::Discard, range).await;
+            return self.change(rq, Op::Discard, range, None).await;
         }
         // After a real discard each child may return other data, and a child that ignores the discard reports success. Then no
         // version would have enough votes; with `fifo` the old data would come back from the next child, or after a failover. So
@@ -86,7 +102,8 @@ impl Requests {
         if rest.is_empty() && !range.is_empty() {
             return Err(Errno::ENOTSUP.into());
         }
-        let _write = self.begin_write(rq, rest).await?;
+        // One record marks all pieces.
+        let _intent = self.mark(rq, rest).await?;
         while !rest.is_empty() {
             if !self.slow_zeroes.are_allowed() {
                 return Err(Errno::ENOTSUP.into());
@@ -112,6 +129,7 @@ impl Requests {
         or_slowly: impl FnOnce() -> bool,
     ) -> Result<(), Error> {
         let event = QuorumEvent::new(QuorumOp::Write, range);
+        let change = self.begin_change(rq, range, None).await?;
         let children = self.mirror().children().get().list();
         let mut operations = self.fanout().slots()?;
         let began = self.mirror().now();
@@ -133,10 +151,10 @@ impl Requests {
                 event.bad(*child, Some(errno));
             }
         }
-        if self.end_change(&operations, range, began) {
+        if self.end_change(&change, &operations, slow, began) {
             return Ok(());
         }
-        self.repeat(rq, &mut operations, Job { event: Some(event), ..slow }, began, |_| Ok(())).await
+        self.repeat(rq, &change, &mut operations, Job { event: Some(event), ..slow }, began, |_| Ok(())).await
     }
 
     /// Makes everything that was acknowledged durable.
@@ -145,15 +163,20 @@ impl Requests {
     /// As for [`Requests::write`].
     // DIVERGES: children are flushed at the same time; the C driver flushes one after the other.
     pub(crate) async fn flush(&self, rq: &Request) -> Result<(), Error> {
+        self.flush_unless(rq, || false).await
+    }
+
+    async fn flush_unless(&self, rq: &Request, is_needless: impl Fn() -> bool) -> Result<(), Error> {
         let event = QuorumEvent::new(QuorumOp::Flush, ByteRange::EMPTY);
         let (mut retries, mut ticks) = (Retries::default(), 0..PATIENCE);
         loop {
             let began = self.mirror().now();
-            let errno = match self.metadata.flush(rq, Some(event)).await {
+            let errno = match self.metadata.flush_unless(rq, Some(event), &is_needless).await {
                 Ok(()) => return Ok(()),
                 Err(FlushFailure::Own(errno)) => return Err(errno.into()),
                 Err(FlushFailure::NoCompleteMember)
-                    if ticks.next().is_some() && self.fanout().wait_a_tick(rq).await =>
+                    if self.metadata.has_returned(rq, &mut retries).await
+                        || (ticks.next().is_some() && self.fanout().wait_a_tick(rq).await) =>
                 {
                     continue
                 }
@@ -171,14 +194,64 @@ impl Requests {
         }
     }
 
-    /// Applies one change to all children.
-    async fn change(&self, rq: &Request, op: Op<'_>, range: ByteRange) -> Result<(), Error> {
+    /// Waits until the superblocks of members mark the range, and grows the members if need be.
+    #[inline]
+    async fn mark(&self, rq: &Request, range: ByteRange) -> Result<Option<Intent<'_>>, Error> {
+        if !self.mirror().has_superblocks() {
+            return Ok(None);
+        }
+        let fail = |errno| self.fail(errno, QuorumEvent::new(QuorumOp::Write, range));
+        if range.end() > self.mirror().whole().end() {
+            metadata::grow(&self.metadata, rq, range.end()).await.map_err(fail)?;
+        }
+        self.metadata.mark(rq, range).await.map(Some).map_err(fail)
+    }
+
+    /// Waits until a change may reach the children. For members it copies the data, which begins at that byte of the guest's memory: the
+    /// guest may change its memory meanwhile, and members that count as equal have to be equal.
+    // DIVERGES: the node keeps the writes to members until a flush, and flushes by itself; the C driver forgets a write when it has ended.
+    #[inline]
+    async fn begin_change(
+        &self,
+        rq: &Request,
+        range: ByteRange,
+        source: Option<(&GuestIov<'_>, usize)>,
+    ) -> Result<Change<'_>, Error> {
+        // Not later: these reads may wait for a write that waits for all writes with room.
+        self.let_waiting_reads_go_first();
+        let (kept, mut room) = (self.metadata.kept(), None);
+        while self.mirror().has_superblocks() {
+            room = kept.take_room(rq, range, source).await?;
+            if room.is_some() {
+                break;
+            }
+            // A flush frees the room of the writes that have ended.
+            drop(kept.exclude_changes(rq).await?);
+            self.flush_unless(rq, || kept.has_room()).await?;
+        }
+        let intent = self.mark(rq, range).await?;
+        Ok(Change { _writing: self.fanout().repairs().exclude(rq, range).await?, _intent: intent, room })
+    }
+
+    /// Applies one change to all children. `source` is that of [`Requests::begin_change`].
+    async fn change(
+        &self,
+        rq: &Request,
+        op: Op<'_>,
+        range: ByteRange,
+        source: Option<(&GuestIov<'_>, usize)>,
+    ) -> Result<(), Error> {
         let event = QuorumEvent::new(QuorumOp::Write, range);
-        let _write = self.begin_write(rq, range).await?;
+        let change = self.begin_change(rq, range, source).await?;
+        let op = match (op, &change.room) {
+            (Op::Write(_, flags), Some(room)) => Op::WriteExtent(&room.data, flags),
+            _ => op,
+        };
         // The guest may change its memory at any time, so only a copy can be checked.
         let is_checked = range.offset() == 0 && matches!(self.mirror().kind(), Kind::Plain | Kind::Undecided);
         let bounced = if let Op::Write(iov, flags) = op {
-            (is_checked || self.fanout().bounces_writes()).then_some((iov, flags))
+            let bounces = self.mirror().members().iter().any(|member| self.fanout().bounces(member));
+            (is_checked || bounces).then_some((iov, flags))
         } else {
             None
         };
@@ -199,10 +272,10 @@ impl Requests {
         fill(&mut operations)?;
         let (job, began) = (Job { op, range, event: Some(event) }, self.mirror().now());
         self.fanout().run(rq, &mut operations, job, |_| true).await?;
-        if self.end_change(&operations, range, began) {
+        if self.end_change(&change, &operations, job, began) {
             return Ok(());
         }
-        self.repeat(rq, &mut operations, job, began, fill).await
+        self.repeat(rq, &change, &mut operations, job, began, fill).await
     }
 
     /// Repeats a change that has failed, as long as another child can stand in. `fill` restores the bounce buffer.
@@ -210,6 +283,7 @@ impl Requests {
     async fn repeat(
         &self,
         rq: &Request,
+        change: &Change<'_>,
         operations: &mut ChildOperations,
         job: Job<'_>,
         mut began: Stamp,
@@ -220,16 +294,27 @@ impl Requests {
             fill(operations)?;
             began = self.mirror().now();
             self.fanout().run(rq, operations, job, |_| true).await?;
-            if self.end_change(operations, job.range, began) {
+            if self.end_change(change, operations, job, began) {
                 return Ok(());
             }
         }
         Err(self.fail(self.fanout().error_of(operations), QuorumEvent::new(QuorumOp::Write, job.range)))
     }
 
-    /// Gives the ledger the results of a change. Returns whether the change has succeeded.
+    /// Gives the ledger the results of a change, and keeps a change of members that has succeeded. Returns whether it has.
     #[inline]
-    fn end_change(&self, operations: &ChildOperations, range: ByteRange, began: Stamp) -> bool {
-        self.mirror().end_write(range, began, &self.fanout().failed_children(operations))
+    fn end_change(
+        &self,
+        change: &Change<'_>,
+        operations: &ChildOperations,
+        job: Job<'_>,
+        began: Stamp,
+    ) -> bool {
+        let has_succeeded =
+            self.mirror().end_write(job.range, began, &self.fanout().failed_children(operations));
+        if has_succeeded && change.room.as_ref().is_some_and(|room| self.metadata.kept().add(room, job)) {
+            self.mirror().node().start_flush();
+        }
+        has_succeeded
     }
 }
