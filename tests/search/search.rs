@@ -38,7 +38,7 @@ use stateright::{Checker, HasDiscoveries, Model, Property};
 use driver::quorum::ledger::{Ledger, Rules};
 use world::{
     Action, OldRule, Outside, Setup, World, ADVISES_WELL, COPIES_NEW_DATA, HEALS, IS_AVAILABLE, KEEPS_DATA,
-    KNOWS_ROLES, OPENS, OUTVOTES, READS_NEW_DATA, SPARES_OTHERS,
+    KNOWS_ROLES, NEEDS_NO_COMMAND, OPENS, OUTVOTES, READS_NEW_DATA, SPARES_OTHERS,
 };
 
 /// A depth at which no search has new states.
@@ -68,6 +68,15 @@ const SET_SEARCHES: [(usize, usize, usize, usize, bool, [usize; 2]); 9] = [
     (2, 1, 1, 0, true, [3, 4]),
     (2, 1, 2, 0, true, [2, 3]),
     (3, 2, 1, 0, true, [2, 3]),
+];
+
+/// The searches of sets whose QEMU lives for ever: children, threshold, sectors, overlap, and the depths.
+const IMMORTAL_SEARCHES: [(usize, usize, usize, usize, [usize; 2]); 5] = [
+    (2, 1, 1, 0, [5, 8]),
+    (2, 1, 1, 2, [4, 6]),
+    (2, 1, 2, 1, [3, 5]),
+    (3, 2, 1, 0, [4, 6]),
+    (3, 2, 2, 1, [3, 4]),
 ];
 
 /// The depth of the random walks through each of these, and how many states they visit in the short and the long run.
@@ -160,6 +169,7 @@ impl Model for Search {
             Property::always(KNOWS_ROLES, |_, state: &State| state.outside.roster.agrees_with(&state.ledger)),
             Property::always(IS_AVAILABLE, |search: &Self, state| search.world(state).is_available()),
             Property::always(OUTVOTES, |search: &Self, state| search.world(state).outvotes()),
+            Property::always(NEEDS_NO_COMMAND, |search: &Self, state| search.world(state).needs_no_command()),
             Property::always(HEALS, |search: &Self, state| search.world(state).heals()),
         ]
     }
@@ -191,6 +201,7 @@ impl Case {
             has_forgotten: false,
             has_all_events: true,
             has_superblocks: false,
+            is_immortal: false,
             old_rule: None,
         };
         Self { setup, depth, walked_states: None, breaks: None }
@@ -204,6 +215,11 @@ impl Case {
     fn with_superblocks(mut self, has_superblocks: bool) -> Self {
         self.setup.has_superblocks = has_superblocks;
         self
+    }
+
+    fn with_immortal_qemu(mut self) -> Self {
+        self.setup.is_immortal = true;
+        self.with_all_events(false).with_superblocks(true)
     }
 
     fn with_forgotten_child(mut self) -> Self {
@@ -225,11 +241,13 @@ impl Case {
             has_forgotten,
             has_all_events,
             has_superblocks,
+            is_immortal,
             old_rule,
         } = self.setup;
         let pattern = if rules.is_fifo { "fifo" } else { "quorum" };
         let forgotten = if has_forgotten { ", a child is stale from an earlier open" } else { "" };
         let events = if has_all_events { "all events" } else { "main events" };
+        let events = if is_immortal { "QEMU lives" } else { events };
         let set = if has_superblocks { ", superblocks" } else { "" };
         let set = if self.walked_states.is_some() { ", superblocks, random walks" } else { set };
         let rule = old_rule
@@ -286,6 +304,9 @@ fn cases(is_long: bool) -> Vec<Case> {
         Case::new(2, 1, true, 1, 0, 10).with_old_rule(OldRule::AddedChildrenAreNotRead, SPARES_OTHERS),
         after_a_crash().with_old_rule(OldRule::OnlyTheFirstMemberCounts, OUTVOTES),
         after_a_crash().with_old_rule(OldRule::OnlyTheFirstMemberCounts, IS_AVAILABLE),
+        Case::new(3, 2, false, 1, 0, 4)
+            .with_immortal_qemu()
+            .with_old_rule(OldRule::WritesAreNotKept, NEEDS_NO_COMMAND),
         Case::new(3, 2, false, 1, 0, if is_long { 6 } else { 4 }).with_forgotten_child(),
     ];
     if is_long {
@@ -301,10 +322,18 @@ fn cases(is_long: bool) -> Vec<Case> {
             cases.push(case.with_all_events(has_all_events));
         }
     }
-    for (children, threshold, sectors, overlap, has_all_events, depths) in SET_SEARCHES {
-        let case =
-            Case::new(children, threshold, threshold == 1, sectors, overlap, depths[usize::from(is_long)]);
-        let case = case.with_all_events(has_all_events).with_superblocks(true);
+    let of_set = |children, threshold, sectors, overlap, depths: [usize; 2]| {
+        Case::new(children, threshold, threshold == 1, sectors, overlap, depths[usize::from(is_long)])
+    };
+    let mortal = SET_SEARCHES.map(|(children, threshold, sectors, overlap, has_all_events, depths)| {
+        of_set(children, threshold, sectors, overlap, depths)
+            .with_all_events(has_all_events)
+            .with_superblocks(true)
+    });
+    let immortal = IMMORTAL_SEARCHES.map(|(children, threshold, sectors, overlap, depths)| {
+        of_set(children, threshold, sectors, overlap, depths).with_immortal_qemu()
+    });
+    for case in mortal.into_iter().chain(immortal) {
         cases.push(Case { depth: WALK, walked_states: Some(WALKED_STATES[usize::from(is_long)]), ..case });
         cases.push(case);
     }

@@ -159,7 +159,7 @@ impl World<'_> {
     }
 
     /// What a read of the guest returns.
-    fn read(&mut self, sector: usize) -> Option<Version> {
+    pub(super) fn read(&mut self, sector: usize) -> Option<Version> {
         if self.ledger.unreconciled().overlaps(range(sector)) {
             self.run(Request::Reconcile { sector }, Fate::default())?;
         }

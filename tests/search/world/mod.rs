@@ -6,11 +6,13 @@
 //! The data of a sector is a version number: a later write has a greater one, and 0 is any data that is older than the last flush.
 
 mod crash;
+mod kept;
 mod set;
 
 use set::{Fault, SetAction, Superblocks};
 
 pub use crash::{IS_AVAILABLE, OUTVOTES};
+pub use kept::NEEDS_NO_COMMAND;
 pub use set::OPENS;
 
 use crate::driver::quorum::ledger::{
@@ -25,7 +27,7 @@ pub const KEEPS_DATA: &str = "no write destroys the last copy of flushed data";
 pub const COPIES_NEW_DATA: &str = "no copy writes old data";
 pub const READS_NEW_DATA: &str = "no read returns data older than the last acknowledged write";
 pub const ADVISES_WELL: &str = "a child that the operator is advised to choose has all flushed data";
-pub const HEALS: &str = "children that work become equal, if need be after the operator's choice";
+pub const HEALS: &str = "children that work become equal, plain ones if need be after the operator's choice";
 pub const KNOWS_ROLES: &str = "each child has a role, and works only if the role allows it";
 pub const SPARES_OTHERS: &str =
     "a member among plain children, a blank disk, or the loser of a split brain is not used without the operator's word";
@@ -51,6 +53,8 @@ pub enum OldRule {
     OnlyTheFirstMemberCounts,
     /// The kernel goes on sending the writes of a process that has ended.
     ConnectionsOutliveTheirSession,
+    /// The node forgets a write to members when it has ended.
+    WritesAreNotKept,
 }
 
 /// What is searched.
@@ -69,6 +73,8 @@ pub struct Setup {
     pub has_all_events: bool,
     /// Whether the children are members of a set. Then all events are the operator's backups, blank disks and choices of a winner.
     pub has_superblocks: bool,
+    /// Whether QEMU lives for ever, and no record fails. Then the search of a set gets deeper.
+    pub is_immortal: bool,
     pub old_rule: Option<OldRule>,
 }
 
@@ -137,6 +143,10 @@ pub struct Fate {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Request {
     Write {
+        sector: usize,
+    },
+    /// A kept write.
+    Resend {
         sector: usize,
     },
     Flush,
@@ -230,6 +240,8 @@ pub enum Action {
         child: usize,
         is_applied: bool,
     },
+    /// The node has sent its kept writes again, or has given up.
+    Resent,
     /// The resync probes all children.
     Probe,
     Remove {
@@ -288,6 +300,8 @@ pub struct Outside {
     disks: [Disk; CHILDREN],
     promises: [Promise; SECTORS],
     operations: Vec<Operation>,
+    /// The newest write of each sector that the node keeps.
+    kept: [Option<Version>; SECTORS],
     /// The sectors that were copied since their last write. Only for [`OldRule::CopiesAreShared`].
     copied: Set,
     set: Option<Box<Superblocks>>,
@@ -314,8 +328,9 @@ impl<'a> World<'a> {
             disk.durable = disk.cache;
         }
         let promises = [Promise { flushed: 1, acknowledged: 1 }; SECTORS];
-        let (roster, operations) = Default::default();
-        let outside = Outside { roster, disks, promises, operations, copied: 0, set: None, broken: None };
+        let (roster, operations, kept) = Default::default();
+        let outside =
+            Outside { roster, disks, promises, operations, kept, copied: 0, set: None, broken: None };
         let mut world = Self { setup, ledger: Ledger::new(setup.rules), outside, fault: None };
         for child in 0..setup.children {
             world.attach(child, Origin::Open);
@@ -336,7 +351,7 @@ impl<'a> World<'a> {
     pub fn actions(&self, actions: &mut Vec<Action>) {
         let (children, sectors, Outside { disks, operations, .. }) =
             (self.children(), 0..self.setup.sectors, &self.outside);
-        if self.setup.has_superblocks {
+        if self.setup.has_superblocks && !self.setup.is_immortal {
             self.set_actions(actions);
         }
         let haunted =
@@ -353,6 +368,10 @@ impl<'a> World<'a> {
         requests
             .extend(sectors.clone().flat_map(|sector| [Request::Write { sector }, Request::Read { sector }]));
         requests.extend(self.unreconciled().map(|sector| Request::Reconcile { sector }));
+        if self.setup.has_superblocks {
+            requests.extend(sectors.clone().map(|sector| Request::Resend { sector }));
+            actions.push(Action::Resent);
+        }
         for &child in &children {
             requests.push(Request::FlushChild { child });
             for sector in sectors.clone() {
@@ -375,7 +394,7 @@ impl<'a> World<'a> {
                     .filter(|_| is_silent)
                     .map(|is_applied| Action::Answer { child, is_applied }),
             );
-            actions.push(Action::Choose { child });
+            actions.extend((!self.setup.has_superblocks).then_some(Action::Choose { child }));
             if self.has_all_plain_events() {
                 actions.extend([Action::Hang { child }, Action::Resync { child }, Action::GiveUp { child }]);
                 actions.extend([false, true].map(|fails| Action::Identify { child, fails }));
@@ -418,7 +437,9 @@ impl<'a> World<'a> {
     fn fates(&self, request: Request) -> Vec<Fate> {
         let reachable = self.reachable();
         let (failing, written) = match request {
-            Request::Write { .. } | Request::Reconcile { .. } => (reachable, reachable),
+            Request::Write { .. } | Request::Resend { .. } | Request::Reconcile { .. } => {
+                (reachable, reachable)
+            }
             Request::Flush => (reachable, 0),
             Request::FlushChild { child } => (reachable & 1 << child, 0),
             Request::Read { .. } => (reachable, 0),
@@ -466,6 +487,7 @@ impl<'a> World<'a> {
                 self.time_out(child, self.working())?;
             }
             Action::Answer { child, is_applied } => self.answer(child, is_applied),
+            Action::Resent => self.end_resends()?,
             Action::Probe => self.probe(),
             Action::Remove { child } => {
                 require(
@@ -571,6 +593,7 @@ impl<'a> World<'a> {
         if let Request::Write { sector } = request {
             require(self.mark(sector))?;
         }
+        let kept = if let Request::Resend { sector } = request { self.begin_resend(sector)? } else { 0 };
         let began = self.ledger.now();
         let operations = &self.outside.operations;
         Some(match request {
@@ -580,11 +603,15 @@ impl<'a> World<'a> {
                 let version = self.outside.versions(sector).into_iter().map(|version| *version).max()? + 1;
                 Operation::Write { sector, version, began, failed: None }
             }
+            Request::Resend { sector } => {
+                require(!operations.iter().any(|other| other.changes() == Some(sector)))?;
+                Operation::Write { sector, version: kept, began, failed: None }
+            }
             Request::Flush => {
                 // The block layer runs one flush of a node at a time.
                 require(!operations.iter().any(|other| matches!(other, Operation::Flush { .. })))?;
                 let covers = self.outside.promises.map(|promise| promise.acknowledged);
-                Operation::Flush { flush: self.ledger.begin_flush(self.setup.whole()), covers, failed: None }
+                Operation::Flush { flush: self.begin_flush(), covers, failed: None }
             }
             Request::FlushChild { child } => {
                 Operation::FlushChild { child, flush: self.ledger.begin_child_flush(), is_done: false }
@@ -631,6 +658,7 @@ impl<'a> World<'a> {
                 let is_healthy = failed == 0 && self.ledger.end_healthy_write(range(sector), began);
                 if is_healthy || self.ledger.end_write(range(sector), began, &ids(failed)) {
                     self.outside.promises[sector].acknowledged = version;
+                    self.keep(sector, version);
                 } else if self.setup.old_rule == Some(OldRule::FailedWritesLeaveNoTrace) {
                     self.ledger.forget_failed_writes();
                 } else {
@@ -647,6 +675,7 @@ impl<'a> World<'a> {
             }),
             Operation::Flush { flush, covers, failed: Some(failed) } => {
                 if self.end_flush(&flush, failed) && self.record_flush() {
+                    self.forget_kept(covers);
                     self.outside
                         .promises
                         .iter_mut()
@@ -843,8 +872,6 @@ impl<'a> World<'a> {
     fn choose(&mut self, child: usize) -> Option<()> {
         let unknown = self.ledger.unknown(self.setup.whole());
         require(!unknown.is_empty() && self.ledger.works(id(child)) && !self.setup.has_forgotten)?;
-        // The advice is about the member, and not about a disk that has taken its place unnoticed.
-        require(!self.setup.has_superblocks || !self.outside.disks[child].has_restarted)?;
         require(!self.outside.disks[child].is_labelled)?;
         let is_advised = self.ledger.with_flushed_data().contains(&id(child));
         for sector in (0..self.setup.sectors).filter(|sector| unknown.overlaps(range(*sector))) {
@@ -1021,21 +1048,20 @@ impl World<'_> {
         if children.iter().any(|child| self.outside.disks[*child].is_labelled) {
             return true;
         }
-        for &child in &children {
-            if self.outside.disks[child].is_silent {
-                self.answer(child, true);
-            }
-        }
-        self.reach(self.present(), None, false, Fate::default());
-        self.probe();
-        // The first read after a restart fails.
-        self.probe();
+        self.bring_back();
         for &child in children.iter().filter(|_| self.setup.has_superblocks) {
             if !self.ledger.works(id(child)) {
                 self.join(child);
             }
         }
-        self.choose(children[0]);
+        if !self.setup.has_superblocks {
+            self.choose(children[0]);
+        }
+        self.resend();
+        // The operator has taken flushed data away, or has left a member out. He has to open the set anew.
+        if self.setup.has_superblocks && !self.ledger.unknown(whole).is_empty() {
+            return self.has_operator() || children.len() < self.setup.children;
+        }
         let is_in_sync = |world: &Self| {
             children.iter().all(|child| world.ledger.health(id(*child), whole) == Health::InSync)
                 && world.ledger.unreconciled().is_empty()
@@ -1047,7 +1073,7 @@ impl World<'_> {
             children.iter().for_each(|child| self.resync(*child));
         }
         let first = self.outside.disks[children[0]].cache;
-        let flush = self.ledger.begin_flush(whole);
+        let flush = self.begin_flush();
         is_in_sync(&self)
             && children.iter().all(|child| {
                 self.outside.disks[*child].cache[..self.setup.sectors] == first[..self.setup.sectors]
@@ -1058,6 +1084,19 @@ impl World<'_> {
                 .all(|section| self.elect(&section, self.present()).is_some_and(|(_, verdict)| verdict[0]))
             && self.end_flush(&flush, 0)
             && self.records_health()
+    }
+
+    /// All servers answer, and the node notices that.
+    fn bring_back(&mut self) {
+        for child in self.children() {
+            if self.outside.disks[child].is_silent {
+                self.answer(child, true);
+            }
+        }
+        self.reach(self.present(), None, false, Fate::default());
+        self.probe();
+        // The first read after a restart fails.
+        self.probe();
     }
 
     /// A child's turn in a round of the resync.
@@ -1086,6 +1125,7 @@ impl Outside {
         let Promise { flushed, acknowledged } = &mut self.promises[sector];
         let mut versions = Vec::with_capacity(16);
         versions.extend([flushed, acknowledged]);
+        versions.extend(&mut self.kept[sector]);
         let backup = self.set.as_mut().and_then(|set| set.backup.as_mut()).map(|(_, disk, _)| disk);
         for Disk { cache, durable, late_write, .. } in self.disks.iter_mut().chain(backup) {
             versions.extend([&mut cache[sector], &mut durable[sector]]);

@@ -119,6 +119,11 @@ impl World<'_> {
         self.outside.set.as_ref().is_some_and(|set| set.membership.is_none())
     }
 
+    /// Whether the operator has exchanged a disk, or chosen a member.
+    pub(super) fn has_operator(&self) -> bool {
+        self.outside.set.as_ref().is_some_and(|set| set.has_operator)
+    }
+
     pub(super) fn set_actions(&self, actions: &mut Vec<Action>) {
         let (children, all) = (0..self.setup.children, (1 << self.setup.children) - 1);
         let enough =
@@ -312,6 +317,7 @@ impl World<'_> {
         self.outside.roster = Roster::default();
         self.outside.disks.iter_mut().for_each(|disk| disk.is_silent = false);
         self.outside.operations.clear();
+        self.outside.kept = Default::default();
         self.outside.promises.iter_mut().for_each(|promise| promise.acknowledged = promise.flushed);
     }
 
@@ -410,7 +416,7 @@ impl World<'_> {
 
     /// The flush of an open. The guest has not run yet.
     fn flush_unseen(&mut self) -> bool {
-        let flush = self.ledger.begin_flush(self.setup.whole());
+        let flush = self.begin_flush();
         let succeeded = self.reach(self.present(), None, true, Fate::default()).unwrap();
         self.end_flush(&flush, self.present() & !succeeded) && self.record_flush()
     }
