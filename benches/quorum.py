@@ -7,7 +7,7 @@ import json
 import os
 
 from options import flat
-from workload import Workload
+from workload import Workload, matrix
 
 SUBJECTS = {
     "c": "C driver",
@@ -27,9 +27,12 @@ c: as a module of the same programs, like ours. builtin: as distributions have i
 much memory malloc gives back to the kernel after each request depends on what else is on its heap.
 keep: the C driver with GLIBC_TUNABLES that make malloc keep all its memory. limit: N reads (or fills) of private
 buffers, N-1 compares and one copy, in a loop of one thread without block layer, coroutines or event loop. one: the
-same requests to one child, without quorum."""
+same requests to one child, without quorum. set3: three members, which keep each write until they have flushed it; the
+C driver has plain children, and no flush."""
 MODULE = "block-quorum.so"
 IMAGE_SIZE = 64 << 20
+# What a member has before the data.
+HEADER = 1 << 20
 SIZES = {"4k": 4 << 10, "64k": 64 << 10, "1m": 1 << 20}
 # Requests in flight, and how they are made: `qemu-img bench`, or a loop without its event loop (block-loop.c).
 CLIENTS = {"qd1": (1, "bench"), "qd16": (16, "bench"), "loop": (1, "loop")}
@@ -38,6 +41,7 @@ IMAGES = {
     "null3": (2, ["zeroes"] * 3),
     "null5": (3, ["zeroes"] * 5),
     "file3": (2, ["copy-1", "copy-2", "copy-3"]),
+    "set3": (2, ["member-1", "member-2", "member-3"]),
     # Children that differ have to be hashed to find the majority.
     "hash-first": (2, ["bad", "zeroes", "zeroes"]),
     "hash-second": (2, ["zeroes", "bad", "zeroes"]),
@@ -66,9 +70,11 @@ class Quorum:
         return f"{os.confstr('CS_GNU_LIBC_VERSION')}; files on tmpfs with aio={self._aio}"
 
     def workloads(self):
-        """Requests follow one another. The limits come with what they are the limits of."""
+        """Requests are sequential, and on members also random. The limits come with what they are the limits of."""
         for image, op, (label, size), client in itertools.product(IMAGES, ("read", "write"), SIZES.items(), CLIENTS):
             subjects = ["c", "rust"]
+            if image == "set3":
+                continue
             if image.startswith("hash"):
                 if (op, label, client) != ("read", "64k", "loop"):
                     continue
@@ -86,6 +92,7 @@ class Quorum:
             name = f"{image}-{op}-{label}-{client}"
             clock = "us" if image == "file3" else "cpu_us"
             yield Workload(name, op, size, size, depth, "none", tuple(subjects), image, program, clock)
+        yield from matrix(IMAGE_SIZE, DRIVERS, "set3-", ops=("write",), depths=(1, 16), caches=("none",), image="set3", client="bench")
 
     def module(self, subject):
         """(file, folder) that the subject has to load."""
@@ -106,7 +113,7 @@ class Quorum:
         return ["nice", "-n", "-15", *self._client(subject, work, count)]
 
     def _client(self, subject, work, count):
-        threshold, children = IMAGES[work.image]
+        threshold, children = IMAGES["file3" if (work.image, subject) == ("set3", "c") else work.image]
         if subject == "limit":
             paths = [child if child == "zeroes" else self._path(child) for child in children]
             return [self._bare, *map(str, (work.size, work.depth, count)), *paths]
@@ -119,7 +126,7 @@ class Quorum:
             return [os.path.join(folder, "block-loop"), work.op, *numbers, flat(node)]
         write = ["-w", "--pattern=0"] if work.op == "write" else []
         return [os.path.join(folder, "qemu-img"), "bench", "-t", work.cache, "-c", str(count), "-d", str(work.depth),
-                "-s", str(work.size), *write, "json:" + json.dumps(node)]
+                "-s", str(work.size), "-S", str(work.step), *write, "json:" + json.dumps(node)]
 
     def _path(self, name):
         return os.path.join(self._files, name)
@@ -130,13 +137,19 @@ class Quorum:
         return {"driver": "raw", "file": {"driver": "file", "filename": self._path(name), "aio": self._aio}}
 
     def prepare(self, _names):
-        """Makes the files: three that are equal, and one that differs from zeroes everywhere."""
+        """Makes the files: three that are equal, and one that differs from zeroes everywhere. Returns the command that creates the set."""
         chunk = os.urandom(1 << 20)
         for name in ("copy-1", "copy-2", "copy-3", "bad"):
             with open(self._path(name), "wb") as out:
                 for _ in range(IMAGE_SIZE // len(chunk)):
                     out.write(b"\xff" * len(chunk) if name == "bad" else chunk)
-        return []
+        threshold, members = IMAGES["set3"]
+        for name in members:
+            with open(self._path(name), "wb") as out:
+                out.write(bytes(HEADER + IMAGE_SIZE))
+        node = {"driver": "quorum", "vote-threshold": threshold, "children": [self._child(name) for name in members],
+                "superblock": "create", "superblock-size": IMAGE_SIZE}
+        return [[self.qemu_img, "bench", "-w", "-c", "1", "json:" + json.dumps(node)]]
 
     def commands(self):
         return []
