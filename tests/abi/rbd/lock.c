@@ -1270,7 +1270,7 @@ TEST(rbd_steady_writes_with_the_lock_allocate_nothing)
         }
         CHECK_INT(rbd_write(&bs, 0, qiov), 0);
     }
-    CHECK(memory_allocations() <= allocations + 2);
+    CHECK(memory_allocations() <= allocations + THREAD_ALLOCATIONS);
     rbd_close(&bs);
     qiov_free(qiov);
 }

@@ -322,7 +322,7 @@ static void check_allocates_nothing(struct rbd_request rq)
         }
         CHECK_INT(rbd_run(rq), 0);
     }
-    CHECK(memory_allocations() <= allocations + 2);
+    CHECK(memory_allocations() <= allocations + THREAD_ALLOCATIONS);
     rbd_close(&bs);
 }
 

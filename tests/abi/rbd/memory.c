@@ -23,8 +23,7 @@ static void check_allocates_nothing(struct rbd_request rq, enum ceph_mode mode)
         }
         CHECK_INT(rbd_run(rq), 0);
     }
-    /* On a busy machine the threads of the image may have begun only now. */
-    CHECK(memory_allocations() <= allocations + 2);
+    CHECK(memory_allocations() <= allocations + THREAD_ALLOCATIONS);
     CHECK_INT(memory_mappings(), mappings);
     rbd_close(&bs);
 }

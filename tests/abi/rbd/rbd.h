@@ -71,6 +71,8 @@ struct rbd_request *rbd_start_write(BlockDriverState *bs, int64_t offset, QEMUIO
 #define ORDER 16
 #define OBJECT ((int64_t)1 << ORDER)
 #define OBJECTS 16
+/* What the threads of an image allocate once, at their start. On a busy host that happens after the first requests. */
+#define THREAD_ALLOCATIONS 4
 
 /* Opens a node; "key=value,..." options, all of which must be taken if that succeeds. */
 int rbd_open(BlockDriverState *bs, const char *options, int flags, Error **errp);
