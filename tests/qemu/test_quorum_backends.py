@@ -77,7 +77,8 @@ def backend_that_dies_one_that_is_corrupted_and_one_that_comes_back_end_up_equal
             check(children_of(daemon) == {"children.1": "on-disk", "children.2": "in-qcow2", "children.3": "back"}, children_of(daemon))
             model.check_all(client)
             client.flush()
-        check(daemon.quit() == 0, daemon.output())
+        # The gluster node doesn't know that other nodes have the writes that it has lost.
+        check(daemon.quit() == int("may be lost" in daemon.output()), daemon.output())
     t.note(f"{sum(model.counts.values())} requests: {model.counts}")
     t.note(f"events: {first}, {second}, {third}")
     t.img("convert", "-O", "raw", qcow2, t.path("flat"))
