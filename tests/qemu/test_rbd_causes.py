@@ -17,9 +17,9 @@ from lib import top
 from lib.cell import Tree
 from lib.harness import LONG_PAUSE, cases, check, check_equal, wait_for
 from lib.load import Load
-from lib.nbd import READ, WRITE, Client
+from lib.nbd import FUA, READ, WRITE, Client
 from lib.qmp import Daemon, connect_unix
-from lib.rbd import MIB, Served, make, plain, some_bytes, spec, url
+from lib.rbd import MIB, POOL, Served, info, make, plain, some_bytes, spec, url
 from test_rbd_quota import make_full, more_space
 
 SIZE = 64 * MIB
@@ -172,6 +172,62 @@ def two_of_four_osds_are_down(t):
     ceph.wait_clean()
 
 
+def osd_hangs_under_first_writes_to_a_clone(t, has_object_map):
+    """The writes wait in a copyup, or for the object map if the OSD has a replica of it. Neither wait is temporary."""
+    ceph = t.clusters.wide()
+    ceph.load(spec(t, "parent"), some_bytes(MIB) * (SIZE // MIB), "--object-size", "256K")
+    ceph.rbd("snap", "create", "--no-progress", spec(t, "parent") + "@s")
+
+    def is_placed():
+        ceph.rbd("clone", "--rbd-default-clone-format", "2", spec(t, "parent") + "@s", spec(t))
+        osds = ceph.command("osd map", pool=POOL, object=f"rbd_object_map.{info(t, ceph=ceph)['id']}")["acting"]
+        if 3 in osds[1:] if has_object_map else 3 not in osds:
+            return True
+        ceph.rbd("rm", "--no-progress", spec(t))
+        return False
+
+    wait_for(is_placed, 120, "a clone whose object map has the right OSDs")
+    with guest(t, ceph, DIRECT) as client:
+        with stopped(ceph.osd_pid(3)):
+            for number in range(1, 9):
+                client.submit(WRITE, number * 7 * MIB, data=b"x" * 4096)
+            yield
+        while client.in_flight:
+            client.receive()
+    ceph.wait_clean()
+
+
+def osd_that_is_no_primary_works_slowly(t):
+    """The operator has set its primary affinity to 0. So reads are fast, and each slow write has a healthy primary."""
+    ceph = filled(t, t.clusters.wide())
+    ceph.command("osd primary-affinity", id=2, weight=0.0)
+    try:
+        ceph.wait_clean()
+        with guest(t, ceph, DIRECT) as client, delayed(ceph, [2], 0.05), Load(client, SIZE, depth=4):
+            yield
+    finally:
+        ceph.command("osd primary-affinity", id=2, weight=1.0)
+    ceph.wait_clean()
+
+
+def cluster_is_paused(t, cache, length):
+    """After `ceph osd pause` librados holds writes back, as for a full pool. They are first writes, and large ones also fill the cache."""
+    ceph = t.clusters.wide()
+    make(t, "a", SIZE, ceph=ceph)
+    with guest(t, ceph, cache) as client:
+        ceph.command("osd pause")
+        try:
+            # The client learns of the flag from the reply to a request.
+            wait_for(lambda: client.submit(WRITE, 0, data=b"x" * 512, flags=FUA) and (not client.has_reply(1) or client.receive()[1]), 30, "the pause")
+            for number in range(1, 13):
+                client.submit(WRITE, number * 4 * MIB, data=b"x" * length)
+            yield
+        finally:
+            ceph.command("osd unpause")
+        while client.in_flight:
+            client.receive()
+
+
 def check_alert(t):
     """The series of the alert QemuDiskFailing is 1."""
     series = f'qemu_block_rs_disk_failing{{vm="qemu-storage-daemon",pid="{top.of_image(spec(t, pool=""))["pid"]}",node="r",driver="rbd"}} 1'
@@ -289,6 +345,11 @@ TABLE = [
     ("the answers of one OSD take 150 ms", r"osd\.2", answers_of_one_osd_take_150_ms),
     ("one OSD works slowly under writes", r"osd\.2", osds_work_slowly, [2], 0.03, 0),
     ("all OSDs work slowly", NOTHING, osds_work_slowly, [0, 1, 2, 3], 0.15, 0.5),
+    ("an OSD that is no primary works slowly", r"osd\.2", osd_that_is_no_primary_works_slowly),
+    ("an OSD hangs under first writes to a clone", r"osd\.3", osd_hangs_under_first_writes_to_a_clone, False),
+    ("an OSD of the object map hangs under first writes to a clone", r"osd\.3", osd_hangs_under_first_writes_to_a_clone, True),
+    ("the cluster is paused, cache=none", NOTHING, cluster_is_paused, DIRECT, 4096),
+    ("the cluster is paused, cache=writeback", NOTHING, cluster_is_paused, CACHED, 3 * MIB),
     ("two of four OSDs are down", r"pg \S+: only 1 OSD up", two_of_four_osds_are_down),
     ("all OSDs hang under one read", NOTHING, all_osds_hang_under_one_read),
     ("the client is blocklisted", "blocklisted|write fails: ESHUTDOWN", client_is_blocklisted_and_its_guest_is_paused),

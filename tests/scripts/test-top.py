@@ -101,6 +101,10 @@ def cause_is_named_only_if_the_figures_exclude_the_others(_):
             ("QEMU's event loop", slow_osd(woken=[ago(3)])),
             ("pg 1: only 1 OSD up", slow_osd(slow=operations(2, "1", kind="inactive") + reads)),
             ("full pool", slow_osd(slow=operations(2, "", kind="held-back") + reads)),
+            # A wait in flight counts once the driver has had the time to report an OSD that hangs.
+            ("unclear: no answer", {"in_flight": [ago(1.1) << 3 | 4] * 8}),
+            ("copyup", {"in_flight": [ago(4) << 3 | 4] * 8}),
+            ("copyup", {"in_flight": [ago(0.1) << 3 | 4], "totals": {"waits": {3: 10**9}}, "snapshots": [{"tick": tick}]}),
             ("write fails: ENOSPC", {"failed": [0, 28]}),
             ("blocklisted", {"blocklisted": 1})]
     now = ago(0)

@@ -8,7 +8,7 @@ there is to see, as a cause of the kind "unclear".
 import errno
 import statistics
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from . import figures, osds
 from .figures import Cause, Disk, Operation
@@ -153,6 +153,10 @@ def other_wait(disk: Disk, vm: Vm) -> Cause | None:
     """The lock, the object map and the journal are objects on OSDs, and a cache fills when they are slow. Only a copyup is slow by itself."""
     wait = dominant_wait(disk)
     if not wait or vm.paused_seconds >= MIN_SECONDS:
+        return None
+    # An OSD that has just begun to hang looks the same, until the driver reports its operations. Until then only the waits that have ended count.
+    ended = replace(disk, in_flight=replace(disk.in_flight, seconds=0, wait_seconds={}))
+    if disk.in_flight.oldest_seconds < WAITING_SECONDS and dominant_wait(ended) != wait:
         return None
     slow = recently_slow(disk)
     if wait == "copyup":
