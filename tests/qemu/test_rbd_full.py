@@ -2,12 +2,14 @@
 """A full pool with `abort_on_full`: a refused write leaves no trace, no data passes a limit of the cluster, and no command hides a loss."""
 
 import contextlib
+import os
+import signal
 
-from lib.harness import cases, check, check_equal, test, wait_for
+from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
 from lib.model import compare
 from lib.nbd import WRITE, Client, StatusClient
 from lib.qmp import Daemon
-from lib.rbd import MIB, Served, exported, make, node, objects, some_bytes, spec, url
+from lib.rbd import MIB, POOL, Served, c_cell, exported, info, make, node, objects, some_bytes, spec, url
 from lib.rbd_lock import DEFAULT
 from test_rbd_quota import make_full, more_space, wait_for_osds
 
@@ -166,6 +168,51 @@ def no_data_passes_the_last_limit_of_an_osd(t):
             check(not client.has_reply(5), "a write was answered")
             daemon.kill()
     check_equal(objects(t, pool=pool, ceph=ceph), 1)
+
+
+def write_that_waits_for_a_replica_is_not_refused(t, number, is_marked_down):
+    """An OSD answers an ordered stat while a write waits for a replica. It must not answer the probe's stat, or the pool would seem full.
+
+    The write goes to the object with this number, and only object 0 exists. The images have no object map, so nothing else is waited for.
+    """
+    ceph, block = t.clusters.sturdy(), some_bytes(4096)
+    for name in ("a", "c"):
+        make(t, name, 2 * OBJECT, "--object-size", f"{OBJECT}B", ceph=ceph, wanted=("layering",))
+    ceph.rbd("config", "image", "set", spec(t), "rbd_default_map_options", "abort_on_full")
+    name = f"{info(t, ceph=ceph)['block_name_prefix']}.{number:016x}"
+    primary, replica, _ = ceph.command("osd map", pool=POOL, object=name)["acting"]
+
+    def track(is_enabled):
+        ceph.command("config set", primary, var="osd_enable_op_tracker", val=[is_enabled])
+
+    def has_probe():
+        return sum(name in op["description"] and "[stat]" in op["description"] for op in ceph.command("dump_ops_in_flight", primary)["ops"]) >= 2
+
+    options = {"ceph": ceph, "cache": {"direct": True}}
+    with Served(t, **options) as ours, Served(t, "c", cell=c_cell(t), **options) as theirs:
+        for client in (ours, theirs):
+            client.write(0, b"x" * 4096)
+        track("true")
+        os.kill(pid := ceph.osd_pid(replica), signal.SIGSTOP)
+        try:
+            for client in (ours, theirs):
+                client.submit(WRITE, number * OBJECT, data=block)
+            wait_for(lambda: ours.has_reply(0) or has_probe(), 30, "the probe", LONG_PAUSE)
+            # The driver judges its probe once a second.
+            check(not ours.has_reply(4) and not theirs.has_reply(0), f"a write was answered: {ours.daemon.output()}")
+            if is_marked_down:
+                ceph.command("osd down", ids=[str(replica)])
+                check(ours.has_reply(90), "the write still waits")
+        finally:
+            os.kill(pid, signal.SIGCONT)
+            track("false")
+        check_equal([client.receive()[1] for client in (ours, theirs)], [0, 0])
+    ceph.wait_clean()
+    compare(block, exported(t, ceph=ceph)[number * OBJECT:][:4096], "the write")
+
+
+cases("rbd_full", [("an overwrite waits for a replica that hangs and continues", write_that_waits_for_a_replica_is_not_refused, 0, False),
+                   ("a first write waits for a replica that hangs and is marked down", write_that_waits_for_a_replica_is_not_refused, 1, True)], alone=True)
 
 
 @test(alone=True)
