@@ -16,6 +16,8 @@ sys.path.insert(0, TOOLS)
 from qemu_block_rs.monitor import layout  # noqa: E402
 
 SIZE, NOBODY = layout.SIZE, 65534
+# The limits of disks and series are those of a user. Other tests of this host exceed them on purpose, so each run has a user of its own.
+USER = 50000 + os.getpid() % 10000
 PROCESS = """
 import ctypes, mmap, os, sys, threading
 if os.geteuid() == 0:
@@ -77,7 +79,7 @@ def slow_osd(**more):
 
 
 @contextlib.contextmanager
-def process(folder, statements, name="vm", user=NOBODY):
+def process(folder, statements, name="vm", user=USER):
     """Within it a VM with this name has run these statements, as this user if possible. Gives its process id."""
     binary = os.path.join(folder, "qemu-system-x86_64")
     if not os.path.exists(binary):
@@ -93,7 +95,7 @@ def process(folder, statements, name="vm", user=NOBODY):
             child.kill()
 
 
-def publishing(folder, *pages, name="vm", user=NOBODY):
+def publishing(folder, *pages, name="vm", user=USER):
     packed = [zlib.compress(data) for data in pages]
     return process(folder, f"import zlib\nfor data in {packed!r}: publish(zlib.decompress(data))", name, user)
 
