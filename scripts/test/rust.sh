@@ -2,7 +2,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # The checks that cargo runs.
 #
-# Usage: rust.sh [--in SUITE] format|clippy|doc|fuzz-targets|loom|search|test [ARGUMENT-OF-THE-TEST-PROGRAMS...]
+# Usage: rust.sh [--in SUITE] format|clippy|doc|loom|search|test [ARGUMENT-OF-THE-TEST-PROGRAMS...]
 # --in: with the Rust of that private tree, which is the oldest that is promised.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
@@ -32,7 +32,6 @@ case ${1:-} in
 format) lint "rust format" fmt --check ;;
 clippy) lint clippy clippy --locked --all-targets -- -D warnings ;;
 doc) lint rustdoc doc --locked --no-deps --document-private-items --config 'build.rustdocflags = ["-D", "warnings"]' ;;
-fuzz-targets) lint "fuzz targets" check --locked --manifest-path fuzz/Cargo.toml ;;
 test) dev_cargo test --locked --no-fail-fast -- "${@:2}" ;;
 loom)
     # Each model maps and unmaps stacks all the time. Two at once take twice the processor time for that.

@@ -130,8 +130,7 @@ def others(driver, host):
     yield Step("prometheus", ALL, 0.5, "scripts/test/prometheus.sh", drivers=())
     yield Step("loom", CHECK, 1, "scripts/test/rust.sh loom")
     yield Step("rustdoc", CHECK, 1, "scripts/test/rust.sh doc")
-    # They are only compiled.
-    yield Step("fuzz-targets", ALL, 1, "scripts/test/rust.sh fuzz-targets")
+    yield Step("fuzz", ALL, 1, "scripts/test/fuzz.sh")
     yield Step("unit-oldest-rust", ALL, 1.5, f"scripts/test/rust.sh --in {host} test", tree)
     yield Step("rustdoc-oldest-rust", ALL, 1, f"scripts/test/rust.sh --in {host} doc", tree)
     for version, tiers in VERSIONS.items():

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""No crate that a lock file of `make check` names asks for a newer Rust than this project does, which is that of Debian.
+"""No crate that a lock file of `make check-all` names asks for a newer Rust than this project does, which is that of Debian.
 
 A machine with a newer Rust builds such a crate without a word.
 """
@@ -11,8 +11,8 @@ import subprocess
 import sys
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-# The packages that `make check` builds. fuzz/ needs a nightly compiler anyway.
-MANIFESTS = ("Cargo.toml", "tests/loom/Cargo.toml", "tests/search/Cargo.toml")
+# The packages that `make check-all` builds.
+MANIFESTS = ("Cargo.toml", "fuzz/Cargo.toml", "tests/loom/Cargo.toml", "tests/search/Cargo.toml")
 NAME = "every locked crate builds with the oldest Rust that is promised"
 
 
