@@ -166,5 +166,8 @@ def cells(host):
     yield qemu_tests("rbd-own", ALL, 0.5, "qemu-10.0", "rbd", host, "--own")
     # It counts at the OSD, so it has a cluster of its own.
     yield qemu_tests("rbd-costs", ALL, 0.7, "debian13", "rbd", "trixie", "--topic rbd_costs")
+    # PostgreSQL and fio, while servers and QEMU are killed.
+    for driver in ("rbd", "gluster", "quorum"):
+        yield qemu_tests(f"{driver}-software", ALL, 1, "debian13", driver, "trixie", "--part software")
     # The client of Ceph 18 with servers of Ceph 20.
     yield qemu_tests("rbd-newer-servers", ALL, 1.2, "debian13", "rbd", "trixie-forky", "--core --jobs 3", "QBR_CEPH_OLD_KEYS=1")

@@ -2,7 +2,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """End-to-end tests of the drivers: real QEMU programs, a real Gluster and a real Ceph.
 
-usage: run.py --cell NAME [--driver NAME] [--topic NAME]... [--filter WORD]... [--core] [--own] [--part together|alone] [--servers SUITE] [--jobs N] [--keep] [--list]
+usage: run.py --cell NAME [--driver NAME] [--topic NAME]... [--filter WORD]... [--core] [--own] [--part together|alone|software] [--servers SUITE] [--jobs N] [--keep] [--list]
 
 Prints `ok - NAME`, `not ok - NAME` (with the reason in lines that begin with `# `) or `skip - NAME # reason` for every
 test; exit status 1 when one failed. A test also fails if a process with our drivers has crashed. Only a test that has met a known fault of
@@ -11,7 +11,7 @@ the environment (`Environment` in lib/harness.py) is run a second time, alone; i
 Cells: debian12, debian13, debian13-backports, debian13-forky and debian13-arm64 (the distribution's own programs
 with the drop-in modules), qemu-VERSION and qemu-VERSION-builtin (programs with our driver in them). Drivers: gluster, quorum, rbd, replication;
 default: all. --topic: the tests of test_NAME.py. --core: the tests of `make check`. --own: the tests that no other cell runs. --part: only the tests
-that are marked `alone`, or only the others. Runs that differ in cell, driver or these three options have their own servers, and can run side by side. --servers: the Debian tree of the servers
+of test_DRIVER_software.py, only the other tests that are marked `alone`, or only the rest. Runs that differ in cell, driver or these three options have their own servers, and can run side by side. --servers: the Debian tree of the servers
 (bookworm, trixie or trixie-forky); default: that of the programs, or of this machine.
 """
 
@@ -45,6 +45,12 @@ PRINTING = threading.Lock()
 def label(cell):
     """The cell's name, and that of the servers' tree if the programs are of another one."""
     return cell.name if cell.suite in (None, cell.servers) else f"{cell.name}-{cell.servers}"
+
+
+def part_of(function):
+    if function.topic.endswith("_software"):
+        return "software"
+    return "alone" if function.alone else "together"
 
 
 def explain(error):
@@ -108,7 +114,7 @@ def main():
     parser.add_argument("--filter", action="append", default=[])
     parser.add_argument("--core", action="store_true")
     parser.add_argument("--own", action="store_true")
-    parser.add_argument("--part", choices=("together", "alone"))
+    parser.add_argument("--part", choices=("together", "alone", "software"))
     parser.add_argument("--servers", choices=sorted({suite for suite, _, _ in CELLS.values() if suite}))
     parser.add_argument("--jobs", type=int, default=4)
     parser.add_argument("--keep", action="store_true")
@@ -123,7 +129,7 @@ def main():
              if function.driver in drivers and (not args.core or function.core) and all(word in function.title for word in args.filter)
              and (function.topic in args.topic if args.topic else function.only_in in (None, cell.name))
              and (not args.own or function.only_in == cell.name)
-             and args.part in (None, "alone" if function.alone else "together")]
+             and args.part in (None, part_of(function))]
     if args.list:
         print("\n".join(function.title for _, function in tests))
         return 0
