@@ -1,7 +1,7 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * The hands of the oracle: does to images what it is told on standard input, through QEMU's block layer and the driver
+ * The oracle's client: runs the commands from standard input on images, through QEMU's block layer and the driver
  * that QEMU_MODULE_DIR has, and answers on standard output.
  *
  *     worker [SABOTAGE:N]     spoil every N-th request of a kind, to show that the oracle sees it: read, write, zeroes,

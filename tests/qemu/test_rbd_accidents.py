@@ -242,7 +242,7 @@ def source_survives_a_failed_migration_during_which_a_second_writer_has_started(
 
 @test(alone=True)
 def one_writer_starts_again_after_it_was_killed(t):
-    ceph = t.clusters.sturdy()
+    ceph = t.clusters.killable()
     make_disk(t, "exclusive", ceph)
     with Vm(t, node(t, ceph=ceph)) as first:
         first.attach().works().kill()
@@ -253,7 +253,7 @@ def one_writer_starts_again_after_it_was_killed(t):
 # --- a full pool ---
 
 def vm_pauses_at_a_quota(t, kind, cache):
-    ceph, pool, features = t.clusters.sturdy(), "quota-pauses", sum(BITS[name] for name in DEFAULT)
+    ceph, pool, features = t.clusters.killable(), "quota-pauses", sum(BITS[name] for name in DEFAULT)
     ceph.pool(pool)
     ceph.rbd("config", "pool", "set", pool, SETTING, "abort_on_full")
     image, content, key = spec(t, pool=pool), bytes(SIZE), PASSPHRASE if kind == "encrypted" else None
@@ -305,7 +305,7 @@ cases("rbd_accidents", [(f"vm pauses at a quota and continues, {kind}, cache={na
 @test(alone=True)
 def vm_that_is_paused_at_a_quota_quits_at_once(t):
     """librados holds the probe for space back until it is cancelled."""
-    ceph, pool, content = t.clusters.sturdy(), "quota-quits", some_bytes(SIZE)
+    ceph, pool, content = t.clusters.killable(), "quota-quits", some_bytes(SIZE)
     ceph.pool(pool)
     ceph.load(spec(t, pool=pool), content, "--object-size", f"{OBJECT}B")
     ceph.rbd("config", "image", "set", spec(t, pool=pool), SETTING, "abort_on_full")

@@ -153,7 +153,7 @@ def second_client_takes_the_lock_in_turn(t, cache):
 
 
 def first_writes_to_a_clone(t, cache):
-    ceph, size = t.clusters.sturdy(), 512 * MIB
+    ceph, size = t.clusters.killable(), 512 * MIB
     ceph.load(spec(t, "parent"), some_bytes(MIB) * (size // MIB), "--object-size", "1M")
     ceph.rbd("snap", "create", "--no-progress", spec(t, "parent") + "@s")
     ceph.rbd("clone", "--rbd-default-clone-format", "2", spec(t, "parent") + "@s", spec(t))

@@ -146,7 +146,7 @@ def fresh_clone(t, ceph, size, name="a"):
 
 @test(alone=True)
 def first_writes_of_four_threads_agree_with_a_model_while_osds_are_killed(t):
-    ceph, size = t.clusters.sturdy(), 4 * MIB
+    ceph, size = t.clusters.killable(), 4 * MIB
     content = fresh_clone(t, ceph, size)
     mix = Mix(5, size // UNIT, kinds="wwwwwwrrz")
     mix.data = {unit: content[unit * UNIT:][:UNIT] for unit in mix.data}

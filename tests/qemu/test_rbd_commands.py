@@ -304,7 +304,7 @@ def differences(ours, c):
 def compare_drivers(t, script, kind, data_pool=None, has_one_writer=False):
     if kind == "encrypted clone" and t.cell.servers == "bookworm":
         raise Skip("librbd 16 gives a clone no key of its own")
-    ceph, rows = t.clusters.sturdy() if data_pool else plain(t), rows_of(script)
+    ceph, rows = t.clusters.killable() if data_pool else plain(t), rows_of(script)
     if kind != "plain image" and script is SCRIPTS["mirroring"]:
         rows.insert(2, Row(MIRRORED_PARENT))
     if kind != "plain image" and script is SCRIPTS["journals"]:

@@ -154,7 +154,7 @@ cases("rbd_crash", [(f"flushed writes survive a crash, and nothing else is there
 @test(alone=True)
 def flushed_writes_survive_a_crash_while_osds_are_killed(t):
     """One OSD after the other, as soon as the last one has caught up."""
-    ceph, ended, killed = t.clusters.sturdy(), threading.Event(), []
+    ceph, ended, killed = t.clusters.killable(), threading.Event(), []
 
     def kill_osds():
         for number in itertools.cycle(range(3)):

@@ -24,8 +24,8 @@ QUERIES = (("query-named-block-nodes", {"flat": True}), ("query-blockstats", {"q
 TIMED_OUT = (5, 22, 110)
 
 
-def sturdy(t):
-    return t.clusters.sturdy()
+def killable(t):
+    return t.clusters.killable()
 
 
 def answer_times(daemon):
@@ -92,14 +92,14 @@ class Chaos:
 
 
 def nothing_is_lost(t, model):
-    ceph = sturdy(t)
+    ceph = killable(t)
     compare(bytes(model.data), exported(t, ceph=ceph), "what librbd reads")
     compare(bytes(model.data), read(t, url(t, ceph=ceph), c_cell(t)), "what the C driver reads")
 
 
 @test(alone=True)
 def osd_killed_and_restarted_under_load_loses_nothing(t):
-    ceph = sturdy(t)
+    ceph = killable(t)
     make(t, "a", SIZE, ceph=ceph)
     model = Model(SIZE, 77)
 
@@ -134,7 +134,7 @@ def settle(client, handles):
 @test(core=True, alone=True)
 def all_osds_stopped_and_continued(t):
     """Requests wait and then end well; the monitor answers meanwhile; a snapshot and a resize later do, too."""
-    ceph = sturdy(t)
+    ceph = killable(t)
     make(t, "a", SIZE, ceph=ceph)
     with Served(t, ceph=ceph) as client:
         client.write(0, bytes(65536))
@@ -154,7 +154,7 @@ def all_osds_stopped_and_continued(t):
 @test(alone=True)
 def monitor_answers_with_more_in_flight_than_librados_takes_by_itself(t):
     """Beyond 100 MiB librados has whoever submits the next request wait, unless it is told otherwise."""
-    ceph = sturdy(t)
+    ceph = killable(t)
     size = 32 * MIB
     make(t, "a", size, ceph=ceph)
     data = some_bytes(size)
@@ -178,7 +178,7 @@ def monitor_answers_with_more_in_flight_than_librados_takes_by_itself(t):
 @test(alone=True)
 def guest_that_is_cut_off_soon_gets_nothing_that_was_read_ahead(t):
     """Nobody could tell it that an operator has removed its lock."""
-    ceph = sturdy(t)
+    ceph = killable(t)
     make(t, "a", SIZE, ceph=ceph)
     with Served(t, ceph=ceph, cache={"direct": True}) as client:
         client.write(0, b"w" * 4096)
@@ -207,7 +207,7 @@ def guest_that_is_cut_off_soon_gets_nothing_that_was_read_ahead(t):
 @test(alone=True)
 def objects_that_are_not_there_are_read_without_an_osd(t):
     """The object map says so: a read of one, and one over the border of two."""
-    ceph = sturdy(t)
+    ceph = killable(t)
     make(t, "a", 64 * MIB, ceph=ceph)
     with Served(t, ceph=ceph) as client:
         client.write(0, b"w" * 4096)
@@ -256,7 +256,7 @@ def busy_emulator(t, ceph):
 
 def outages(t, busy):
     """All queries while requests wait for the OSDs, and while the monitor hangs."""
-    ceph = sturdy(t)
+    ceph = killable(t)
     with busy(t, ceph) as (daemon, client):
         usual = answer_times(daemon)
         ceph.stop_osds()
@@ -287,7 +287,7 @@ def all_queries_of_an_emulator_answer_without_osds_and_without_monitor(t):
 
 @test(core=True, alone=True)
 def monitor_stopped_and_continued_leaves_open_images_working(t):
-    ceph = sturdy(t)
+    ceph = killable(t)
     make(t, "a", SIZE, ceph=ceph)
     model = Model(SIZE, 78)
     with Served(t, ceph=ceph) as client:
@@ -310,7 +310,7 @@ def monitor_stopped_and_continued_leaves_open_images_working(t):
 
 @test(alone=True)
 def monitor_killed_and_restarted_loses_nothing(t):
-    ceph = sturdy(t)
+    ceph = killable(t)
     make(t, "a", SIZE, ceph=ceph)
     model = Model(SIZE, 79)
 
@@ -329,7 +329,7 @@ def monitor_killed_and_restarted_loses_nothing(t):
 
 @test(alone=True)
 def open_against_stopped_osds_is_bounded_by_rados_osd_op_timeout(t):
-    ceph = sturdy(t)
+    ceph = killable(t)
     make(t, "a", SIZE, ceph=ceph)
     conf = ceph.with_settings(t.path("short.conf"), rados_osd_op_timeout=2)
     ceph.stop_osds()
@@ -352,7 +352,7 @@ def open_against_stopped_osds_is_bounded_by_rados_osd_op_timeout(t):
 
 @test(alone=True)
 def requests_fail_after_rados_osd_op_timeout_when_it_is_given(t):
-    ceph = sturdy(t)
+    ceph = killable(t)
     make(t, "a", SIZE, ceph=ceph)
     conf = ceph.with_settings(t.path("short.conf"), rados_osd_op_timeout=3)
     with Daemon(t.cell, t.work) as daemon:
@@ -390,7 +390,7 @@ def written(client):
 
 @test(alone=True)
 def process_killed_in_the_middle_of_writes_leaves_a_good_image(t):
-    ceph = sturdy(t)
+    ceph = killable(t)
     make(t, "a", SIZE, ceph=ceph)
     acknowledged = []
     with Daemon(t.cell, t.work) as daemon:
@@ -410,7 +410,7 @@ def process_killed_in_the_middle_of_writes_leaves_a_good_image(t):
 
 @test(alone=True)
 def user_who_loses_his_right_to_write_gets_errors_and_no_hang(t):
-    ceph = sturdy(t)
+    ceph = killable(t)
     make(t, "a", SIZE, ceph=ceph)
     user = t.image("u").replace(".", "-")
     ceph.add_user(user, "profile rbd-read-only")
@@ -424,7 +424,7 @@ def user_who_loses_his_right_to_write_gets_errors_and_no_hang(t):
 
 @test(alone=True)
 def blocklisted_client_gets_errors_until_the_entry_is_removed(t):
-    ceph = sturdy(t)
+    ceph = killable(t)
     make(t, "a", SIZE, ceph=ceph)
     data = some_bytes(MIB)
     with Daemon(t.cell, t.work) as daemon:

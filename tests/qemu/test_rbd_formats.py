@@ -146,7 +146,7 @@ def image_of_ours_is_what_librbd_says_it_is(t):
 
 @test()
 def image_in_an_erasure_coded_data_pool_works_both_ways(t):
-    ceph = t.clusters.sturdy()
+    ceph = t.clusters.killable()
     data = pattern(SIZE)
     name = make(t, "a", len(data), "--data-pool", ERASURE_POOL, ceph=ceph)
     fill(t, data, ceph=ceph)

@@ -175,7 +175,7 @@ def write_that_waits_for_a_replica_is_not_refused(t, number, is_marked_down):
 
     The write goes to the object with this number, and only object 0 exists. The images have no object map, so nothing else is waited for.
     """
-    ceph, block = t.clusters.sturdy(), some_bytes(4096)
+    ceph, block = t.clusters.killable(), some_bytes(4096)
     for name in ("a", "c"):
         make(t, name, 2 * OBJECT, "--object-size", f"{OBJECT}B", ceph=ceph, wanted=("layering",))
     ceph.rbd("config", "image", "set", spec(t), "rbd_default_map_options", "abort_on_full")

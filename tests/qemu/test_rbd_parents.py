@@ -113,7 +113,7 @@ def first_read_from_the_fourth_parent_takes_two_round_trips(t):
 
 @test(alone=True)
 def holes_of_a_parent_stay_on_the_osds(t):
-    ceph, size, data = t.clusters.sturdy(), 64 * MIB, 64 << 10
+    ceph, size, data = t.clusters.killable(), 64 * MIB, 64 << 10
     starts = range(0, size, 4 * MIB)
     io(t, make(t, "parent", size, ceph=ceph), *(f"write -q -P 1 {start + 4 * MIB - data} {data}" for start in starts))
     clone(t, ceph=ceph)
@@ -133,7 +133,7 @@ def holes_of_a_parent_stay_on_the_osds(t):
 
 @test(alone=True)
 def sparse_reads_behind_the_end_of_an_erasure_coded_object_give_zeroes(t):
-    ceph = t.clusters.sturdy()
+    ceph = t.clusters.killable()
     io(t, make(t, "parent", 4 * MIB, "--data-pool", ERASURE_POOL, ceph=ceph), "write -q -P 1 0 4k", "read -q -P 0 1M 1M")
     clone(t, ceph=ceph)
     io(t, url(t, ceph=ceph), "read -q -P 0 1M 4k", "write -q -P 2 2M 4k", "read -q -P 1 0 4k", "read -q -P 0 4k 1M")
@@ -151,7 +151,7 @@ def wrong_file_of_the_parent_cache_is_noticed_and_not_used(t):
 
 
 def warm_cache_spares_the_cluster(t, is_erasure_coded):
-    ceph, content = t.clusters.sturdy() if is_erasure_coded else plain(t), some_bytes(SIZE)
+    ceph, content = t.clusters.killable() if is_erasure_coded else plain(t), some_bytes(SIZE)
     ceph.load(spec(t, "parent"), content, "--object-size", "1M", *(["--data-pool", ERASURE_POOL] if is_erasure_coded else []))
     clone(t, ceph=ceph)
     conf = with_cache(t, ceph)

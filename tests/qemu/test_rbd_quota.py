@@ -13,7 +13,7 @@ from test_rbd_journal import JOURNALED
 
 def pool_with_data(t, name):
     """A pool of the test's own, with more data than its quota will allow; the cluster."""
-    ceph = t.clusters.sturdy()
+    ceph = t.clusters.killable()
     ceph.pool(name)
     make(t, "a", 16 * MIB, pool=name, ceph=ceph)
     with Daemon(t.cell, t.work) as daemon:
@@ -130,7 +130,7 @@ def growth_and_snapshot_in_a_full_pool_wait_for_space(t):
 @test(alone=True)
 def discard_frees_space_in_a_full_pool_if_the_journal_is_in_another_one(t):
     """Also between cached writes, which wait for space."""
-    ceph, pool = t.clusters.sturdy(), "quota-journal"
+    ceph, pool = t.clusters.killable(), "quota-journal"
     ceph.pool(pool)
     make(t, "a", 3 * MIB, "--object-size", "1M", "--journal-pool", POOL, pool=pool, ceph=ceph, wanted=JOURNALED)
     with Served(t, pool=pool, ceph=ceph) as client:

@@ -136,7 +136,7 @@ cases("rbd_settings", [("writes are visible at once with {1}={2} of the {0}".for
 
 @test(alone=True)
 def compression_hint_has_a_passive_pool_compress(t):
-    ceph = t.clusters.sturdy()
+    ceph = t.clusters.killable()
     pool = own_pool(t, ceph)
     ceph.set_pool(pool, "compression_mode", "passive")
     ceph.rbd("config", "pool", "set", pool, "rbd_compression_hint", "compressible")
@@ -184,7 +184,7 @@ def copy_on_read_copies_what_is_read(t):
 
 @test(alone=True)
 def reads_go_to_replicas_and_see_each_write(t):
-    ceph = t.clusters.sturdy()
+    ceph = t.clusters.killable()
     make(t, "a", 16 * MIB, "--object-size", "64K", ceph=ceph, wanted=["layering"])
     ceph.rbd("config", "image", "set", spec(t), "rbd_read_from_replica_policy", "balance")
 

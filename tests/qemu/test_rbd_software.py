@@ -71,7 +71,7 @@ class Image:
 def nothing_is_lost(t):
     prepare(t)
     with Vm(t) as vm:
-        survive(vm, Image(t, vm, t.clusters.sturdy()), Image.OPERATIONS)
+        survive(vm, Image(t, vm, t.clusters.killable()), Image.OPERATIONS)
         vm.shut_down()
 
 
@@ -79,7 +79,7 @@ def loss_is_found(t):
     """The control: the same checks have to fail."""
     prepare(t)
     with Vm(t) as vm:
-        image = Image(t, vm, t.clusters.sturdy())
+        image = Image(t, vm, t.clusters.killable())
         vm.start(image.node(cache={"no-flush": True}))
         vm.start_load()
         vm.crash()

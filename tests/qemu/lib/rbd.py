@@ -20,7 +20,7 @@ MIB = 1 << 20
 
 
 class Clusters:
-    """Each cluster is started when a test first wants it: a plain one, fast; and a sturdy one, whose daemons can be killed."""
+    """Each cluster is started when a test first wants it: a plain one, fast; and a killable one, whose daemons can be killed."""
 
     def __init__(self, name, suite):
         self._name, self._suite, self._lock, self._running = name, suite, threading.Lock(), {}
@@ -43,7 +43,7 @@ class Clusters:
                     ceph.command("osd pool create", pool=POOL, pg_num=64, pgp_num=64)
                 ceph.pool(POOL)
                 ceph.namespace(POOL, SPACE)
-                if kind == "sturdy":
+                if kind == "killable":
                     # How long a client that has died still has its locks.
                     ceph.command("config set", who="osd", name="osd_client_watch_timeout", value="12")
                     ceph.pool(ERASURE_POOL, erasure=True)
@@ -54,8 +54,8 @@ class Clusters:
     def plain(self):
         return self._get("plain")
 
-    def sturdy(self):
-        return self._get("sturdy", osds=3, store="bluestore", mgr=True)
+    def killable(self):
+        return self._get("killable", osds=3, store="bluestore", mgr=True)
 
     def wide(self):
         """A cluster with more OSDs than replicas. Its daemons can be stopped, but not killed."""
