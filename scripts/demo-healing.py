@@ -17,6 +17,8 @@ import sys
 import tempfile
 import time
 
+import demo_monitor
+
 PROGRAMS, IMAGE = map(os.path.abspath, sys.argv[1:])
 TOOL = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "packaging", "tools", "main")
 NAMES = "abc"
@@ -53,24 +55,16 @@ def start_server(stack, name):
 
 
 def start_quorum(stack):
-    """The storage daemon with the quorum "q" and its export, and a function that sends a command to its monitor."""
+    """The storage daemon with the quorum "q" and its export."""
     children = [{"driver": "nbd", "node-name": name, "server": {"type": "unix", "path": f"{name}.sock"}} for name in NAMES]
     daemon = start(stack, "monitor", "qemu-storage-daemon",
                    "--blockdev", json.dumps({"driver": "quorum", "node-name": "q", "vote-threshold": 2, "children": children}),
                    "--nbd-server", "addr.type=unix,addr.path=guest", "--export", "nbd,id=e,node-name=q,writable=on",
                    "--chardev", "socket,id=m,path=monitor,server=on,wait=off", "--monitor", "chardev=m",
                    stderr=stack.enter_context(open("log", "wb")))
-    connection = stack.enter_context(socket.socket(socket.AF_UNIX))
-    wait_for(lambda: connection.connect_ex("monitor") == 0, "a connection to the monitor")
-    lines = connection.makefile()
-    lines.readline()
-
-    def command(name, **arguments):
-        connection.sendall(json.dumps({"execute": name, "arguments": arguments}).encode())
-        return next(message for message in map(json.loads, lines) if "event" not in message and "QMP" not in message)["return"]
-
-    command("qmp_capabilities")
-    return daemon, command
+    with socket.socket(socket.AF_UNIX) as probe:
+        wait_for(lambda: probe.connect_ex("monitor") == 0, "a connection to the monitor")
+    return daemon
 
 
 def guest(*commands):
@@ -88,8 +82,8 @@ def show_log_line(part):
     say("QEMU's log: " + re.search("(warning|info): .*", found()[0])[0])
 
 
-def show_children(command):
-    children = command("qom-get", path="/quorum/q", property="children")
+def show_children():
+    children = demo_monitor.run("monitor", "qom-get", {"path": "/quorum/q", "property": "children"})
     say("qom-get /quorum/q children: " + "; ".join(f"{child['node-name']} {child['state']}, lacks {child['missing-bytes'] >> 10} KiB"
                                                     for child in children))
     return children
@@ -120,24 +114,24 @@ def main(stack):
     # With an absolute path, root would become the owner of the checkout.
     show_tool("create", "--from", f"raw:{os.path.relpath(IMAGE)}", *MEMBERS)
     servers = {name: start_server(stack, name) for name in NAMES}
-    daemon, command = start_quorum(stack)
-    show_children(command)
+    daemon = start_quorum(stack)
+    show_children()
     kill(servers["b"])
     guest("write -P 0x68 100M 300k", "flush", "read -P 0x68 100M 300k")
     say("server b is killed; the guest writes 300 KiB and reads them back, without an error")
     show_log_line("is degraded")
-    show_children(command)
+    show_children()
     kill(daemon)
     say("QEMU is killed too, with SIGKILL")
     show_tool("examine", *MEMBERS)
     start_server(stack, "b")
     begin = time.monotonic()
-    _, command = start_quorum(stack)
+    start_quorum(stack)
     say("server b and QEMU are started again, with the same command lines")
     guest("read -P 0x68 100M 300k")
     show_log_line("is degraded")
     show_log_line("is whole again")
-    took, copied = time.monotonic() - begin, show_children(command)[1]["copied-bytes"]
+    took, copied = time.monotonic() - begin, show_children()[1]["copied-bytes"]
     if len(set(map(digest, MEMBERS))) != 1:
         sys.exit("the members differ")
     say(f"after {took:.1f} s the three members are equal: b got {copied >> 20} MiB of {os.path.getsize(IMAGE) >> 20} MiB")

@@ -150,20 +150,7 @@ rbd_tool() {
 
 # monitor MACHINE COMMAND [ARGUMENTS]: run a QMP command, whose arguments are JSON. The answer is in the file "output".
 monitor() {
-    python3 - "$@" > "$DEMO/output" 2>&1 << 'END' || die "$2 failed on the $1: $(tail -n 3 "$DEMO/output")"
-import json, socket, sys
-connection = socket.socket(socket.AF_UNIX)
-connection.settimeout(120)
-connection.connect(f"{sys.argv[1]}.qmp")
-stream = connection.makefile("rw")
-stream.readline()
-for command, arguments in (("qmp_capabilities", "{}"), (sys.argv[2], "".join(sys.argv[3:]) or "{}")):
-    print(json.dumps({"execute": command, "arguments": json.loads(arguments)}), file=stream, flush=True)
-    answer = next(message for message in map(json.loads, stream) if "event" not in message)
-    if "error" in answer:
-        sys.exit(answer["error"]["desc"])
-print(json.dumps(answer["return"]))
-END
+    python3 "$QBR_TOP/scripts/demo_monitor.py" "$1.qmp" "${@:2}" > "$DEMO/output" 2>&1 || die "$2 failed on the $1: $(tail -n 3 "$DEMO/output")"
 }
 
 # The same, and show it.
@@ -429,7 +416,7 @@ on_debian stock qemu-img compare -f raw -F raw expected.img secondary.img
 result "the secondary's disk has the last checkpoint and its own guest's write, and not the primary's later one: $(< "$DEMO/output")"
 
 title "A quorum of three NBD servers: one dies, QEMU is killed, and the next start heals the quorum"
-debian "LD_PRELOAD=$loader" python3 "$QBR_TOP/scripts/demo-healing.py" /usr/bin disk.img || die "the quorum has not healed"
+debian "LD_PRELOAD=$loader" python3 -B "$QBR_TOP/scripts/demo-healing.py" /usr/bin disk.img || die "the quorum has not healed"
 
 title "Why is this disk slow?"
 rbd_tool config image set rbd/clone rbd_qos_bps_limit 1048576
