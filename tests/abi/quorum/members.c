@@ -1480,6 +1480,53 @@ TEST(any_bad_sector_of_a_header_is_rewritten)
     }
 }
 
+/* A read finds that disk0 has failed, and its server is back. */
+static void restart_the_first_server(struct voters *voters)
+{
+    QEMUIOVector *qiov = qiov_flat(BYTES);
+
+    disk_crash(voters->disk[0], false);
+    quorum_read(&voters->bs, 0, qiov);
+    disk_restart(voters->disk[0]);
+    qiov_free(qiov);
+}
+
+TEST(last_current_member_returns_with_any_bad_sector_in_its_header)
+{
+    unsigned i;
+
+    for (i = 0; i < sizeof(header_sectors) / sizeof(*header_sectors); i++) {
+        struct voters voters;
+
+        create(&voters, 2, ONE);
+        miss_a_write(&voters, 1);
+        restart_the_first_server(&voters);
+        voters.disk[0]->bad_offset = header_sectors[i];
+        voters.disk[0]->bad_bytes = 512;
+        quorum_rounds(&voters.bs, 10);
+        CHECK(reads_news(&voters, 0));
+        write_durably(&voters, CHUNK);
+        finish(&voters);
+    }
+}
+
+TEST(member_that_fails_again_while_its_header_is_read_is_no_older_copy)
+{
+    unsigned reads;
+
+    for (reads = 0; reads < 8; reads++) {
+        struct voters voters;
+
+        create(&voters, 2, ONE);
+        write_durably(&voters, 0);
+        restart_the_first_server(&voters);
+        disk_fail_some(voters.disk[0], QBR_CHILD_READ, reads, 1, EIO);
+        heal(&voters);
+        CHECK(quorum_query(&voters.bs)->copied_bytes <= CHUNK);
+        finish(&voters);
+    }
+}
+
 static uint64_t events_of_copy(const struct disk *disk, int64_t offset)
 {
     uint64_t events;

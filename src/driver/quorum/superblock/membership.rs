@@ -15,6 +15,7 @@
 //! - An older copy becomes current only after it has stored a record. Otherwise a crash could leave a voter that no open recognises.
 
 use super::assembly::{needs_all_voters, Assembly, Candidate};
+use super::format::Damage;
 use super::record::{Entry, Foreign, Label, Point, Record, Standing, Uuid, Voters, MAX_MEMBERS};
 use crate::driver::quorum::ledger::{ChildId, Event, Ledger, Ranges};
 use crate::range::ByteRange;
@@ -177,8 +178,11 @@ impl Membership {
     /// Judges the header of a child that has failed or was added, and tells the ledger what the child lacks.
     pub(crate) fn identify(&mut self, candidate: &Candidate, ledger: &mut Ledger) -> Standing {
         let (child, whole) = (candidate.child, self.whole());
-        let standing = candidate
-            .standing(&self.record, |member| self.seat(|seat| seat.member == member).map(|seat| seat.events));
+        // The copy that can't be read has the next record, or a later one.
+        let hidden = u64::from(candidate.damage() == Some(Damage::AnyCopy));
+        let standing = candidate.standing(&self.record, |member| {
+            self.seat(|seat| seat.member == member).map(|seat| seat.events.saturating_sub(hidden))
+        });
         let is_seated = self.member_of(child).is_some();
         let seat = self.seats.iter_mut().find(|seat| Some(seat.member) == candidate.member());
         let Some(seat) = seat.filter(|_| !matches!(standing, Standing::Foreign(_))) else { return standing };
