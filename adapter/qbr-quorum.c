@@ -77,10 +77,12 @@ static ReplicationOps qbr_colo_ops = {
 
 /* The open nodes with superblocks. */
 static unsigned qbr_sets;
+static pthread_t qbr_main_thread;
 
-static bool qbr_has_sets(void *opaque)
+/* A migration has a thread of its own. The main thread saves internal snapshots, which have to load from an exported image too. */
+static bool qbr_migrates_sets(void *opaque)
 {
-    return qatomic_read(&qbr_sets) > 0;
+    return qatomic_read(&qbr_sets) > 0 && !pthread_equal(pthread_self(), qbr_main_thread);
 }
 
 /* An empty section. A target with QEMU's own driver, which would show the guest the superblock, fails with this name in its message. */
@@ -89,12 +91,13 @@ static const VMStateDescription qbr_vmstate = {
     .version_id = 1,
     .minimum_version_id = 1,
     QBR_EARLY_SETUP
-    .needed = qbr_has_sets,
+    .needed = qbr_migrates_sets,
     .fields = (const VMStateField[]) { VMSTATE_END_OF_LIST() },
 };
 
 void qbr_host_quorum_accept_migrations(void)
 {
+    qbr_main_thread = pthread_self();
     if (vmstate_register_with_alias_id) {
         vmstate_register_with_alias_id(NULL, 0, &qbr_vmstate, &qbr_sets, -1, 0, &error_abort);
     }

@@ -609,6 +609,19 @@ def vm_with_plain_children_migrates_to_the_c_driver(t):
         check_equal(migrate_to_the_c_driver(t, source, node)[0], "completed")
 
 
+@test()
+def internal_snapshot_on_a_set_is_loaded_from_a_plain_image_with_the_c_driver(t):
+    snapshot = {"tag": "s", "vmstate": "top", "devices": ["top"]}
+    with members(t, "ab", 1, program=Machine) as (vm, a, b), Machine(t.cell.with_c_drivers(), t.work) as later:
+        vm.add(quorum_node(nodes_of((a, b)), 1, **FIFO))
+        check_equal(vm.job("blockdev-create", {"options": {"driver": "qcow2", "file": "q", "size": MIB}}), None)
+        vm.add(qcow2_on("q"))
+        check_equal(vm.job("snapshot-save", snapshot), None)
+        check(vm.quit() == 0, vm.output())
+        later.add(qcow2_on({"driver": "raw", "offset": HEADER, "file": a.node()}))
+        check(later.job("snapshot-load", snapshot) is None, later.output())
+
+
 # --- random kills -------------------------------------------------------------------------------------------------------
 
 # Each block has a cluster of its own, so a server that is killed loses the first write to it since a flush.
