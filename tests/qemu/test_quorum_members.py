@@ -265,6 +265,18 @@ def vm_stops_writing_when_a_second_one_opens_its_set(t):
         check(a.content()[HEADER:] == before and "another process" not in second.output(), second.output())
 
 
+@test()
+def vm_continues_when_one_member_is_overwritten_with_another_set(t):
+    with members(t, "abc", 2) as (daemon, a, b, c):
+        daemon.add(quorum_node(nodes_of((a, b, c)), 2))
+        wait_until_in_sync(daemon)
+        act(t, [a.node()], 1, "create", superblock_size=SIZE)
+        write(t, daemon, NEW)
+        wait_for(lambda: states(daemon)["a"] == "foreign", 120, "the identification")
+        check_reads(t, daemon, NEW)
+        check(a.content()[HEADER:] == OLD, "the other set was written")
+
+
 def abandoned_write(t, end):
     with members(t, "ab", 1, variables={"QBR_QUORUM_TIMEOUT": "2"}) as (daemon, a, b), LossyLink(a) as link:
         daemon.add(node := quorum_node([link.node(), b.node()], 1, **FIFO))

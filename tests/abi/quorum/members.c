@@ -1748,6 +1748,25 @@ TEST(session_does_not_close_the_set_under_another_one)
     check_has_stopped(&voters, theirs);
 }
 
+TEST(older_copy_that_replaces_a_member_without_a_failure_does_not_stop_the_session)
+{
+    struct voters voters;
+    struct image backup;
+
+    create(&voters, 2, ONE);
+    quorum.close(&voters.bs);
+    backup = image_of(voters.disk[0]);
+    OPEN(&voters, AB ONE);
+    write_durably(&voters, 0);
+    restore(voters.disk[0], backup);
+    /* The copy gets a record, so only its claim shows its age. */
+    write_durably(&voters, CHUNK);
+    heal(&voters);
+    CHECK_CONTAINS(states(&voters), IN_SYNC);
+    CHECK(reads_news(&voters, 0));
+    finish(&voters);
+}
+
 TEST(member_that_works_is_not_given_up_before_its_removal)
 {
     struct voters voters;

@@ -156,13 +156,16 @@ impl Reader {
     }
 }
 
-/// The sessions that have claimed the members that work.
-pub(super) async fn read_claims(rq: &Request, fanout: &Fanout) -> Result<Vec<(ChildId, u64)>, Errno> {
+/// The claims of the members that work: a label and a session.
+pub(super) async fn read_claims(
+    rq: &Request,
+    fanout: &Fanout,
+) -> Result<Vec<(ChildId, (Label, u64))>, Errno> {
     let working: Vec<ChildId> =
         fanout.mirror().members().iter().filter(|member| member.works()).map(|member| member.id).collect();
+    let decode = |bytes: &[u8]| Label::decode(bytes).ok().zip(Label::claim_in(bytes));
     let claims =
-        read(rq, fanout, range(CLAIM, SECTOR), |member| working.contains(&member.id), Label::claim_in)
-            .await?;
+        read(rq, fanout, range(CLAIM, SECTOR), |member| working.contains(&member.id), decode).await?;
     Ok(claims.into_iter().filter_map(|(child, claim)| Some((child, claim.ok()??))).collect())
 }
 

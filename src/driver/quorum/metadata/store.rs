@@ -409,15 +409,26 @@ impl Metadata {
     }
 
     /// Takes all members out of use if another session has claimed one of them. Two sessions overwrite each other's records, so these can't
-    /// show which session is the newer one.
+    /// show which session is the newer one. An earlier session's claim, or another set's, costs only its member, if the session keeps one.
     pub(crate) async fn confirm(&self, rq: &Request) {
         let (mirror, session) = (self.mirror(), self.with_set(|set| set.session()));
         if session.is_none() || !self.is_ready() {
             return;
         }
         let claims = header::read_claims(rq, &self.fanout).await.unwrap_or_default();
-        let other = claims.into_iter().find(|(_, claim)| Some(*claim) != session);
-        let Some(member) = other.and_then(|(child, _)| mirror.member_by_id(child)) else { return };
+        let (own, others): (Vec<_>, Vec<_>) =
+            claims.into_iter().partition(|(_, (_, claim))| Some(*claim) == session);
+        let rival = others.iter().find(|(_, (label, claim))| {
+            own.is_empty() || self.with_set(|set| set.is_rival(*label, *claim)) == Some(true)
+        });
+        let Some(member) = rival.and_then(|(child, _)| mirror.member_by_id(*child)) else {
+            for (child, _) in others {
+                // The disk was overwritten. It may have got a record since, so its identification would not show its age.
+                mirror.note(child, Change::Found(Finding::Nothing, mirror.now()));
+                mirror.note_lack(child, mirror.whole());
+            }
+            return;
+        };
         self.set_loaded(false);
         if mirror.supersede() {
             mirror.stats().warning(&format!(

@@ -149,7 +149,7 @@ impl Label {
         reader.take().map(u64::from_be_bytes)
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, BadLabel> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, BadLabel> {
         if !bytes.starts_with(LABEL_MAGIC) {
             return Err(BadLabel::NoMagic);
         }

@@ -243,6 +243,11 @@ impl Membership {
         self.session
     }
 
+    /// Whether a claim may be that of a later session of this set.
+    pub(crate) fn is_rival(&self, label: Label, session: u64) -> bool {
+        label.set == self.record.set && self.record.history.iter().all(|point| point.session != session)
+    }
+
     pub(crate) fn label_of(&self, child: ChildId) -> Option<Label> {
         self.member_of(child).map(|member| Label { set: self.record.set, member })
     }
