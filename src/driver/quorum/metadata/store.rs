@@ -281,6 +281,7 @@ impl Metadata {
     pub(crate) async fn has_returned(&self, rq: &Request, retries: &mut Retries) -> bool {
         let mut is_back = false;
         if !std::mem::replace(&mut retries.has_identified, true) {
+            self.mirror().catch_up();
             for member in self.mirror().members().iter().filter(|member| member.needs_identification()) {
                 is_back |= self.identify(rq, member).await;
             }
