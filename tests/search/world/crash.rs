@@ -27,8 +27,9 @@ impl World<'_> {
         let section = self.ledger.first_unreconciled(range(sector))?;
         let sources: Set = section.sources.iter().map(|source| 1 << source.0).sum();
         if section.sources.len() < 2 {
-            let data =
-                section.sources.first().map(|source| self.outside.disks[source.0 as usize].cache[sector]);
+            // The driver reads nothing here. After a restart the guest's read fails, and another disk may be in the member's place.
+            let disk = section.sources.first().map(|source| &self.outside.disks[source.0 as usize]);
+            let data = disk.filter(|disk| !disk.has_restarted).map(|disk| disk.cache[sector]);
             return Some(Some(Operation::Voted { sector, data }));
         }
         let [of_read, of_write] = [false, true].map(|is_write| Fate {
