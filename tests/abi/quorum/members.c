@@ -283,9 +283,8 @@ TEST(members_get_no_fua_for_zeroes_as_only_a_flush_updates_the_superblocks)
     finish(&voters);
 }
 
-TEST(flush_waits_for_the_resync_if_no_member_has_all_data)
+TEST(flush_needs_no_resync_if_each_member_lacks_another_kept_write)
 {
-    struct quorum_request *flush;
     struct voters voters;
 
     create(&voters, 2, ONE);
@@ -295,9 +294,27 @@ TEST(flush_waits_for_the_resync_if_no_member_has_all_data)
     disk_fail(voters.disk[1], QBR_CHILD_WRITE, ENOSPC);
     CHECK_INT(quorum_write_news(&voters.bs, BYTES, BYTES), 0);
     disk_restart(voters.disk[1]);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    crash(&voters);
+    OPEN(&voters, AB ONE);
+    CHECK(reads_news(&voters, 0) && reads_news(&voters, BYTES));
+    finish(&voters);
+}
+
+TEST(flush_waits_for_the_resync_if_no_member_has_all_data)
+{
+    struct quorum_request *flush;
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    miss_a_write(&voters, 1);
+    disk_restart(voters.disk[1]);
+    disk_fail(voters.disk[0], QBR_CHILD_WRITE, ENOSPC);
+    CHECK_INT(quorum_write_news(&voters.bs, BYTES, BYTES), 0);
     flush = quorum_start(loop_main(), (struct quorum_request) { .op = Q_FLUSH, .bs = &voters.bs });
     quorum_tick(&voters.bs, 3);
     CHECK(!flush->has_ended);
+    disk_restart(voters.disk[0]);
     quorum_rounds(&voters.bs, ENOUGH);
     quorum_tick(&voters.bs, 1);
     CHECK_INT(quorum_finish(flush), 0);
@@ -722,8 +739,9 @@ TEST(flushed_data_that_is_lost_with_a_member_needs_a_new_start_and_no_source)
     disk_crash(voters.disk[1], true);
     disk_restart(voters.disk[0]);
     CHECK_TEXT(voters_resync(&voters, "lost:disk1"), "");
-    quorum_rounds(&voters.bs, 3);
+    quorum_rounds(&voters.bs, 1);
     CHECK_CONTAINS(warnings_keep(0), "until you stop the VM, and choose a member");
+    quorum_rounds(&voters.bs, 2);
     CHECK_CONTAINS(voters_resync(&voters, "source:disk0"), "members need no source");
     quorum.close(&voters.bs);
     OPEN(&voters, "children.0=disk0," ONE ",superblock=choose");
