@@ -52,8 +52,7 @@ def downloads():
 
 
 def abi(name, tiers, options, driver, archive):
-    # Some tests wait for timeouts, one for a minute.
-    return Step(name, tiers, 0.5, f"{ABI} {options} {f'-d {driver}' if driver else ''}", (archive,))
+    return Step(name, tiers, 1.3, f"{ABI} {options} {f'-d {driver}' if driver else ''}", (archive,))
 
 
 def quick(driver):

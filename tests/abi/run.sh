@@ -4,8 +4,9 @@
 #
 # Usage: run.sh [--dev] [-v VARIANT] [-d DRIVER] [PART-OF-NAME...]
 #        run.sh [--dev] --chaos SECONDS [DRIVER [SEED]]
-# --dev: the unoptimised archive, which is rebuilt in seconds; default: the release archive. VARIANT is plain, asan or valgrind (which
-# takes longest); default: the first two. -d: the tests in that driver's folder, and those beside this file. --chaos: random trials of
+# --dev: the unoptimised archive, which is rebuilt in seconds, and without the tests of long.txt; default: the release archive.
+# VARIANT is plain, asan or valgrind (which takes longest); default: the first two.
+# -d: the tests in that driver's folder, and those beside this file. --chaos: random trials of
 # all drivers side by side, or of one (chaos.h).
 # Variables: QBR_BUILD (folder for everything that is built; here: abi/).
 set -euo pipefail
@@ -134,6 +135,11 @@ if [[ -n $chaos ]]; then
     done
     for pid in "${pids[@]}"; do wait "$pid" || failed=1; done
     exit "$failed"
+fi
+
+if [[ $profile == dev && $# -eq 0 ]]; then
+    mapfile -t long < <(grep -v '^#' "$here/long.txt")
+    set -- --except "${long[@]}"
 fi
 
 for variant in "${variants[@]}"; do

@@ -338,11 +338,12 @@ static bool is_of_driver(const struct test *test, const char *driver)
     return !below[length] || (length == strlen(driver) && !strncmp(below, driver, length));
 }
 
-/* Usage: abi-test [-j JOBS] [-d DRIVER] [PART-OF-NAME...], or as chaos.h says */
+/* Usage: abi-test [-j JOBS] [-d DRIVER] [--except] [PART-OF-NAME...], or as chaos.h says */
 int main(int argc, char **argv)
 {
     unsigned i, jobs = 4, running = 0, failed = 0;
     const char *driver = NULL;
+    bool is_except;
 
     program = argv[0];
     if (argc == 3 && !strcmp(argv[1], "--child")) {
@@ -359,13 +360,16 @@ int main(int argc, char **argv)
         argv += 2;
         argc -= 2;
     }
+    is_except = argc > 1 && !strcmp(argv[0], "--except");
+    argv += is_except;
+    argc -= is_except;
     setvbuf(stdout, NULL, _IOLBF, 0);
     texts = mmap(NULL, (MAX_TESTS + 1) * MAX_TEXT, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     if (argc > 1 && !strcmp(argv[0], "--chaos")) {
         return chaos_main(argc - 2, argv + 1);
     }
     for (i = 0; i < count; i++) {
-        if ((*argv && !wanted(tests[i].name, argv)) || (driver && !is_of_driver(&tests[i], driver))) {
+        if ((*argv && wanted(tests[i].name, argv) == is_except) || (driver && !is_of_driver(&tests[i], driver))) {
             continue;
         }
         if (running == jobs) {
