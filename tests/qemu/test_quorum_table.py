@@ -488,8 +488,10 @@ def flush(t):
         def work(client):
             answers = []
             for _ in mixes:
-                # A node that nobody has written to is not flushed.
-                client.write(0, b"w" * 512)
+                # A node that nobody has written to is not flushed. The resync's probe of a child may fail during the first write, by the
+                # rule of the last mix. That child may then have lost the write, so the write is repeated.
+                for _ in range(2):
+                    client.write(0, b"w" * 512)
                 code, _ = answer(client.flush)
                 side.machine.seconds_pass()
                 answers.append((code, plain_events(side.events())))
@@ -507,7 +509,7 @@ def flush(t):
             mixes = reduced(products(("ok", "eio", "enospc"), count), count)
             for side in table.sides:
                 for i in range(count):
-                    flush_rules(side.path(f"flush-{count}-{i}"), [mix[i] for mix in mixes])
+                    flush_rules(side.path(f"flush-{count}-{i}"), [mix[i] for mix in mixes for _ in range(2)])
             for pattern in ("quorum", "fifo"):
                 for threshold in range(1, count + 1):
                     results = table.both(lambda side: run(side, count, threshold, mixes, pattern))
