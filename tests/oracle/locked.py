@@ -25,6 +25,8 @@ class Locked:
         self.locked = self.combo.form == 2 and "object-map" in self.setup.features
         # A client was killed: the map may call objects there that are not, also when librbd has made it anew.
         self.vague = False
+        # Objects that were zeroed or discarded beside a rebuild. An invalid map can't show that an object is missing, so they were marked.
+        self.marked_in_rebuild = set()
         # And librbd has not made it anew since. Until then it may be marked as invalid: whoever takes the lock from one that was killed in
         # a resize may not know the new size yet, and takes the map for too short.
         self.broken = False
@@ -98,7 +100,8 @@ class Locked:
             raise Difference(f"{what}: it has {len(states)} objects, not {count}")
         for number in range(count):
             state, there = states[number], number in objects
-            if there and state not in ((EXISTS, CLEAN, PENDING) if self.vague else (EXISTS, CLEAN)) or not there and state != ABSENT and not self.vague:
+            may_overstate = self.vague or number in self.marked_in_rebuild
+            if there and state not in ((EXISTS, CLEAN, PENDING) if self.vague else (EXISTS, CLEAN)) or not there and state != ABSENT and not may_overstate:
                 raise Difference(f"{what}: state {state} for object {number}, which is {'there' if there else 'not there'} (object {number})")
 
     def _check_unchanged(self, what, states, older, model, count):

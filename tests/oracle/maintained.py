@@ -97,6 +97,8 @@ class Maintained:
                 if part.kind == "read":
                     self._same(side, part.offset, data, before, f"read beside the tool's {step}")
                 self._apply(self.model, part)
+                if step.kind == "rebuild" and part.kind in ("zeroes", "discard"):
+                    self.marked_in_rebuild.update(self.layout.objects(part.offset, part.length))
             self._settle()
             if step.kind == "create" and not moment and step.name in self.images[0].header()[1]:
                 moment = before, self.model.copy()
