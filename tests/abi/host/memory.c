@@ -8,7 +8,9 @@
 #include <pthread.h>
 #include <stdatomic.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/mman.h>
+#include <sys/prctl.h>
 
 #include "../stats.h"
 #include "../test.h"
@@ -44,9 +46,20 @@ static void check_room(size_t size)
     }
 }
 
+/* The threads that describe slow operations. On a busy host any operation may be slow. */
+static bool is_diagnosing(void)
+{
+    static _Thread_local char name[16];
+
+    if (!*name) {
+        prctl(PR_GET_NAME, name);
+    }
+    return !strcmp(name, "qbr-timer") || !strcmp(name, "qbr-rbd-lookup");
+}
+
 static void *counted(void *memory)
 {
-    allocations++;
+    allocations += !is_diagnosing();
     used += malloc_usable_size(memory);
     return memory;
 }

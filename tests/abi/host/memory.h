@@ -6,7 +6,7 @@
 
 #include <stddef.h>
 
-/* Allocations and mappings since the program began. */
+/* Allocations and mappings since the program began, without the allocations that describe slow operations. */
 unsigned memory_allocations(void);
 unsigned memory_mappings(void);
 /* Bytes that are mapped now, and the most there were. The statistics of nodes do not count. */
