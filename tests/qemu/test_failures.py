@@ -166,7 +166,7 @@ def flush_after_a_failed_fsync_never_succeeds(t):
                         failed += 1
             check(failed == 60, f"{60 - failed} of 60 requests claimed success after a failed fsync")
         check(len(daemon.command("query-named-block-nodes")) == 1, "the node can be queried")
-        check(daemon.quit() == 0, daemon.output())
+        check(daemon.quit() == 1, daemon.output())
 
 
 @test(alone=True)
@@ -183,7 +183,7 @@ def requests_in_flight_at_a_failed_fsync_all_end(t):
                 client.submit(3)
                 while client.in_flight:
                     client.receive()
-        check(daemon.quit() == 0, daemon.output())
+        check(daemon.quit() == 1, daemon.output())
 
 
 @test(core=True, alone=True)
