@@ -204,7 +204,9 @@ class Run:
             with Guest(client, START, some_bytes(LENGTH // 2, 4) + bytes(LENGTH // 2)) as guest:
                 (self.guest_name,) = other("lockers", self.names["id"])
                 seen = [self._row(row, guest) for row in rows]
-            end = {"exit status of the daemon": served.daemon.quit(60)}
+            status, output = served.daemon.quit(60), served.daemon.output()
+            # `lock remove` blocklists the guest, whose cached writes are then lost. Only our driver shows that in its exit status.
+            end = {"exit status of the daemon": status - ("was blocklisted" in output and "acknowledged writes are lost" in output)}
         other("spy", None)
         if not any(row.has_new_key for row in rows):
             end |= self._end(guest)
