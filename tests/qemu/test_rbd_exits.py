@@ -53,7 +53,7 @@ def signal_leaves_no_lock_that_reads_have_acquired(t):
     signal_leaves_no_lock_and_no_watch(t, None, *["read 0 4k"] * 32, "sleep 120000")
 
 
-@test()
+@test(core=True)
 def qemu_nbd_that_exits_for_an_error_stores_the_bitmaps_of_its_qcow2_image(t):
     """qemu-nbd closes its nodes in an exit handler."""
     make_disk(t, "exclusive")
