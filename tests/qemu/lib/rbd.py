@@ -79,6 +79,10 @@ class Clusters:
                 self._are_peers = True
         return near, far
 
+    def discard_plain(self):
+        """The next test gets a new plain cluster. Only for a test that runs alone."""
+        self._running.pop("plain").destroy()
+
     def destroy(self):
         for ceph in self._running.values():
             ceph.destroy()
