@@ -117,8 +117,8 @@ def guest_writes_while_copy_on_read_waits_for_the_data_pool_of_the_parent(t):
     ceph, content, pool = plain(t), some_bytes(16 * MIB), t.image("pool")
     clone_with_a_parent_in(t, pool, content)
     with Served(t, conf=ceph.with_settings(t.path("conf"), rbd_clone_copy_on_read="true")) as client:
-        # The copies begin when a write has acquired the lock.
-        for offset in range(0, 16 * MIB, 4 * MIB):
+        # The copies begin when a write has acquired the lock. A fourth read would acquire it, too.
+        for offset in range(0, 12 * MIB, 4 * MIB):
             client.read(offset, BLOCK)
         ceph.set_pool(pool, "min_size", 2)
         try:
