@@ -22,9 +22,9 @@ shift
 
 # The drop-in module for the programs of a tree, built in that tree.
 tree() {
-    local archive=() release=${1%-backports}
+    local archive=() release=${1%%-*}
     "$QBR_TOP/scripts/servers/root.sh" create "$1"
-    # Out of the same release, with the same libraries, comes the same archive.
+    # A release has one archive, as its packages have, also where the libraries or QEMU are newer.
     if [[ $release == "$(. /etc/os-release && echo "${VERSION_CODENAME:-}")" ]]; then
         "$QBR_TOP/scripts/build/archive.sh" > /dev/null
         archive=("QBR_ARCHIVE=$QBR_BUILD/lib/libqemu_block_rs.a")

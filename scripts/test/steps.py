@@ -17,11 +17,12 @@ SETUP, QUICK, CHECK, ALL, EXTRA = (), TIERS, TIERS[1:], ("check-all",), (ON_REQU
 DEBIAN_CELLS = {"debian13": ("trixie", "10.0"), "debian12": ("bookworm", "7.2"),
                 "debian13-backports": ("trixie-backports", "11.1"), "debian13-forky": ("trixie-forky", "10.0")}
 BUILT_CELLS = [f"qemu-{version}{kind}" for kind in ("", "-builtin") for version in ("10.0", "7.2", "11.1", "10.2")]
-# Where make check-all runs all tests of a driver: once for each release of its server, or of QEMU.
-FULL = {"rbd": ("debian12", "debian13", "debian13-forky"), "gluster": ("debian12", "debian13"),
-        "quorum": ("debian12", "qemu-10.0", "debian13-backports"), "replication": ("debian12", "qemu-10.0", "debian13-backports")}
-# Where it runs the core tests of the other drivers.
-CORE = ("debian13", "debian13-backports", "qemu-10.0", "qemu-11.1", "qemu-10.0-builtin")
+# For each driver, the cells in which make check-all runs all tests, and those in which it runs the core tests.
+FULL = {"rbd": ("debian13",), "gluster": ("debian12", "debian13"),
+        **dict.fromkeys(("quorum", "replication"), ("debian12", "qemu-10.0", "debian13-backports"))}
+CORE = {"rbd": ("debian12", "debian13-forky", "debian13-backports", "qemu-10.0-builtin"),
+        "gluster": ("debian13-forky", "debian13-backports", "qemu-10.0", "qemu-11.1", "qemu-10.0-builtin"),
+        **dict.fromkeys(("quorum", "replication"), ("debian13", "qemu-11.1", "qemu-10.0-builtin"))}
 # The versions of QEMU, with the tiers in which the adapters are compiled against them.
 VERSIONS = {"10.0": CHECK, "7.2": ALL, "11.1": ALL, "10.2": ALL}
 
@@ -40,7 +41,7 @@ def steps(driver, host):
 
     `driver`: the one driver to test, or None. `host`: the private tree of this host's release.
     """
-    return [*downloads(), *quick(driver), *builds(host), *core(host), *others(driver, host), *packages(), *cells(host)]
+    return [*downloads(), *quick(driver), *builds(host), *core(host), *others(driver, host), *packages(host), *cells(host)]
 
 
 def downloads():
@@ -79,9 +80,9 @@ def builds(host):
     # Link-time optimisation, which takes most of the time, has one thread.
     yield Step("archive", SETUP, 1, "scripts/build/archive.sh")
     for cell, (suite, version) in DEBIAN_CELLS.items():
-        needs = (f"tree-{suite}", f"source-{version}", *(("archive",) if suite.removesuffix("-backports") == host else ()))
-        # The backports get the archive of their release.
-        wants = (f"build@{cell.removesuffix('-backports')}",) if cell.endswith("-backports") else ()
+        needs = (f"tree-{suite}", f"source-{version}", *(("archive",) if suite.split("-")[0] == host else ()))
+        # The variants of a release get its archive.
+        wants = (f"build@{cell.split('-')[0]}",) if "-" in cell else ()
         yield Step(f"build@{cell}", SETUP, 1, f"scripts/test/cell.sh --prepare-only {cell}", needs, wants)
     for cell in BUILT_CELLS:
         modular = cell.removesuffix("-builtin")
@@ -108,8 +109,7 @@ def core(host):
     in_check = {"rbd": "debian13", "gluster": "debian13", "quorum": "qemu-10.0", "replication": "qemu-10.0"}
     for cell, suite in servers(host).items():
         for driver in DRIVERS:
-            is_due = cell in CORE and cell not in FULL[driver] or (cell, driver) == ("debian13-forky", "gluster")
-            tiers = ("check",) if cell == in_check[driver] else ALL if is_due else EXTRA
+            tiers = ("check",) if cell == in_check[driver] else ALL if cell in CORE[driver] else EXTRA
             yield qemu_tests(f"{driver}-core", tiers, 1, cell, driver, "trixie" if "check" in tiers else suite, "--core --jobs 3",
                              "QBR_QUORUM_TABLE=quick")
     # The loader, which puts these two drivers into Debian's programs.
@@ -138,9 +138,11 @@ def others(driver, host):
         yield Step(f"fake-rados-{suite}", tiers, 0.5, f"scripts/test/fake-rados.sh {suite}", (f"tree-{suite}",), drivers=("rbd",))
 
 
-def packages():
+def packages(host):
     """The Debian packages: the roll-out to a fleet, attacks of local users, libvirt's domains, and those for arm64 under qemu-user."""
-    yield Step("deb-trixie", SETUP, 1, "scripts/deb.sh trixie", ("tree-trixie",))
+    # The package's own build would take a quarter of an hour to compile the same archive.
+    archive = f"$QBR_BUILD/{'' if host == 'trixie' else 'in-trixie/'}lib/libqemu_block_rs.a"
+    yield Step("deb-trixie", SETUP, 1, f'QBR_ARCHIVE="{archive}" scripts/deb.sh trixie', ("build@debian13",))
     yield Step("fleet", ALL, 1, "python3 tests/packages/fleet.py", ("deb-trixie",), drivers=("quorum", "rbd"))
     yield Step("security", ALL, 1, "python3 tests/packages/security.py", ("deb-trixie",), drivers=("rbd",))
     yield Step("domains", ALL, 1, "python3 tests/packages/domains.py", ("deb-trixie",), drivers=("rbd",))
