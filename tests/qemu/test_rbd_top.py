@@ -96,14 +96,17 @@ def look_up_while_the_monitors_are_away_delays_no_request_and_no_quit(t):
 
 
 @test(alone=True)
-def top_with_100_disks_takes_less_than_a_second(t):
+def top_with_100_disks_takes_less_than_a_second_of_cpu_time(t):
+    """Other steps of the check share the CPUs, so the elapsed time says little."""
+    def cpu_time():
+        return os.times().children_user + os.times().children_system
+
     make(t)
     with Daemon(t.cell, t.work) as daemon:
         for number in range(100):
             daemon.add(node(t, node=f"r{number}", **{"read-only": True}))
         lines = top.command("top").splitlines()
-        # The fastest run has waited least for the CPUs, which other steps of the check share.
-        seconds = min(timeit.repeat(lambda: top.command("top"), number=1, repeat=10))
+        seconds = min(timeit.repeat(lambda: top.command("top"), timer=cpu_time, number=1, repeat=5))
     check_equal(sum(line.startswith(f"{daemon.pid}/r") for line in lines), 100)
     t.note(f"{seconds:.2f} s")
-    check_latency(seconds < 1, f"{seconds} s")
+    check(0 < seconds < 1, f"{seconds} s")
