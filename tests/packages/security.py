@@ -33,8 +33,9 @@ TEST_MODULES = """
 import glob, shutil, sys
 sys.path.insert(0, "/usr/lib/qemu-block-rs")
 from qemu_block_rs import rebuild
-rebuild.prepare(rebuild.installed_build())
-for path in glob.glob(rebuild.machine.OURS + "/**/*.so", recursive=True):
+build = rebuild.installed_build()
+rebuild.prepare(build)
+for path in glob.glob(f"{rebuild.machine.OURS}/*.so") + glob.glob(f"{rebuild.machine.OURS}/{build.stamp}/*.so"):
     shutil.copy(path, rebuild.STAGING)
 rebuild.test_modules(sys.argv[1:])
 """
