@@ -21,7 +21,7 @@ class Move:
         for daemon, names in ((source, ("events", "pause-before-switchover", *capabilities)), (target, ("events", *capabilities))):
             daemon.raw("migrate-set-capabilities", {"capabilities": [{"capability": name, "state": True} for name in names]})
         address = f"unix:move{target.tag}"
-        target.raw("migrate-incoming", {"uri": address, "exit-on-error": False})
+        target.raw("migrate-incoming", {"uri": address, **({"exit-on-error": False} if target.cell.version >= (9, 1) else {})})
         source.raw("migrate", {"uri": address})
         wait_status(source, "pre-switchover")
 
