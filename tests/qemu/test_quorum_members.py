@@ -288,7 +288,8 @@ def abandoned_write(t, end):
             guest.flush()
         check(link.unsent_bytes() > 0, "the link has dropped nothing")
         end(daemon)
-        check_equal(link.unsent_bytes(), 0)
+        # io_uring releases the files of a dead process in the background. Without a reset the kernel would try for minutes.
+        wait_for(lambda: not link.unsent_bytes(), 5, "the reset")
         daemon.kill()
         link.mend()
         with Daemon(t.cell, t.work) as later:
