@@ -4,9 +4,10 @@
 A brick that is killed keeps its data, as the page cache is the host's. QEMU loses what Gluster's client has not sent.
 """
 
+import contextlib
 import itertools
 
-from lib.harness import cases
+from lib.harness import Environment, cases
 from lib.software import SIZE, Vm, prepare, survive
 
 VOLUME = "software"
@@ -28,7 +29,9 @@ class Image:
         if self.gluster.is_healed(VOLUME):
             return True
         # A client that is killed leaves its files marked as dirty. By itself, Gluster would look at them after ten minutes.
-        self.gluster.cli("volume", "heal", VOLUME)
+        # The command fails until the self-heal daemon has connected to a restarted brick.
+        with contextlib.suppress(Environment):
+            self.gluster.cli("volume", "heal", VOLUME)
         return False
 
     def brick_restarts_and_is_healed(self, vm):
