@@ -167,7 +167,10 @@ def main():
             except BaseException:
                 pool.shutdown(cancel_futures=True)
                 raise
-        passed += [run_one(function, cell, gluster, clusters, number) for number, function in tests if function.alone]
+        for number, function in tests:
+            if function.alone:
+                clusters.limit_memory()
+                passed.append(run_one(function, cell, gluster, clusters, number))
         in_order = [test for test in tests if not test[1].alone] + [test for test in tests if test[1].alone]
         again = [test for test, outcome in zip(in_order, passed) if outcome is None]
         passed += [run_one(function, cell, gluster, clusters, number, is_second=True) for number, function in again]

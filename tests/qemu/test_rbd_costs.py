@@ -12,7 +12,7 @@ import re
 import time
 
 from lib.cell import TOP
-from lib.costs import COLUMNS, DENSE, EMPTY, FULL, GIB, KIB, OBJECT, SCATTERED, THIN, Cost, Trial, limit_memory
+from lib.costs import COLUMNS, DENSE, EMPTY, FULL, GIB, KIB, OBJECT, SCATTERED, THIN, Cost, Trial
 from lib.harness import NO_CELL, cases, check, check_equal
 from lib.migration import Move
 from lib.nbd import FLUSH, NO_HOLE, READ, TRIM, WRITE, ZEROES, Client, StatusClient, StructuredClient
@@ -376,7 +376,6 @@ def judge(t, slack, column, work, *arguments):
         work(trial, *arguments)
         return trial.cost
 
-    limit_memory(t)
     for round_trip in ROUND_TRIPS:
         c, ours = cost(c_cell(t), round_trip), cost(t.cell, round_trip)
         above = [name for name, theirs, own, more in zip(Cost._fields, c, ours, slack) if own > FACTOR * theirs + more]

@@ -202,6 +202,14 @@ class Ceph:
     def pids(self):
         return [int(pid) for pid in self._call("pids").split()]
 
+    def resident_bytes(self):
+        """The memory of all daemons."""
+        pages = 0
+        for pid in self.pids():
+            with open(f"/proc/{pid}/statm", encoding="ascii") as file:
+                pages += int(file.read().split()[1])
+        return pages * os.sysconf("SC_PAGESIZE")
+
     def osd_pid(self, number):
         return int(self._call("osd-pid", number))
 

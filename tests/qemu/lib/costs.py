@@ -58,17 +58,6 @@ if is_clone:
 """
 _numbers = itertools.count()
 _unchanged = {}
-# Bytes. The images of all trials would take more than 10 GiB.
-OSD_MEMORY = 2 * GIB
-
-
-def limit_memory(t):
-    """Replaces a cluster that has grown too large. A removal of images would add its work in the background to later costs."""
-    with open(f"/proc/{plain(t).osd_pid(0)}/statm", encoding="ascii") as file:
-        resident = int(file.read().split()[1]) * os.sysconf("SC_PAGESIZE")
-    if resident > OSD_MEMORY:
-        t.clusters.discard_plain()
-        _unchanged.clear()
 
 
 class Trial:
@@ -91,9 +80,10 @@ class Trial:
 
     def shared_image(self, content):
         """The name of an image that other trials use, too. They leave its content as it is."""
-        if (content, self.column) not in _unchanged:
-            _unchanged[content, self.column] = self.image(content)
-        return _unchanged[content, self.column]
+        key = self.ceph, content, self.column
+        if key not in _unchanged:
+            _unchanged[key] = self.image(content)
+        return _unchanged[key]
 
     def url(self, image):
         return self.ceph.url(f"{POOL}/{image}")

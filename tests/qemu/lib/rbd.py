@@ -17,6 +17,8 @@ FEATURES = tuple(os.environ.get("QBR_RBD_FEATURES", "").replace(",", " ").split(
 BITS = {"layering": 1, "striping": 2, "exclusive-lock": 4, "object-map": 8, "fast-diff": 16, "deep-flatten": 32, "journaling": 64}
 POOL, DATA_POOL, ERASURE_POOL, SPACE, MIRRORED_POOL = "rbd", "data", "erasure", "space", "both"
 MIB = 1 << 20
+# Bytes. A memstore keeps the images of all earlier tests, which take more than 10 GiB in the table of costs.
+CLUSTER_MEMORY = 2048 * MIB
 
 
 class Clusters:
@@ -79,9 +81,11 @@ class Clusters:
                 self._are_peers = True
         return near, far
 
-    def discard_plain(self):
-        """The next test gets a new plain cluster. Only for a test that runs alone."""
-        self._running.pop("plain").destroy()
+    def limit_memory(self):
+        """Later tests get new clusters in place of those that have grown too large. No test may be running."""
+        for kind in {"plain", "wide"} & set(self._running):
+            if self._running[kind].resident_bytes() > CLUSTER_MEMORY:
+                self._running.pop(kind).destroy()
 
     def destroy(self):
         for ceph in self._running.values():
