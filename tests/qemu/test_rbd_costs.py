@@ -21,7 +21,7 @@ from lib.rbd import MIB, c_cell
 
 FACTOR, SLACK = 1.3, Cost(operations=10, bytes=512 * KIB, rounds=5)
 # Seconds. A loaded host makes concurrent requests look like a chain, so a cell with too many round trips is repeated at a greater distance.
-ROUND_TRIPS = (0.002, 0.01, 0.05)
+ROUND_TRIPS = (0.002, 0.01, 0.05, 0.25)
 PAGE = 8 * KIB
 CONTENTS = {"a full": FULL, "an empty": EMPTY, "a scattered": SCATTERED}
 
