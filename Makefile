@@ -14,7 +14,7 @@ help:
 	@echo 'make demo          set up everything, start private servers, show real disk images going through our drivers'
 	@echo 'make quick         the tests without root and servers: format, lints, unit tests, the C ABI, some random trials'
 	@echo 'make check         those, and each driver once with real servers and real QEMU programs'
-	@echo 'make check-all     every test, spread over the supported QEMUs and servers; takes hours'
+	@echo 'make check-all     every test, spread over the supported QEMUs and servers; 3.5 hours of CPU time'
 	@echo '                   For all three, DRIVER=rbd: one driver; STEPS="NAME ...": these steps (STEPS=list names them, STEPS=failed'
 	@echo '                   repeats). The last line is "N passed, N failed" (and ", N skipped")'
 	@echo 'make modules       build the drop-in modules and their loader for the installed distribution QEMU into build/modules/'

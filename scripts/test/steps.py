@@ -130,8 +130,9 @@ def others(driver, host):
     yield Step("loom", CHECK, 1, "scripts/test/rust.sh loom")
     yield Step("rustdoc", CHECK, 1, "scripts/test/rust.sh doc")
     yield Step("fuzz", ALL, 1, "scripts/test/fuzz.sh")
-    yield Step("unit-oldest-rust", ALL, 1.5, f"scripts/test/rust.sh --in {host} test", tree)
-    yield Step("rustdoc-oldest-rust", ALL, 1, f"scripts/test/rust.sh --in {host} doc", tree)
+    # For a host with a newer Rust than Debian's.
+    yield Step("unit-oldest-rust", EXTRA, 1.5, f"scripts/test/rust.sh --in {host} test", tree)
+    yield Step("rustdoc-oldest-rust", EXTRA, 1, f"scripts/test/rust.sh --in {host} doc", tree)
     for version, tiers in VERSIONS.items():
         yield Step(f"adapters-{version}", tiers, 1, f"scripts/test/adapters.sh {version}", (f"source-{version}",))
     for suite, tiers in (("trixie", CHECK), ("bookworm", ALL), ("trixie-forky", ALL)):
