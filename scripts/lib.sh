@@ -12,6 +12,7 @@
 #   debian_mirror main|security [REGEX]    print the URL of Debian's archive: QBR_MIRROR or QBR_SECURITY_MIRROR, else apt's; or nothing
 #   apt_transport_settings                 print the part of apt's configuration that says how to reach a mirror
 #   need_rust                              cargo and rustc 1.85 or newer, the distribution's own where there are none
+#   rust_lint_package fmt|clippy           print the Debian package with that command of cargo; nothing for a Rust that isn't Debian's
 #   dev_cargo ARG...                       cargo for the dev profile, with the one target folder and settings that all tests share
 #   host_suite                             print the private tree that is nearest to this machine: bookworm or trixie
 #   need_tree_name NAME                    end with a message unless a private tree can have this name (scripts/servers/root.sh)
@@ -242,6 +243,15 @@ need_rust() {
         hash -r
         { rust_is_new cargo && rust_is_new rustc; } || die "cargo and rustc 1.85 or newer are needed; 'cargo --version' says $(cargo --version 2>&1)"
     fi
+}
+
+rust_lint_package() {
+    case $(dpkg-query -S "$(realpath "$(command -v cargo)")" 2> /dev/null | cut -d : -f 1):$1 in
+    cargo:fmt) echo rustfmt ;;
+    cargo:clippy) echo rust-clippy ;;
+    cargo-web:fmt) echo rustfmt-web ;;
+    cargo-web:clippy) echo rust-web-clippy ;;
+    esac
 }
 
 # Line tables are enough for backtraces, and build faster than full debugging information.

@@ -5,14 +5,15 @@ set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 
+for program in flake8 mypy; do
+    command -v "$program" > /dev/null || cannot "$program is not installed: apt-get install flake8 mypy"
+done
 cd "$QBR_TOP"
 status=0
 
 # check NAME COMMAND...
 check() {
-    if ! command -v "$2" > /dev/null; then
-        echo "skip - $1 # $2 is not installed"
-    elif "${@:2}"; then
+    if "${@:2}"; then
         echo "ok - $1"
     else
         echo "not ok - $1"

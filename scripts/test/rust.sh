@@ -20,12 +20,14 @@ cd "$QBR_TOP"
 
 # lint NAME CARGO-COMMAND ARGUMENT...
 lint() {
+    local package
     if ! cargo "$2" --help > /dev/null 2>&1; then
-        echo "skip - $1 # cargo $2 is not installed"
-    else
-        dev_cargo "${@:2}"
-        echo "ok - $1"
+        package=$(rust_lint_package "$2")
+        [[ -z $package ]] || cannot "cargo $2 is not installed: apt-get install $package"
+        cannot "cargo $2 is not installed: rustup component add ${2/fmt/rustfmt}"
     fi
+    dev_cargo "${@:2}"
+    echo "ok - $1"
 }
 
 case ${1:-} in

@@ -37,6 +37,8 @@ if may_be_root; then
     # shellcheck disable=SC2046
     need_packages $(packages | tr ' ' '\n' | sort -u)
     need_rust
+    # shellcheck disable=SC2046
+    need_packages $(rust_lint_package fmt) $(rust_lint_package clippy)
 fi
 command -v python3 > /dev/null || need_packages python3
 # Steps have no terminal at which sudo could ask for a password.
