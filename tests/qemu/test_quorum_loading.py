@@ -37,7 +37,7 @@ def programs_of_the_comparison_have_the_c_driver_mapped(t):
     check(mapped == (set() if t.cell.suite else {os.path.realpath(t.c_drivers.module("quorum"))}), mapped)
 
 
-@test()
+@test(core=True)
 def program_without_modules_has_the_driver_in_it(t):
     if not t.cell.is_builtin():
         raise Skip("the driver is a module")
