@@ -15,7 +15,7 @@ import time
 
 from pages import NOBODY, SIZE, TOOLS, ago, garbage, operations, page, process, publishing, run, slow_osd, waiting
 from qemu_block_rs.monitor import causes, figures, screens
-from qemu_block_rs.monitor.pages import Page
+from qemu_block_rs.monitor.pages import EVENTS, Page
 
 ESCAPES = '\x1b[2J\n"\\\u202e'
 
@@ -37,21 +37,25 @@ def slowest_disk_comes_first_with_the_name_of_its_vm(folder):
         assert [disk["name"] for disk in disks_of(one, other)] == ["vm/slow", "web/fast"]
 
 
-def each_field_has_its_own_key(folder):
+def each_field_has_its_own_key(_):
     """All values differ, so no two fields can change places."""
+    # The host may have booted less than an hour ago, so the test has its own clock.
+    def before(seconds):
+        return (10_000 - seconds) * 10**9
+
     def counters(base):
         requests = [{"errors": base + 10 * kind + 1, "bytes": base + 10 * kind + 2, "time": (base + 10 * kind + 3) * 10**9, "buckets": {kind: base + kind + 4}}
                     for kind in range(5)]
         return {"requests": requests, "waits": [(base + 60 + wait) * 10**9 for wait in range(6)], "counts": [base + 70 + count for count in range(8)],
                 "children": [{"begun": base + 85, "ended": base + 81, "time": (base + 82) * 10**9}]}
 
-    row = {"seen": ago(1000), "latency": 5 * 10**9, "kind": "write", "object": "o", "group": "2.a", "osds": "7,8", "suspects": "8"}
-    data = page("quorum", "n", opened=ago(3000), image="p/i", state="s", dirty_bytes=91, checkpoint=ago(2000), degraded=1, blocklisted=1, totals=counters(1000),
-                snapshots=[{"tick": ago(0) >> 30, "totals": counters(100)}], failed=[5, 28], slow=[row], fast=[{**row, "object": "f"}],
-                children=[{"node": "c", "state": "stale", "missing_bytes": 92}], in_flight=[ago(4000) << 3 | 2], woken=[ago(500)],
-                delays=[{"tick": ago(0) >> 30, "process": 3 * 10**9, "event_loop": 4 * 10**9}], recorded=1, events=[{"time": ago(600), "count": 93, "text": "e"}])
-    with publishing(folder, data) as pid:
-        disk = json.loads(run("disk", "--json", str(pid)), parse_float=lambda text: float(text) if float(text).is_integer() else float(text) // 100 * 100)
+    row = {"seen": before(1000), "latency": 5 * 10**9, "kind": "write", "object": "o", "group": "2.a", "osds": "7,8", "suspects": "8"}
+    data = page("quorum", "n", opened=before(3000), image="p/i", state="s", dirty_bytes=91, checkpoint=before(2000), degraded=1, blocklisted=1, totals=counters(1000),
+                snapshots=[{"tick": before(0) >> 30, "totals": counters(100)}], failed=[5, 28], slow=[row], fast=[{**row, "object": "f"}],
+                children=[{"node": "c", "state": "stale", "missing_bytes": 92}], in_flight=[before(4000) << 3 | 2], woken=[before(500)],
+                delays=[{"tick": before(0) >> 30, "process": 3 * 10**9, "event_loop": 4 * 10**9}], recorded=1, events=[{"time": before(600), "count": 93, "text": "e"}])
+    decoded = figures.decode(Page(data[:EVENTS.start], data[EVENTS], data[EVENTS.stop:], before(0)))
+    disk = json.loads(json.dumps(decoded, default=figures.for_json))
     wanted = {"driver": "quorum", "node": "n", "image": "p/i", "state": "s", "open_seconds": 3000, "dirty_bytes": 91, "checkpoint_seconds_ago": 2000,
               "degraded": True, "closed": False, "blocklisted": True, "failed": {"read": 5, "write": 28},
               "delays": {"process_seconds": 3, "event_loop_seconds": 4, "event_loop_ticks": 1}, "events": [{"seconds_ago": 600, "count": 93, "text": "e"}],
