@@ -116,17 +116,19 @@ END
         die "what the packages are built with could not be installed in the $suite tree"
 
     step "building it for Debian $number (minutes)"
+    # The user of the build may not enter a home directory.
+    [[ -z ${QBR_ARCHIVE:-} ]] || cp "$QBR_ARCHIVE" "$work/archive.a"
     chown -R nobody:nogroup "$work"
     # shellcheck disable=SC2016
     run_logged "deb-$suite" unshare --net "$QBR_TOP/scripts/servers/in-root" "$suite" "DEB_BUILD_OPTIONS=${DEB_BUILD_OPTIONS-nocheck}" "cross=$cross" \
-        setpriv --reuid=nobody --regid=nogroup --clear-groups --no-new-privs \
+        "QBR_ARCHIVE=${QBR_ARCHIVE:+${work#"$tree"}/archive.a}" setpriv --reuid=nobody --regid=nogroup --clear-groups --no-new-privs \
         env -C "${work#"$tree"}" sh -ec 'dpkg-source -x ./*.dsc source; cd source; dpkg-buildpackage $cross -us -uc -b; dpkg-genchanges -S > ../source.changes' ||
         die "the packages for $suite could not be built"
     chown -R root:root "$work"
     # What the crates bring along is their affair.
     run_logged "lintian-$suite" "$QBR_TOP/scripts/servers/in-root" "$suite" env -C "${work#"$tree"}" \
         sh -ec "lintian --allow-root --fail-on error ./*_$architecture.changes" || die "lintian finds errors in the packages for $suite"
-    rm -rf "$work/source"
+    rm -rf "$work/source" "$work/archive.a"
     mv "$work" "$out.new"
     mv "$out.new" "$out"
 }
