@@ -1216,13 +1216,13 @@ static void check_all(void)
         for (i = 0; i < clients; i++) {
             uint32_t value = ++last_value;
             QEMUIOVector *one = qiov_flat(SECTOR);
-            uint64_t begun = history_begin(i, 1, value);
+            unsigned sector = i % sectors;
+            uint64_t begun = history_begin(sector, 1, value);
 
-            if (i < sectors) {
-                history_fill(one->iov->iov_base, i, 1, value);
-                CHECK_INT(rbd_write(&nodes[i].bs, i * SECTOR, one), 0);
-                history_end(i, 1, begun, true);
-            }
+            /* The second client takes the lock for its write, so the first one writes its cache back. */
+            history_fill(one->iov->iov_base, sector, 1, value);
+            CHECK_INT(rbd_write(&nodes[i].bs, sector * SECTOR, one), 0);
+            history_end(sector, 1, begun, true);
             qiov_free(one);
         }
     }
