@@ -79,3 +79,12 @@ fn header_has_the_version_of_the_package() {
         "meson.build has another version than Cargo.toml"
     );
 }
+
+/// Whether the linker misses a service depends on the compiler's version.
+#[test]
+fn fake_host_has_every_service_that_the_archive_imports() {
+    let fake = fs::read_to_string(root().join("src/host/fake.rs")).unwrap();
+    let imports = fs::read_to_string(root().join("tests/abi/imports.txt")).unwrap();
+    let is_missing = |name: &&str| name.starts_with("qbr_host_") && !fake.contains(&format!(" {name}("));
+    assert_eq!(imports.lines().find(is_missing), None);
+}
