@@ -3,20 +3,17 @@
 
 import contextlib
 import errno
-import threading
-import time
 
 from lib.harness import Skip, check, check_equal, test, wait_for
-from lib.nbd import WRITE, Client
+from lib.nbd import Client
 from lib.nbd_server import Server
-from lib.qmp import Daemon, Machine, QmpError
+from lib.qmp import Daemon, QmpError
 from lib.quorum import answer, is_self, quorum_node, raw_children
 from test_quorum_children import finish
 
 MIB = 1 << 20
 NEW = b"n" * 4096
 FIFO = {"read-pattern": "fifo"}
-QUICK = {"QBR_QUORUM_TIMEOUT": "1"}
 REPAIRS = {"rewrite-corrupted": True}
 
 
@@ -223,89 +220,6 @@ def failed_write_leaves_the_old_or_the_new_data(t):
             wait_until_in_sync(daemon)
             check(guest.read(0, 4096) in (NEW, b"f" * 512 + NEW[512:]), "the guest reads other data")
         check(a.content() == b.content() == c.content(), "the images differ")
-
-
-# --- servers that hang --------------------------------------------------------------------------------------------------
-
-
-@test()
-def server_times_out_while_another_one_is_stale(t):
-    with cluster(t, "abc", variables=QUICK) as (daemon, a, b, c):
-        daemon.add(quorum_node([a.node(), b.node(), c.node()], 2))
-        with guest_of(t, daemon) as guest:
-            c.kill()
-            fill(guest, NEW)
-            b.stop()
-            c.start()
-            wait_for(lambda: states(daemon)["c"] == "resync", 120, "the third server")
-            guest.write(MIB, NEW)
-            check_equal(states(daemon)["b"], "silent")
-            check(guest.read(0, 4096) == NEW, "the guest reads other data")
-            daemon.raw("x-blockdev-change", {"parent": "q", "child": "children.1"})
-            wait_for(lambda: states(daemon) == {"a": "assumed-equal", "c": "assumed-equal", "b": "removed"}, 120, "the resync")
-        check(a.content() == c.content(), "the images differ")
-
-
-@test()
-def server_that_stalls_again_and_again_is_suspended(t):
-    with cluster(t, "ab", variables=QUICK) as (daemon, a, b):
-        daemon.add(quorum_node([a.node(), b.node()], 1, **FIFO))
-        has_ended = threading.Event()
-
-        def stall():
-            while not has_ended.is_set():
-                b.stop()
-                has_ended.wait(1.6)
-                b.go_on()
-                has_ended.wait(0.2)
-
-        sick, seen, stalls = threading.Thread(target=stall), set(), []
-        with guest_of(t, daemon) as guest:
-            sick.start()
-            try:
-                end = time.monotonic() + 12
-                while (begin := time.monotonic()) < end or "suspended" not in seen:
-                    check(begin < end + 120, f"the server was only {seen}")
-                    guest.write(0, NEW)
-                    stalls.append(time.monotonic() - begin)
-                    seen.add(states(daemon)["b"])
-            finally:
-                has_ended.set()
-                sick.join()
-            t.note(f"the guest has waited {sum(stall for stall in stalls if stall > 0.1):.1f} s of {begin - end + 12:.1f} s")
-            wait_until_in_sync(daemon)
-        check(a.content() == b.content(), "the images differ")
-
-
-def is_freed_by_a_yank(t, daemon, node, server):
-    """Whether a write of 1 MiB to the node ends while a server on a Unix socket stays stopped, and its connection is yanked."""
-    daemon.add(node)
-    with guest_of(t, daemon) as guest:
-        server.stop()
-        guest.submit(WRITE, 0, data=bytes(MIB))
-        try:
-            if node["driver"] == "quorum":
-                guest.receive()
-            else:
-                # Nothing tells when the socket is full. A write that has not ended after the quorum's timeout has filled it.
-                check(not guest.has_reply(1), "the stopped server has answered")
-                daemon.raw("yank", {"instances": [{"type": "block-node", "node-name": "q"}]})
-            # A change of the block graph drains all nodes.
-            daemon.raw("blockdev-add", {"driver": "raw", "node-name": "other", "file": "q"}, timeout=15)
-            return True
-        except TimeoutError:
-            return False
-
-
-@test()
-def yank_frees_a_large_write_on_a_unix_socket_if_it_does_so_without_a_quorum(t):
-    """QEMU's event loop doesn't wake a writer for a hangup, which is all that a full Unix socket reports after a shutdown."""
-    with cluster(t, "a", program=Machine, is_unix=True) as (daemon, a):
-        plain = is_freed_by_a_yank(t, daemon, {**a.node(), "node-name": "q"}, a)
-    with cluster(t, "bc", variables=QUICK, program=Machine, is_unix=True) as (daemon, b, c):
-        ours = is_freed_by_a_yank(t, daemon, quorum_node([b.node(), c.node()], 1, **FIFO), c)
-    t.note(f"freed without a quorum: {plain}; with a quorum: {ours}")
-    check_equal(ours, plain)
 
 
 # --- replacing a disk ---------------------------------------------------------------------------------------------------

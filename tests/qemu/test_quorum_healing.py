@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""A quorum over qemu-nbd servers that hang, die and come back: the guest goes on, and the quorum heals itself."""
+"""A quorum over qemu-nbd servers that die and come back: the guest goes on, and the quorum heals itself."""
 
 import contextlib
 import json
@@ -16,12 +16,11 @@ from lib.quorum import is_self, quorum_node, raw_children
 MIB = 1 << 20
 OLD, NEW = b"o" * 4096, b"n" * 4096
 FIFO = {"read-pattern": "fifo"}
-QUICK = {"QBR_QUORUM_TIMEOUT": "1"}
 
 
 def ours(t):
     if is_self():
-        raise Skip("the C driver waits for a silent child, and heals none")
+        raise Skip("the C driver heals no child")
     return t.cell
 
 
@@ -50,78 +49,6 @@ def check_equal_images(all_servers):
 
 def client_of(t, daemon):
     return Client(t.work, daemon.export("q"), "q")
-
-
-# --- a silent child -----------------------------------------------------------------------------------------------------
-
-
-def go_on_without_a_stopped_server(t, variables, timeout):
-    with servers(t, "abc") as (a, b, c), Daemon(ours(t), t.work, variables=variables) as daemon:
-        daemon.add(quorum_node([a.node(), b.node(), c.node()], 2))
-        with client_of(t, daemon) as client:
-            b.stop()
-            begin = time.monotonic()
-            client.write(0, b"1" * 4096)
-            waited = time.monotonic() - begin
-            check(waited >= timeout, f"the write has waited only {waited:.1f} s")
-            event = daemon.wait_event("QUORUM_REPORT_BAD")
-            check((event["node-name"], event["error"]) == ("b", "Connection timed out"), event)
-            begin = time.monotonic()
-            client.write(0, NEW)
-            client.flush()
-            check(client.read(0, 4096) == NEW, "the data")
-            later = time.monotonic() - begin
-            check_equal(states(daemon), {"a": "assumed-equal", "b": "silent", "c": "assumed-equal"})
-            wait_for(lambda: "is degraded: children.1 (node 'b') does not answer" in daemon.output(), 30, "the warning")
-            b.go_on()
-            begin = time.monotonic()
-            wait_until_whole(daemon)
-            t.note(f"first write {waited:.1f} s, three later requests {later:.3f} s, whole after {time.monotonic() - begin:.2f} s")
-            check_equal_images((a, b, c))
-            check(b.content().startswith(NEW), "the late write is on top of the newer one")
-        check(daemon.quit() == 0, daemon.output())
-
-
-@test(core=True)
-def guest_goes_on_without_a_stopped_server_which_is_resynced_when_it_answers(t):
-    go_on_without_a_stopped_server(t, QUICK, 1)
-
-
-@test()
-def guest_waits_15_seconds_for_a_stopped_server_by_default(t):
-    go_on_without_a_stopped_server(t, None, 15)
-
-
-@test()
-def fifo_reads_from_the_second_server_when_the_first_is_stopped(t):
-    with servers(t, "ab") as (a, b), Daemon(ours(t), t.work, variables=QUICK) as daemon:
-        daemon.add(quorum_node([a.node(), b.node()], 1, **FIFO))
-        with client_of(t, daemon) as client:
-            a.stop()
-            check(client.read(0, 4096) == OLD, "the data")
-        check(daemon.quit() == 0, daemon.output())
-
-
-@test()
-def stopped_server_is_removed_without_a_yank_of_the_operator_and_resynced_when_it_is_added_again(t):
-    with servers(t, "abc") as (a, b, c), Daemon(ours(t), t.work, variables=QUICK) as daemon:
-        daemon.add(quorum_node([a.node(), b.node(), c.node()], 2))
-        with client_of(t, daemon) as client:
-            b.stop()
-            # The command comes before the timeout.
-            client.submit(WRITE, 0, data=b"1" * 4096)
-            wait_for(lambda: a.content().startswith(b"1"), 30, "the write")
-            daemon.raw("x-blockdev-change", {"parent": "q", "child": "children.1"}, timeout=30)
-            check(client.receive()[1] == 0, "the write has failed")
-            check("its NBD connection was ended" in daemon.output(), daemon.output())
-            client.write(MIB, NEW)
-            b.kill()
-            b.start()
-            daemon.add(b.node())
-            daemon.raw("x-blockdev-change", {"parent": "q", "node": "b"})
-            wait_until_whole(daemon)
-            check_equal_images((a, b, c))
-        check(daemon.quit() == 0, daemon.output())
 
 
 # --- the resync ---------------------------------------------------------------------------------------------------------

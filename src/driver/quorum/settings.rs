@@ -7,12 +7,9 @@ use std::env;
 use std::time::Duration;
 
 use super::options::OptionsError;
-use crate::host::qemu::report_warning;
 
 const TIMEOUT: &str = "QBR_QUORUM_TIMEOUT";
 const PLAIN: &str = "QBR_QUORUM_PLAIN";
-/// A variable of version 0.3.0.
-const BOUNCE: &str = "QBR_QUORUM_BOUNCE";
 
 /// Half of the 30 s after which a Linux guest gives up on a SCSI command.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -20,7 +17,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The settings of a node, read when it is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Settings {
-    /// How long a child may be silent after enough others have answered; `None` for no limit.
+    /// How long a member may be silent after enough others have answered; `None` for no limit.
     pub timeout: Option<Duration>,
     /// Whether the operator says that the children are plain, whatever their first bytes are.
     pub is_plain: bool,
@@ -33,9 +30,6 @@ impl Settings {
     /// If a variable has a value that is not allowed.
     pub fn from_environment(node: &str) -> Result<Self, OptionsError> {
         let value = |key| env::var_os(key).map(|value| value.to_string_lossy().into_owned());
-        if value(BOUNCE).is_some() {
-            report_warning(&format!("{BOUNCE} has no effect any more: members always get bounce buffers, and local plain children never"));
-        }
         let is_plain = value(PLAIN).is_some_and(|nodes| nodes.split(',').any(|name| name == node));
         Ok(Self { is_plain, ..Self::parse(value(TIMEOUT))? })
     }

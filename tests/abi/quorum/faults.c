@@ -18,9 +18,17 @@ static void open_servers(struct voters *voters, unsigned count, int64_t length, 
 {
     unsigned i;
 
-    setenv("QBR_QUORUM_TIMEOUT", "1", 1);
     voters_open_nbd(voters, count, length, options);
     for (i = 0; i < count; i++) {
+        disk_add_cache(voters->disk[i]);
+    }
+}
+
+static void open_members(struct voters *voters, unsigned count, int64_t length, const char *options)
+{
+    setenv("QBR_QUORUM_TIMEOUT", "1", 1);
+    voters_open_set(voters, count, length, options);
+    for (unsigned i = 0; i < count; i++) {
         disk_add_cache(voters->disk[i]);
     }
 }
@@ -371,7 +379,7 @@ TEST(failed_write_is_not_evened_out_from_a_child_that_has_failed_it)
     }
 }
 
-/* --- Silent children ------------------------------------------------------------------------------------------------------- */
+/* --- Silent members - ------------------------------------------------------------------------------------------------------- */
 
 TEST(silent_child_times_out_while_another_one_is_stale)
 {
@@ -380,9 +388,13 @@ TEST(silent_child_times_out_while_another_one_is_stale)
     unsigned is_resync;
 
     for (is_resync = 0; is_resync < 2; is_resync++) {
-        open_servers(&voters, 3, LENGTH, MAJORITY);
+        open_members(&voters, 3, LENGTH, MAJORITY);
         voters_miss(&voters, 2, 0, BYTES);
+        CHECK_INT(quorum_write_news(&voters.bs, 4 * BYTES, BYTES), 0);
         CHECK_INT(quorum_flush(&voters.bs), 0);
+        /* The member works again, and still lacks the second range. */
+        CHECK_INT(read_news(&voters, 0), 0);
+        quorum_rounds(&voters.bs, 1);
         disk_hang(voters.disk[1]);
         rq = is_resync ? quorum_start_round(loop_main(), &voters.bs) : start(&voters, Q_ZERO, 2 * BYTES, NULL);
         quorum_tick(&voters.bs, TIMEOUT);
@@ -414,7 +426,7 @@ TEST(child_that_times_out_again_and_again_is_suspended_for_growing_pauses)
     struct voters voters;
     unsigned i;
 
-    open_servers(&voters, 2, LENGTH, FIFO);
+    open_members(&voters, 2, LENGTH, FIFO);
     for (i = 0; i < sizeof(seconds) / sizeof(seconds[0]); i++) {
         unsigned milliseconds = 0, calls;
 
@@ -464,8 +476,9 @@ TEST(suspended_child_stands_in_at_once_when_another_one_fails)
     struct voters voters;
     unsigned i;
 
-    for (i = 0; i < sizeof(needy) / sizeof(needy[0]); i++) {
-        open_servers(&voters, 2, LENGTH, FIFO);
+    /* A flush waits for the resync of that member. */
+    for (i = 0; needy[i].op != Q_FLUSH; i++) {
+        open_members(&voters, 2, LENGTH, FIFO);
         suspend_second(&voters);
         disk_crash(voters.disk[0], true);
         CHECK_INT(finish(start_needy(&voters, i, qiov)), 0);
@@ -483,7 +496,7 @@ TEST(request_waits_for_a_silent_child_when_another_one_fails)
     unsigned i;
 
     for (i = 0; i < sizeof(needy) / sizeof(needy[0]); i++) {
-        open_servers(&voters, 3, LENGTH, MAJORITY);
+        open_members(&voters, 3, LENGTH, MAJORITY);
         disk_hang(voters.disk[1]);
         rq = start(&voters, Q_ZERO, 0, NULL);
         quorum_tick(&voters.bs, TIMEOUT);
@@ -506,7 +519,7 @@ TEST(child_whose_suspension_has_ended_stands_in_for_one_that_a_request_waits_for
     struct quorum_request *zeroes;
     struct voters voters;
 
-    open_servers(&voters, 3, LENGTH, MAJORITY);
+    open_members(&voters, 3, LENGTH, MAJORITY);
     suspend_second(&voters);
     disk_hang(voters.disk[2]);
     zeroes = start(&voters, Q_ZERO, BYTES, NULL);

@@ -314,7 +314,7 @@ static void settle(bool all)
     while (turn() || (all && (t.round || t.bs.holds))) {
         ticks += step();
         if (ticks > PATIENCE) {
-            CHECK(t.is_reckless || !t.are_all_remote || !turn());
+            CHECK(t.is_reckless || !t.offset || !t.are_all_remote || !turn());
             CHECK(ticks < 2 * PATIENCE);
             for (i = 0; i < t.count; i++) {
                 if (t.members[i].fault == HUNG) {

@@ -189,6 +189,32 @@ void voters_open_nbd(struct voters *voters, unsigned count, int64_t length, cons
     open_disks(voters, count, length, true, options);
 }
 
+void voters_open_set(struct voters *voters, unsigned count, int64_t length, const char *options)
+{
+    QEMUIOVector *sector = qiov_flat(512);
+    char text[512] = "";
+
+    voters_open_nbd(voters, count, DATA_OFFSET + length, options);
+    quorum.close(&voters->bs);
+    for (unsigned i = 0; i < count; i++) {
+        memmove(voters->disk[i]->content + DATA_OFFSET, voters->disk[i]->content, length);
+        snprintf(text + strlen(text), sizeof(text) - strlen(text), "children.%u=disk%u,", i, i);
+    }
+    snprintf(text + strlen(text), sizeof(text) - strlen(text), "%s,superblock=create,superblock-size=%jd",
+             options, (intmax_t)length);
+    CHECK_INT(quorum_open(&voters->bs, text, NULL), 0);
+    voters->bs.length = length;
+    voters->offset = DATA_OFFSET;
+    CHECK_INT(quorum_read(&voters->bs, 0, sector), 0);
+    CHECK_INT(quorum_write(&voters->bs, 0, sector), 0);
+    CHECK_INT(quorum_flush(&voters->bs), 0);
+    for (unsigned i = 0; i < count; i++) {
+        memset(voters->disk[i]->calls, 0, sizeof(voters->disk[i]->calls));
+        memset(voters->disk[i]->ended, 0, sizeof(voters->disk[i]->ended));
+    }
+    qiov_free(sector);
+}
+
 void voters_close(struct voters *voters)
 {
     unsigned i, warnings = warnings_reported();
@@ -264,7 +290,8 @@ bool voters_agree(const struct voters *voters)
     for (i = 1; i < voters->count; i++) {
         const struct disk *disk = voters->disk[i];
 
-        if (disk->length != first->length || memcmp(disk->content, first->content, first->length)) {
+        if (disk->length != first->length ||
+            memcmp(disk->content + voters->offset, first->content + voters->offset, first->length - voters->offset)) {
             return false;
         }
     }

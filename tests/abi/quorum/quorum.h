@@ -65,12 +65,16 @@ struct voters {
     BlockDriverState bs;
     struct disk *disk[MAX_VOTERS];
     unsigned count;
+    /* Where the disk's bytes begin on the children. */
+    int64_t offset;
 };
 
 /* Opens a node over new disks of @length bytes; @options follow those that name the children. */
 void voters_open(struct voters *voters, unsigned count, int64_t length, const char *options);
 /* The same over disks that are NBD nodes. */
 void voters_open_nbd(struct voters *voters, unsigned count, int64_t length, const char *options);
+/* The same as a set with one chunk, which has its mark. */
+void voters_open_set(struct voters *voters, unsigned count, int64_t length, const char *options);
 /* Closes it, and frees the disks. Warnings of stale children are dropped. */
 void voters_close(struct voters *voters);
 /* Writes news, which succeeds although child @bad fails it. The events are dropped. */

@@ -213,12 +213,12 @@ TEST(resync_waits_for_writes_that_began_before_it)
     voters_close(&voters);
 }
 
-TEST(child_that_hangs_in_a_resync_does_not_stop_the_guest)
+TEST(member_that_hangs_in_a_resync_does_not_stop_the_guest)
 {
     struct quorum_request *round, *zeroes;
     struct voters voters;
 
-    voters_open_nbd(&voters, 3, LENGTH, MAJORITY);
+    voters_open_set(&voters, 3, LENGTH, MAJORITY);
     voters_miss(&voters, 1, 0, BYTES);
     disk_mode(voters.disk[1], QBR_CHILD_WRITE, DISK_WHEN_RELEASED);
     round = start_round(&voters);
@@ -230,7 +230,7 @@ TEST(child_that_hangs_in_a_resync_does_not_stop_the_guest)
     disk_resume(voters.disk[1]);
     quorum_tick(&voters.bs, 1);
     heal(&voters);
-    CHECK_INT(voters.disk[1]->content[0], 0);
+    CHECK_INT(voters.disk[1]->content[DATA_OFFSET], 0);
     voters_close(&voters);
 }
 

@@ -1,6 +1,6 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Children that don't answer. Requests run in the main loop, so that each tick finds them where the test has left them. */
+/* Members and plain children that don't answer. Requests run in the main loop, so that each tick finds them where the test has left them. */
 
 #include "quorum.h"
 
@@ -66,7 +66,7 @@ TEST(each_kind_of_request_goes_on_without_a_silent_child_after_15_seconds)
 
     for (i = 0; i < sizeof(ops) / sizeof(ops[0]); i++) {
         for (silent = 0; silent < 3; silent++) {
-            voters_open_nbd(&voters, 3, LENGTH, MAJORITY);
+            voters_open_set(&voters, 3, LENGTH, MAJORITY);
             disk_hang(voters.disk[silent]);
             CHECK_INT(finish_after(&voters, start(&voters, ops[i], qiov), TIMEOUT), ops[i] == Q_STATUS ? QBR_BLOCK_DATA : 0);
             CHECK(ops[i] != Q_READ || qiov_is_intact(qiov, 0));
@@ -74,22 +74,6 @@ TEST(each_kind_of_request_goes_on_without_a_silent_child_after_15_seconds)
             resume_and_close(&voters);
         }
     }
-    qiov_free(qiov);
-}
-
-TEST(request_goes_on_without_a_silent_added_child_although_the_other_child_has_failed_once)
-{
-    QEMUIOVector *qiov = qiov_flat(BYTES);
-    struct voters voters;
-
-    voters_open_nbd(&voters, 2, LENGTH, FIFO);
-    CHECK_TEXT(voters_remove(&voters, 1), "");
-    disk_fail_some(voters.disk[0], QBR_CHILD_READ, 0, 1, EIO);
-    CHECK_INT(quorum_read(&voters.bs, 0, qiov), -EIO);
-    disk_hang(voters.disk[1]);
-    quorum.add_child(&voters.bs, &voters.disk[1]->bs, NULL);
-    CHECK_INT(finish_after(&voters, start(&voters, Q_WRITE, qiov), TIMEOUT), 0);
-    resume_and_close(&voters);
     qiov_free(qiov);
 }
 
@@ -113,7 +97,7 @@ TEST(silent_child_gets_no_request_until_its_late_write_has_ended)
     QEMUIOVector *qiov = qiov_flat(BYTES);
     struct voters voters;
 
-    voters_open_nbd(&voters, 3, LENGTH, MAJORITY);
+    voters_open_set(&voters, 3, LENGTH, MAJORITY);
     abandon_write(&voters, 1);
     CHECK_TEXT(events_take(), "bad(write,disk1,ETIMEDOUT,0+8) ");
     CHECK_INT(finish_after(&voters, start(&voters, Q_WRITE, qiov), 0), 0);
@@ -121,9 +105,10 @@ TEST(silent_child_gets_no_request_until_its_late_write_has_ended)
     disk_resume(voters.disk[1]);
     quorum_tick(&voters.bs, 1);
     /* The late write had its own copy of the data. */
-    CHECK(disk_has_news(voters.disk[1], 0, BYTES));
-    CHECK_INT(finish_after(&voters, start(&voters, Q_WRITE, qiov), 0), 0);
+    CHECK(disk_has_news(voters.disk[1], DATA_OFFSET, BYTES));
+    quorum_rounds(&voters.bs, 100);
     CHECK(voters_agree(&voters));
+    messages_forget();
     resume_and_close(&voters);
     qiov_free(qiov);
 }
@@ -133,7 +118,7 @@ TEST(late_write_of_a_silent_child_is_not_read)
     QEMUIOVector *qiov = qiov_flat(BYTES);
     struct voters voters;
 
-    voters_open_nbd(&voters, 2, LENGTH, FIFO);
+    voters_open_set(&voters, 2, LENGTH, FIFO);
     abandon_write(&voters, 0);
     CHECK_INT(finish_after(&voters, start(&voters, Q_ZERO, NULL), 0), 0);
     disk_resume(voters.disk[0]);
@@ -149,7 +134,7 @@ TEST(request_that_waits_for_a_child_that_is_known_to_be_silent_ends_with_the_nex
     struct quorum_request *first, *second;
     struct voters voters;
 
-    voters_open_nbd(&voters, 3, LENGTH, MAJORITY);
+    voters_open_set(&voters, 3, LENGTH, MAJORITY);
     disk_hang(voters.disk[0]);
     first = start(&voters, Q_ZERO, NULL);
     quorum_tick(&voters.bs, TIMEOUT - 2);
@@ -165,7 +150,7 @@ TEST(timeout_begins_when_enough_children_have_answered)
     struct quorum_request *rq;
     struct voters voters;
 
-    voters_open_nbd(&voters, 3, LENGTH, MAJORITY);
+    voters_open_set(&voters, 3, LENGTH, MAJORITY);
     disk_hang(voters.disk[0]);
     disk_hang(voters.disk[1]);
     rq = start(&voters, Q_FLUSH, NULL);
@@ -185,7 +170,7 @@ TEST(read_waits_for_the_only_child_that_is_in_sync)
     unsigned i;
 
     for (i = 0; i < 2; i++) {
-        voters_open_nbd(&voters, 2, LENGTH, options[i]);
+        voters_open_set(&voters, 2, LENGTH, options[i]);
         voters_miss(&voters, 1, 0, BYTES);
         disk_hang(voters.disk[0]);
         rq = start(&voters, Q_READ, qiov);
@@ -204,7 +189,7 @@ TEST(fifo_read_goes_to_the_next_child_when_the_first_is_silent)
     QEMUIOVector *qiov = qiov_flat(BYTES);
     struct voters voters;
 
-    voters_open_nbd(&voters, 2, LENGTH, FIFO);
+    voters_open_set(&voters, 2, LENGTH, FIFO);
     disk_hang(voters.disk[0]);
     CHECK_INT(finish_after(&voters, start(&voters, Q_READ, qiov), TIMEOUT), 0);
     CHECK(qiov_is_intact(qiov, 0));
@@ -214,55 +199,77 @@ TEST(fifo_read_goes_to_the_next_child_when_the_first_is_silent)
     qiov_free(qiov);
 }
 
-/* A write at offset 0 is always copied, as it may have the magic of a superblock. */
-static struct quorum_request *start_write_behind_the_first_sector(struct voters *voters, QEMUIOVector *qiov)
+TEST(each_kind_of_request_waits_for_a_plain_child_without_a_limit_also_in_a_drain)
 {
-    struct quorum_request *rq = quorum_start(loop_main(), (struct quorum_request) {
-        .op = Q_WRITE, .bs = &voters->bs, .offset = BYTES, .bytes = BYTES, .qiov = qiov });
-
-    loop_main_turn();
-    return rq;
-}
-
-TEST(write_of_guest_memory_waits_for_a_silent_local_child_and_later_requests_do_not)
-{
-    QEMUIOVector *news = qiov_of_news(BYTES);
+    static const enum quorum_op ops[] = { Q_READ, Q_WRITE, Q_ZERO, Q_FLUSH, Q_STATUS };
+    QEMUIOVector *qiov = qiov_flat(BYTES);
     struct quorum_request *rq;
     struct voters voters;
 
-    voters_open(&voters, 3, LENGTH, MAJORITY);
-    disk_hang(voters.disk[2]);
-    rq = start_write_behind_the_first_sector(&voters, news);
-    quorum_tick(&voters.bs, 2 * TIMEOUT);
-    CHECK(!rq->has_ended);
-    CHECK_TEXT(events_take(), "bad(write,disk2,ETIMEDOUT,8+8) ");
-    CHECK_INT(finish_after(&voters, start(&voters, Q_FLUSH, NULL), 0), 0);
-    disk_resume(voters.disk[2]);
-    loop_main_turn();
-    CHECK_INT(finish_after(&voters, rq, 0), 0);
-    resume_and_close(&voters);
-    qiov_free(news);
+    for (unsigned i = 0; i < 2 * sizeof(ops) / sizeof(ops[0]); i++) {
+        voters_open_nbd(&voters, 3, LENGTH, i % 2 ? FIFO : MAJORITY);
+        disk_hang(voters.disk[0]);
+        rq = start(&voters, ops[i / 2], qiov);
+        voters.bs.draining = true;
+        quorum_tick(&voters.bs, 2 * TIMEOUT);
+        CHECK(!rq->has_ended && !voters.disk[0]->is_yanked);
+        disk_resume(voters.disk[0]);
+        loop_main_turn();
+        CHECK(finish_after(&voters, rq, 0) >= 0);
+        CHECK_TEXT(events_take(), "");
+        CHECK_TEXT(quorum_query(&voters.bs)->text,
+                   "disk0:assumed-equal:0 disk1:assumed-equal:0 disk2:assumed-equal:0 ");
+        voters_close(&voters);
+    }
+    qiov_free(qiov);
 }
 
-TEST(setting_of_bounce_buffers_is_not_ignored_without_a_word)
-{
-    struct voters voters;
+static struct voters *opening;
+static unsigned ticks_of_open;
 
-    setenv("QBR_QUORUM_BOUNCE", "all", 1);
-    voters_open(&voters, 3, LENGTH, MAJORITY);
-    CHECK_CONTAINS(warnings_keep(0), "QBR_QUORUM_BOUNCE has no effect");
-    voters_close(&voters);
+/* Runs a request of the open. The first disk hangs until the request has waited for two timeouts. */
+static void run_beside_a_silent_disk(QbrWorkFn work, void *opaque)
+{
+    struct co *co = co_start(loop_main(), work, opaque);
+
+    opening->bs.run = NULL;
+    for (loop_main_turn(); ticks_of_open < 2 * TIMEOUT && !opening->bs.holds; ticks_of_open++) {
+        quorum_tick(&opening->bs, 1);
+    }
+    disk_resume(opening->disk[0]);
+    quorum_tick(&opening->bs, 2);
+    co_join(co);
+}
+
+TEST(open_continues_without_a_silent_child_only_if_another_child_has_a_superblock)
+{
+    for (unsigned is_set = 0; is_set < 2; is_set++) {
+        struct voters voters;
+
+        (is_set ? voters_open_set : voters_open_nbd)(&voters, 3, LENGTH, MAJORITY);
+        quorum.close(&voters.bs);
+        opening = &voters;
+        ticks_of_open = 0;
+        voters.bs.run = run_beside_a_silent_disk;
+        disk_hang(voters.disk[0]);
+        CHECK_INT(quorum_open(&voters.bs, "children.0=disk0,children.1=disk1,children.2=disk2," MAJORITY, NULL), 0);
+        CHECK_INT(ticks_of_open, is_set ? TIMEOUT : 2 * TIMEOUT);
+        messages_forget();
+        resume_and_close(&voters);
+    }
 }
 
 TEST(each_of_two_silent_children_comes_back_by_itself)
 {
     struct voters voters;
 
-    voters_open_nbd(&voters, 3, LENGTH, FIFO);
+    voters_open_set(&voters, 3, LENGTH, FIFO);
     disk_hang(voters.disk[1]);
     abandon_write(&voters, 2);
     disk_resume(voters.disk[1]);
     quorum_tick(&voters.bs, 1);
+    quorum_rounds(&voters.bs, 1);
+    messages_forget();
     events_take();
     CHECK_INT(finish_after(&voters, start(&voters, Q_ZERO, NULL), 0), 0);
     CHECK_TEXT(events_take(), "bad(write,disk2,ETIMEDOUT,0+8) ");
@@ -273,7 +280,7 @@ TEST(drain_ends_the_connection_of_a_silent_nbd_child)
 {
     struct voters voters;
 
-    voters_open_nbd(&voters, 3, LENGTH, MAJORITY);
+    voters_open_set(&voters, 3, LENGTH, MAJORITY);
     abandon_write(&voters, 1);
     quorum_tick(&voters.bs, 10);
     CHECK(voters.bs.holds && !voters.disk[1]->is_yanked);
@@ -288,7 +295,7 @@ TEST(drain_waits_for_a_silent_child_that_is_no_nbd_node)
 {
     struct voters voters;
 
-    voters_open_nbd(&voters, 3, LENGTH, MAJORITY);
+    voters_open_set(&voters, 3, LENGTH, MAJORITY);
     voters.disk[1]->is_nbd = false;
     abandon_write(&voters, 1);
     voters.bs.draining = true;
@@ -301,7 +308,7 @@ TEST(node_that_has_panicked_still_frees_its_abandoned_operations)
 {
     struct voters voters;
 
-    voters_open_nbd(&voters, 3, LENGTH, MAJORITY);
+    voters_open_set(&voters, 3, LENGTH, MAJORITY);
     abandon_write(&voters, 1);
     qbr_test_panic_in("qbr_quorum_co_flush");
     CHECK_INT(quorum_flush(&voters.bs), -EIO);
@@ -313,53 +320,28 @@ TEST(timeout_comes_from_the_environment)
     struct voters voters;
 
     setenv("QBR_QUORUM_TIMEOUT", "0.5", 1);
-    voters_open_nbd(&voters, 3, LENGTH, MAJORITY);
+    voters_open_set(&voters, 3, LENGTH, MAJORITY);
     disk_hang(voters.disk[0]);
     CHECK_INT(finish_after(&voters, start(&voters, Q_FLUSH, NULL), 6), 0);
     resume_and_close(&voters);
 }
 
-TEST(timeout_of_zero_means_no_timer_and_no_bounce_buffer)
+TEST(timeout_of_zero_means_no_timer)
 {
     QEMUIOVector *news = qiov_of_news(BYTES);
     struct quorum_request *rq;
     struct voters voters;
 
     setenv("QBR_QUORUM_TIMEOUT", "0", 1);
-    voters_open_nbd(&voters, 3, LENGTH, MAJORITY);
+    voters_open_set(&voters, 3, LENGTH, MAJORITY);
     disk_hang(voters.disk[0]);
-    rq = start_write_behind_the_first_sector(&voters, news);
-    CHECK(!voters.bs.is_watched && voters.disk[0]->last[QBR_CHILD_WRITE].qiov == news);
+    rq = start(&voters, Q_WRITE, news);
+    CHECK(!voters.bs.is_watched);
     disk_resume(voters.disk[0]);
     loop_main_turn();
     CHECK_INT(finish_after(&voters, rq, 0), 0);
     voters_close(&voters);
     qiov_free(news);
-}
-
-TEST(primary_of_colo_waits_for_each_child_without_a_limit)
-{
-    for (unsigned silent = 0; silent < 2; silent++) {
-        QEMUIOVector *news = qiov_of_news(BYTES);
-        struct quorum_request *rq;
-        struct voters voters;
-        Error *error = NULL;
-
-        voters_open_nbd(&voters, 2, LENGTH, FIFO);
-        qbr_quorum_start_replication(&voters.bs, QBR_REPLICATION_PRIMARY, &error);
-        CHECK(!error);
-        disk_hang(voters.disk[silent]);
-        rq = start(&voters, Q_WRITE, news);
-        quorum_tick(&voters.bs, 2 * TIMEOUT);
-        CHECK(!rq->has_ended);
-        disk_resume(voters.disk[silent]);
-        loop_main_turn();
-        CHECK_INT(finish_after(&voters, rq, 0), 0);
-        qbr_quorum_check_replication(&voters.bs, &error);
-        CHECK(!error);
-        voters_close(&voters);
-        qiov_free(news);
-    }
 }
 
 TEST(quorum_open_with_a_bad_timeout_is_refused)
@@ -383,12 +365,13 @@ TEST(stale_child_does_not_make_the_only_child_in_sync_time_out)
     unsigned i;
 
     for (i = 0; i < 2 * sizeof(ops) / sizeof(ops[0]); i++) {
-        voters_open_nbd(&voters, 2, LENGTH, options[i % 2]);
+        voters_open_set(&voters, 2, LENGTH, options[i % 2]);
         voters_miss(&voters, 1, 4 * BYTES, BYTES);
-        voters_miss(&voters, 1, 6 * BYTES, BYTES);
+        CHECK_INT(quorum_write_news(&voters.bs, 6 * BYTES, BYTES), 0);
+        CHECK_INT(quorum_flush(&voters.bs), 0);
         /* The child works again, and still lacks the second range. */
         quorum_rounds(&voters.bs, 1);
-        CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:assumed-equal:0 disk1:resync:4096 ");
+        CHECK_TEXT(quorum_query(&voters.bs)->text, "disk0:in-sync:0 disk1:resync:4096 ");
         CHECK_CONTAINS(warning_take(), "is degraded");
         disk_hang(voters.disk[0]);
         rq = start(&voters, ops[i / 2], qiov);
@@ -408,11 +391,11 @@ TEST(child_that_was_silent_gets_its_unflushed_writes_again)
     QEMUIOVector *qiov = qiov_flat(BYTES);
     struct voters voters;
 
-    voters_open_nbd(&voters, 3, LENGTH, MAJORITY);
+    voters_open_set(&voters, 3, LENGTH, MAJORITY);
     CHECK_INT(quorum_write_news(&voters.bs, 4 * BYTES, BYTES), 0);
     disk_hang(voters.disk[1]);
     CHECK_INT(finish_after(&voters, start(&voters, Q_READ, qiov), TIMEOUT), 0);
-    disk_corrupt(voters.disk[1], 4 * BYTES);
+    disk_corrupt(voters.disk[1], DATA_OFFSET + 4 * BYTES);
     disk_resume(voters.disk[1]);
     quorum_tick(&voters.bs, 1);
     CHECK(quorum_rounds(&voters.bs, 100) < 100);

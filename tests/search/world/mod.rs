@@ -68,7 +68,7 @@ pub struct Setup {
     /// Whether the last child is stale from an earlier open, unknown to the ledger. Then only [`KEEPS_DATA`] is promised, and only while
     /// writes succeed and the operator gives up no good child.
     pub has_forgotten: bool,
-    /// Whether all events are searched. Without them the search gets much deeper: no child times out, the operator only chooses sources
+    /// Whether all events are searched. Without them the search gets much deeper: the operator only chooses sources
     /// and gets no advice, and a child that has failed works again at once, which allows all that it could do otherwise.
     pub has_all_events: bool,
     /// Whether the children are members of a set. Then all events are the operator's backups, blank disks and choices of a winner.
@@ -231,10 +231,6 @@ pub enum Action {
         loses: Set,
         is_noticed: bool,
     },
-    /// A read of the child times out.
-    Hang {
-        child: usize,
-    },
     /// The late operation of a silent child ends.
     Answer {
         child: usize,
@@ -342,7 +338,7 @@ impl<'a> World<'a> {
         world
     }
 
-    /// Whether children time out, and the operator adds, removes and overwrites plain children.
+    /// Whether the operator adds, removes and overwrites plain children.
     fn has_all_plain_events(&self) -> bool {
         self.setup.has_all_events && !self.setup.has_superblocks
     }
@@ -396,7 +392,7 @@ impl<'a> World<'a> {
             );
             actions.extend((!self.setup.has_superblocks).then_some(Action::Choose { child }));
             if self.has_all_plain_events() {
-                actions.extend([Action::Hang { child }, Action::Resync { child }, Action::GiveUp { child }]);
+                actions.extend([Action::Resync { child }, Action::GiveUp { child }]);
                 actions.extend([false, true].map(|fails| Action::Identify { child, fails }));
             }
         }
@@ -417,7 +413,7 @@ impl<'a> World<'a> {
             actions.extend(fates.into_iter().map(|fate| Action::Step(index, fate)));
         }
         // QEMU drains the node for these.
-        if self.has_all_plain_events() && operations.is_empty() && !disks.iter().any(|disk| disk.is_silent) {
+        if self.has_all_plain_events() && operations.is_empty() {
             actions.push(Action::HandOver);
             for child in 0..self.setup.children {
                 if children.contains(&child) {
@@ -450,7 +446,7 @@ impl<'a> World<'a> {
         for fails in subsets(failing) {
             fates.push(Fate { fails, ..Fate::default() });
             fates.extend((fails & written != 0).then_some(Fate { fails, is_applied: true, silent: None }));
-            let may_hang = self.has_all_plain_events() || (self.setup.has_superblocks && fails == 0);
+            let may_hang = self.setup.has_superblocks && fails == 0;
             let silent = (0..CHILDREN).filter(|child| may_hang && has(written & !fails, *child));
             fates.extend(silent.map(|child| Fate { fails, is_applied: false, silent: Some(child) }));
         }
@@ -481,10 +477,6 @@ impl<'a> World<'a> {
                 if is_noticed {
                     self.reach(1 << child, None, false, Fate::default())?;
                 }
-            }
-            Action::Hang { child } => {
-                require(has(self.reachable(), child))?;
-                self.time_out(child, self.working())?;
             }
             Action::Answer { child, is_applied } => self.answer(child, is_applied),
             Action::Resent => self.end_resends()?,
@@ -565,9 +557,6 @@ impl<'a> World<'a> {
 
     fn identify_plain(&mut self, child: usize, fails: bool) {
         let disk = &mut self.outside.disks[child];
-        if disk.is_silent {
-            return;
-        }
         let finding = if std::mem::take(&mut disk.has_restarted) || fails {
             self.fail(child, true);
             Finding::Nothing
@@ -844,7 +833,7 @@ impl<'a> World<'a> {
                 self.identify(child);
             } else if self.outside.roster.role(id(child)) != Role::Plain {
                 self.identify_plain(child, false);
-            } else if !self.ledger.works(id(child)) && !self.outside.disks[child].is_silent {
+            } else if !self.ledger.works(id(child)) {
                 let began = self.ledger.now();
                 if self.reach(1 << child, None, false, Fate::default()) != Some(0) {
                     self.ledger.apply(Event::Recovered { child: id(child), began });

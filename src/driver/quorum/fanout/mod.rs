@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Runs a job on the children, and goes on without those that are silent.
+//! Runs a job on the children, and continues without members that are silent. A job always waits for plain
+//! children.
 //!
-//! A child is silent if it has not answered within the timeout after enough others have. The request then abandons the child's
-//! operation, unless that uses guest memory. So members and remote children get bounce buffers. Local plain children don't, as
-//! the copy would make them slower than with the C driver.
+//! A member is silent if it has not answered within the timeout after enough others have. The request then
+//! abandons the member's operation, so members never get guest memory.
 
 mod repair;
 mod tally;
@@ -90,25 +90,22 @@ impl Fanout {
         }
     }
 
-    /// Whether the child gets a bounce buffer in the place of guest memory, so that its operation can be abandoned.
+    /// Whether a child can time out. Its operations then need bounce buffers, so that they can be abandoned.
+    ///
+    /// Only superblocks make a timeout safe: nothing else tells the next open that a child was left behind.
     #[inline]
-    pub(crate) fn bounces(&self, member: &Member) -> bool {
-        (self.mirror.has_superblocks() || member.is_remote()) && self.timeout().is_some()
+    pub(crate) fn has_timeout(&self) -> bool {
+        self.mirror.has_superblocks() && self.timeout().is_some()
     }
 
-    /// How long a child may be silent; `None` if jobs wait for all children.
-    ///
-    /// A primary of COLO has no timeout. A secondary that misses a write ends COLO, and that is the cluster manager's decision.
+    /// How long a member may be silent; `None` if jobs wait for all members.
     #[inline]
     fn timeout(&self) -> Option<Duration> {
-        let members = self.mirror.members();
-        self.settings.timeout.filter(|_| {
-            members.len() > self.mirror.options().threshold && !members.iter().any(Member::is_secondary)
-        })
+        self.settings.timeout.filter(|_| self.mirror.members().len() > self.mirror.options().threshold)
     }
 
     /// Runs a job on the children whose index is `wanted`, and waits for them. A child that gets no requests fails at once. Once the
-    /// node can do without the children that have not answered, they fail with `ETIMEDOUT` after the timeout.
+    /// node can do without the members that have not answered, they fail with `ETIMEDOUT` after the timeout.
     ///
     /// Each failure reaches the mirror when it happens. The caller gives the mirror the chance to look before its request ends.
     #[inline]
@@ -124,7 +121,7 @@ impl Fanout {
         } else {
             job
         };
-        self.run_unshifted(rq, operations, job, wanted, Member::refusal, Member::works).await
+        self.run_unshifted(rq, operations, job, wanted, Member::refusal).await
     }
 
     /// Like [`Fanout::run`], with offsets from the start of the children. The job also reaches children that wait to be identified.
@@ -136,14 +133,9 @@ impl Fanout {
         wanted: impl Fn(usize) -> bool,
     ) -> Result<(), Errno> {
         let refusal = |member: &Member| member.refusal().filter(|_| !member.works() && !member.has_failed());
-        // A plain child that has failed still gets requests. No probe can show that it works while all wait for this job.
-        let stands_in = |member: &Member| member.works() || member.refusal().is_none();
-        self.run_unshifted(rq, operations, job, wanted, refusal, stands_in)
-            .await
-            .inspect(|()| self.mirror.catch_up())
+        self.run_unshifted(rq, operations, job, wanted, refusal).await.inspect(|()| self.mirror.catch_up())
     }
 
-    /// `stands_in` tells whether the node can count on a child that is not `wanted`.
     #[inline]
     async fn run_unshifted(
         &self,
@@ -152,7 +144,6 @@ impl Fanout {
         job: Job<'_>,
         wanted: impl Fn(usize) -> bool,
         refusal: impl Fn(&Member) -> Option<Errno>,
-        stands_in: fn(&Member) -> bool,
     ) -> Result<(), Errno> {
         let members = self.mirror.members();
         let target = |index: usize| match members.get(index).filter(|_| wanted(index)) {
@@ -178,7 +169,7 @@ impl Fanout {
             if running.has_ended() {
                 break;
             }
-            self.look_for_silence(&mut running, job, &wanted, stands_in, &mut lateness);
+            self.look_for_silence(&mut running, job, &wanted, &mut lateness);
             if running.has_ended() {
                 break;
             }
@@ -233,15 +224,14 @@ impl Fanout {
 
     /// Counts a tick of a job that has not ended. Marks the children that have timed out, and abandons their operations if no
     /// others are in flight.
-    // DIVERGES: a child that is silent while enough others have answered counts as failed after a timeout; the C driver waits for
-    // it without a limit.
+    // DIVERGES: a member that is silent while enough others have answered counts as failed after a timeout;
+    // the C driver waits for it without a limit.
     #[cold]
     fn look_for_silence(
         &self,
         running: &mut Running<'_>,
         job: Job<'_>,
         wanted: &dyn Fn(usize) -> bool,
-        stands_in: fn(&Member) -> bool,
         lateness: &mut Lateness,
     ) {
         let Lateness { ticks, overdue } = lateness;
@@ -255,7 +245,7 @@ impl Fanout {
                     overdue.retain(|(other, _)| *other != index);
                     self.mirror.apply(Event::Answered(member.id));
                 }
-                Some(_) if !wanted(index) => usable.extend(stands_in(member).then_some(member.id)),
+                Some(_) if !wanted(index) => usable.extend(member.works().then_some(member.id)),
                 // A refusal of fast zeroes is an answer, after which the child writes slow ones.
                 Some(Err(Errno::ENOTSUP)) if matches!(job.op, Op::WriteZeroes(_)) => usable.push(member.id),
                 // The child was silent or suspended when the job began. It can stand in when the request is repeated.
@@ -266,7 +256,7 @@ impl Fanout {
         let ids: Vec<ChildId> =
             late.iter().map(|(_, member)| member.id).chain(overdue.iter().map(|(_, child)| *child)).collect();
         let can_go_on = self.mirror.ledger().can_do_without(&ids, &usable, self.mirror.whole());
-        let Some(timeout) = self.timeout().filter(|_| can_go_on) else { return };
+        let Some(timeout) = self.timeout().filter(|_| can_go_on && self.has_timeout()) else { return };
         // The first tick may come right after the last answer.
         let has_timed_out = TICK.saturating_mul(*ticks) >= timeout;
         *ticks = ticks.saturating_add(1);

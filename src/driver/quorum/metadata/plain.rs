@@ -28,8 +28,22 @@ impl Plain {
         rq: &Request,
         fanout: &'a Fanout,
     ) -> Result<Option<Vec<(&'a Member, Finding)>>, Errno> {
-        let starts = header::read_starts(rq, fanout, answers_reads).await?;
-        if starts.iter().any(|(_, start)| *start == Ok(Start::Label)) {
+        let mirror = fanout.mirror();
+        // Each child has its own job, so the first label starts the timeout of the other children.
+        let probe = async |rq: &Request, child| {
+            let starts = header::read_starts(rq, fanout, |member| member.id == child).await?;
+            if starts.contains(&(child, Ok(Start::Label))) {
+                mirror.set_size(0);
+            }
+            Ok::<_, Errno>(starts)
+        };
+        let children: Vec<_> =
+            mirror.members().iter().filter(|member| answers_reads(member)).map(|member| member.id).collect();
+        fanout.set_probing(true);
+        let starts = rq.join_all(children.into_iter(), probe).await;
+        fanout.set_probing(false);
+        let starts = starts.into_iter().collect::<Result<Vec<_>, _>>()?.concat();
+        if mirror.has_superblocks() {
             return Ok(None);
         }
         let is_decided = self.decide(rq, fanout, &starts).await?;

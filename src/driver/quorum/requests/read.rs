@@ -299,7 +299,7 @@ impl Requests {
             self.mirror().members().iter().enumerate().filter(|(_, member)| is_source(member));
         let mut result = Err(Errno::EIO);
         while let Some((index, member)) = candidates.next() {
-            if self.fanout().bounces(member) && candidates.clone().any(|(_, other)| other.works()) {
+            if self.fanout().has_timeout() && candidates.clone().any(|(_, other)| other.works()) {
                 let mut operations = self.fanout().buffers(rq, range.len()).await?;
                 let job = Job { op: Op::Read, range, event: Some(event) };
                 self.fanout().run(rq, &mut operations, job, |other| other == index).await?;

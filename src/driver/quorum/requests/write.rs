@@ -249,11 +249,9 @@ impl Requests {
         };
         // The guest may change its memory at any time, so only a copy can be checked.
         let is_checked = range.offset() == 0 && matches!(self.mirror().kind(), Kind::Plain | Kind::Undecided);
-        let bounced = if let Op::Write(iov, flags) = op {
-            let bounces = self.mirror().members().iter().any(|member| self.fanout().bounces(member));
-            (is_checked || bounces).then_some((iov, flags))
-        } else {
-            None
+        let bounced = match op {
+            Op::Write(iov, flags) if is_checked => Some((iov, flags)),
+            _ => None,
         };
         let mut operations = match bounced {
             Some(_) => self.fanout().buffers(rq, range.len()).await?,
@@ -264,7 +262,7 @@ impl Requests {
             let Some((iov, _)) = bounced else { return Ok(()) };
             operations.fill(0, iov);
             // DIVERGES: a write that would make plain children look like members fails; the C driver knows no superblocks.
-            if is_checked && operations.bytes(0, range.len()).starts_with(LABEL_MAGIC) {
+            if operations.bytes(0, range.len()).starts_with(LABEL_MAGIC) {
                 return Err(Errno::EPERM);
             }
             Ok(())

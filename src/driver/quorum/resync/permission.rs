@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::abi::{QBR_PERM_CONSISTENT_READ, QBR_PERM_RESIZE, QBR_PERM_WRITE, QBR_PERM_WRITE_UNCHANGED};
-use crate::driver::quorum::mirror::{Member, Mirror};
+use crate::driver::quorum::mirror::Mirror;
 use crate::host::graph::{Child, Permissions};
 
 /// The resync's permission to write.
@@ -41,8 +41,7 @@ impl Permission {
             return permissions(true, Permissions { wanted: parents.wanted | QBR_PERM_RESIZE, ..parents });
         }
         // QEMU aborts if a permission goes while a write is in flight, and the parents know nothing of these writes.
-        let is_writing = self.is_in_use() || mirror.members().iter().any(Member::is_silent);
-        let kept = child.filter(|_| is_writing).map_or(0, |child| {
+        let kept = child.filter(|_| self.is_in_use()).map_or(0, |child| {
             let write = if child.may_be_written() { QBR_PERM_WRITE } else { 0 };
             write | if child.may_grow() { QBR_PERM_RESIZE } else { 0 }
         });
