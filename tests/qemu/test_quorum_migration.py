@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """A quorum that repairs its children where it must not write: after a migration, and before it is activated."""
 
-from lib.harness import Skip, check, test, wait_for
+from lib.harness import Skip, check, test
 from lib.qmp import Machine, migrate
 from lib.quorum import edges, is_self, quorum_node, raw_children
 
@@ -71,28 +71,6 @@ def quorum_that_repairs_can_be_inactive_from_the_start(t):
         machine.raw("blockdev-set-active", {"node-name": "q", "active": False})
         check(may_write(machine) == [False] * 3, edges(machine))
         check(machine.quit() == 0, machine.output())
-
-
-@test()
-def child_that_the_source_of_a_migration_makes_longer_is_complete_on_the_target(t):
-    children = raw_children(t, 2)
-    with open(t.path("child0"), "r+b") as file:
-        file.truncate(1 << 19)
-    with Machine(ours(t), t.work) as source, Machine(ours(t), t.work, "-incoming", "defer") as target:
-        target.add(children[0])
-        with open(t.path("child0"), "r+b") as file:
-            file.truncate(1 << 20)
-            file.seek(1 << 19)
-            file.write(b"x" * 4096)
-        target.add(children[1])
-        target.add(quorum_node(["c0", "c1"], 1, **{"read-pattern": "fifo"}))
-        migrate(source, target)
-        wait_for(lambda: target.command("query-status")["status"] != "inmigrate", 60, "the end of the migration")
-        # That of the first child, and not of another one.
-        said = target.io("q", "read -P 0x78 512k 4k")
-        check("failed" not in said, said)
-        check("has 524288 bytes" not in target.output(), target.output())
-        check(target.quit() == 0, target.output())
 
 
 @test()

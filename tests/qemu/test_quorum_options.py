@@ -105,20 +105,6 @@ def threshold_beyond_32_bits_is_refused(t):
         check(status == 1 and "threshold" in message, (status, message))
 
 
-@test()
-def child_of_another_length_is_left_out_with_a_warning(t):
-    """The C driver opens nothing then."""
-    raw_files(t, 2)
-    with open(t.path("child2"), "wb") as file:
-        file.truncate(3 << 20)
-    need_c_driver(t)
-    status, _, message = info(t, t.c_drivers, f"vote-threshold=2,{THREE}")
-    check(status == 1 and "Input/output error" in message, message)
-    if not is_self():
-        status, said, message = info(t, t.cell, f"vote-threshold=2,{THREE}")
-        check(status == 0 and "(1048576 bytes)" in said and "has 3145728 bytes, and the quorum has 1048576" in message, said + message)
-
-
 def refusal(daemon, command, arguments):
     try:
         daemon.raw(command, arguments)

@@ -20,6 +20,9 @@ pub enum Error {
     /// The children's superblocks don't allow an open; the text says why, and who can decide.
     #[error("Cannot open the quorum: {0}")]
     Assembly(String),
+    /// Plain children differ in their length; the texts name two children and their lengths.
+    #[error("The children of a quorum must have the same length: {0}, and {1}")]
+    Lengths(String, String),
     /// The first records of a session could not be written.
     #[error(
         "Cannot write the superblocks of enough members: {0}; bring the others back, or go on without them with 'qemu-block-rs quorum \
@@ -159,7 +162,8 @@ impl ToErrno for Error {
             | Self::Resync { .. }
             | Self::Scrub { .. }
             | Self::NoSuchChild => Errno::EINVAL,
-            Self::StartWithMissedWrites(_)
+            Self::Lengths(..)
+            | Self::StartWithMissedWrites(_)
             | Self::StartWithUnreadChild(_)
             | Self::CheckpointWithMissedWrites(_) => Errno::EIO,
             Self::NoDirectory => Errno::ENOTSUP,

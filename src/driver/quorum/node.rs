@@ -69,7 +69,8 @@ impl Quorum {
     /// coroutines.
     ///
     /// # Errors
-    /// That of the first plain child that could not be opened. If the superblocks don't allow an open, or can't be written.
+    /// That of the first plain child that could not be opened. If plain children differ in their length. If the superblocks
+    /// don't allow an open, or can't be written.
     // DIVERGES: a set is opened without the members that it can do without; the C driver fails if a child can't be opened.
     pub fn open(&self, action: Option<Action>, unopened: Vec<(String, HostError)>) -> Result<(), Error> {
         let (mirror, node) = (self.mirror(), self.mirror().node());
@@ -104,6 +105,8 @@ impl Quorum {
             node.refresh_permissions().map_err(Error::Child)?;
             node.run_in_open(async |rq| metadata::open(self.metadata(), rq, action).await)?;
             self.announce_set();
+        } else {
+            self.requests.check_lengths()?;
         }
         mirror.members().iter().for_each(|member| self.report.warn_of_reconnects(mirror, member));
         self.publish();
@@ -115,12 +118,16 @@ impl Quorum {
         report::publish(self.mirror(), &self.report());
     }
 
-    /// Reads the superblocks again when the node becomes active. In a coroutine.
+    /// Reads the superblocks again when the node becomes active, or compares the lengths of plain children again. In a coroutine.
     ///
     /// # Errors
     /// As for [`Quorum::open`].
     pub async fn activate(&self, rq: &Request) -> Result<(), Error> {
-        metadata::activate(self.metadata(), rq).await
+        if self.mirror().has_superblocks() {
+            metadata::open(self.metadata(), rq, None).await
+        } else {
+            self.requests.check_lengths()
+        }
     }
 
     /// Says at once that a set is degraded: a short-lived process never gets to a round of the resync.

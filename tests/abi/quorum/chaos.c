@@ -553,46 +553,24 @@ static void change_something(void)
     }
 }
 
-/* A new image and its children, as the options tell. One of several may have another length, and something of its own behind the others' end. */
+/* A new image and its children, as the options tell. */
 static void make_children(char *options, size_t size)
 {
-    unsigned odd = t.count > 1 && chaos_one_in(4) ? chaos_below(t.count) : t.count, i, sector;
+    unsigned i, sector;
 
     for (sector = 0; sector < SECTORS; sector++) {
         versions_set(&t.sectors[sector], sector < t.length ? ++t.last_version : 0);
     }
     for (i = 0; i < t.count; i++) {
         struct disk *disk = new_disk();
-        unsigned length = i == odd ? 1 + chaos_below(SECTORS) : t.length;
 
-        for (sector = 0; sector < length; sector++) {
-            sector_fill(disk->content + sector * SECTOR, sector < t.length ? t.sectors[sector].value[0] : ++t.last_version);
+        for (sector = 0; sector < t.length; sector++) {
+            sector_fill(disk->content + sector * SECTOR, t.sectors[sector].value[0]);
         }
-        disk->length = length * SECTOR;
-        t.members[i] = (struct member) { .disk = disk, .is_whole = length == t.length };
+        disk->length = t.length * SECTOR;
+        t.members[i] = (struct member) { .disk = disk, .is_whole = true };
         snprintf(options + strlen(options), size - strlen(options), "children.%u=%s,", i, disk->name);
     }
-}
-
-/* With one vote a longer child is right, and where all are needed the shortest one is. */
-static void look_at_length(void)
-{
-    unsigned length = quorum_run((struct quorum_request) { .op = Q_LENGTH, .bs = &t.bs }) / SECTOR, i, sector, odd = 0;
-
-    CHECK(length == t.length || (length > t.length ? t.threshold == 1 : t.threshold == t.count));
-    for (i = 0; i < t.count; i++) {
-        for (sector = t.length; sector < length && !t.members[i].is_whole; sector++) {
-            versions_set(&t.sectors[sector], content_of(t.members[i].disk, sector));
-        }
-        t.members[i].is_whole = t.members[i].disk->length == length * SECTOR;
-        odd += !t.members[i].is_whole;
-    }
-    for (sector = length; sector < t.length; sector++) {
-        versions_add(&t.sectors[sector], 0);
-    }
-    set_node_length(length);
-    /* Each child of another length was told of. */
-    warnings_take(odd);
 }
 
 CHAOS(quorum)
@@ -615,7 +593,7 @@ CHAOS(quorum)
     snprintf(options + strlen(options), sizeof(options) - strlen(options), "vote-threshold=#%u,read-pattern=%s,rewrite-corrupted=?%s",
              t.threshold, t.is_fifo ? "fifo" : "quorum", chaos_one_in(2) ? "on" : "off");
     CHECK_INT(quorum_open(&t.bs, options, NULL), 0);
-    look_at_length();
+    set_node_length(t.length);
     for (i = 0; i < t.count; i++) {
         t.members[i].disk->fails_one_in = chance_to_fail();
     }

@@ -580,107 +580,51 @@ TEST(children_that_are_wrong_in_different_sectors_spoil_no_read)
 
 /* --- Children of another length ------------------------------------------------------------------------------------------- */
 
-/* Opens a node whose first child has another length. */
-static void open_with_length(struct voters *voters, int64_t length, bool is_inactive, const char *options)
-{
-    char text[200];
-    unsigned i;
+#define THREE "children.0=disk0,children.1=disk1,children.2=disk2,"
 
-    *voters = (struct voters) { .bs = { .name = "q", .inactive = is_inactive }, .count = 3 };
-    for (i = 0; i < 3; i++) {
-        static const char *const names[] = { "disk0", "disk1", "disk2" };
-
-        voters->disk[i] = disk_new(names[i], LENGTH + BYTES);
-        voters->disk[i]->length = i ? LENGTH : length;
-    }
-    snprintf(text, sizeof(text), "children.0=disk0,children.1=disk1,children.2=disk2,%s", options);
-    CHECK_INT(quorum_open(&voters->bs, text, NULL), 0);
-}
-
-TEST(open_with_a_child_of_another_length_warns_and_works)
+TEST(open_with_a_child_of_another_length_is_refused)
 {
     static const int64_t lengths[] = { 0, LENGTH - 512, LENGTH + 512 };
-    QEMUIOVector *qiov = qiov_flat(BYTES), *news = qiov_of_news(BYTES);
     struct voters voters;
-    unsigned i;
 
-    for (i = 0; i < 3; i++) {
-        const char *warning;
+    for (unsigned i = 0; i < 2 * 3 * 3; i++) {
+        Error *error = NULL;
         char expected[100];
 
-        open_with_length(&voters, lengths[i], false, "vote-threshold=#2");
-        warning = warning_take();
-        snprintf(expected, sizeof(expected), "children.0 (node 'disk0') has %d bytes, and the quorum has 65536", (int)lengths[i]);
-        CHECK_CONTAINS(warning, expected);
-        CHECK_INT(quorum_run((struct quorum_request) { .op = Q_LENGTH, .bs = &voters.bs }), LENGTH);
-        CHECK_INT(quorum_read(&voters.bs, LENGTH - BYTES, qiov), 0);
-        CHECK(qiov_is_intact(qiov, LENGTH - BYTES));
-        CHECK_INT(quorum_write(&voters.bs, LENGTH - BYTES, news), 0);
-        CHECK(disk_has_news(voters.disk[1], LENGTH - BYTES, BYTES));
-        CHECK_TEXT(events_take(), i < 2 ? "bad(read,disk0,-,120+8) bad(write,disk0,EIO,120+8) " : "");
-        voters_close(&voters);
+        voters_open(&voters, 3, LENGTH + 512, few_votes[0]);
+        quorum.close(&voters.bs);
+        voters.bs.inactive = i / 9;
+        for (unsigned j = 0; j < 3; j++) {
+            voters.disk[j]->length = j == i / 3 % 3 ? lengths[i % 3] : LENGTH;
+        }
+        CHECK_INT(quorum_open(&voters.bs, THREE "vote-threshold=#2,rewrite-corrupted=?on", &error), -EIO);
+        snprintf(expected, sizeof(expected), "(node 'disk%u') has %d bytes", i / 3 % 3, (int)lengths[i % 3]);
+        CHECK_CONTAINS(error->message, expected);
+        CHECK_INT(voters_calls(&voters, QBR_CHILD_WRITE), 0);
+        error_free(error);
+        for (unsigned j = 0; j < 3; j++) {
+            disk_free(voters.disk[j]);
+        }
     }
-    qiov_free(qiov);
-    qiov_free(news);
 }
 
-TEST(fifo_read_beyond_the_end_of_a_short_child_asks_the_next_one)
+static void activate(void *opaque)
 {
-    QEMUIOVector *qiov = qiov_flat(BYTES);
+    struct voters *voters = opaque;
+    Error *error = NULL;
+
+    qbr_quorum_co_invalidate_cache(&voters->bs, &error);
+    CHECK_CONTAINS(error ? error->message : "", "must have the same length");
+    error_free(error);
+}
+
+/* The first child has missed a write with which the source of a migration has made the others longer. */
+TEST(activation_with_a_child_of_another_length_is_refused)
+{
     struct voters voters;
 
-    open_with_length(&voters, LENGTH - 512, false, "vote-threshold=#2,read-pattern=fifo");
-    CHECK(warning_take());
-    CHECK_INT(quorum_read(&voters.bs, LENGTH - BYTES, qiov), 0);
-    CHECK(qiov_is_intact(qiov, LENGTH - BYTES));
-    CHECK_INT(voters.disk[0]->last[QBR_CHILD_READ].bytes, BYTES - 512);
-    CHECK_INT(voters.disk[1]->last[QBR_CHILD_READ].bytes, 512);
+    voters_open(&voters, 3, LENGTH, few_votes[1]);
+    voters.disk[0]->length = LENGTH - BYTES;
+    co_join(co_start(loop_default(), activate, &voters));
     voters_close(&voters);
-    qiov_free(qiov);
-}
-
-/* The block layer asks for the length again when a node becomes active. */
-static void activate(struct voters *voters)
-{
-    voters->bs.inactive = false;
-    CHECK_INT(quorum_run((struct quorum_request) { .op = Q_LENGTH, .bs = &voters->bs }), LENGTH);
-}
-
-TEST(child_that_others_have_made_longer_before_the_node_is_active_has_missed_nothing)
-{
-    QEMUIOVector *qiov = qiov_flat(BYTES);
-    struct voters voters;
-    unsigned i;
-
-    /* As the target of a migration opens children that the source makes longer meanwhile. */
-    for (i = 0; i < 2; i++) {
-        open_with_length(&voters, LENGTH - BYTES, true, few_votes[i]);
-        voters.disk[0]->length = LENGTH;
-        activate(&voters);
-        CHECK_INT(warnings_reported(), 0);
-        disk_lose(voters.disk[1]);
-        disk_lose(voters.disk[2]);
-        CHECK_INT(quorum_read(&voters.bs, LENGTH - BYTES, qiov), 0);
-        CHECK(qiov_is_intact(qiov, LENGTH - BYTES));
-        events_take();
-        voters_close(&voters);
-    }
-    qiov_free(qiov);
-}
-
-TEST(child_that_is_short_when_the_node_becomes_active_has_missed_the_rest)
-{
-    QEMUIOVector *qiov = qiov_flat(BYTES);
-    struct voters voters;
-
-    open_with_length(&voters, LENGTH - BYTES, true, "vote-threshold=#2,read-pattern=fifo");
-    CHECK_INT(warnings_reported(), 0);
-    activate(&voters);
-    CHECK_CONTAINS(warning_take(), "children.0 (node 'disk0') has 61440 bytes, and the quorum has 65536");
-    activate(&voters);
-    CHECK_INT(warnings_reported(), 0);
-    CHECK_INT(quorum_read(&voters.bs, LENGTH - BYTES, qiov), 0);
-    CHECK(qiov_is_intact(qiov, LENGTH - BYTES));
-    voters_close(&voters);
-    qiov_free(qiov);
 }

@@ -13,7 +13,7 @@ mod size;
 mod store;
 
 pub(crate) use kept::Room;
-pub(crate) use open::{activate, find_members, open};
+pub(crate) use open::{find_members, open};
 pub(crate) use reconcile::{reconcile, Reconciliation};
 pub(crate) use size::{grow, resize};
 pub(crate) use store::{FlushFailure, Intent, Metadata, Missing, Retries};

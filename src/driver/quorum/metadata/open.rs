@@ -77,14 +77,6 @@ pub(crate) async fn open(metadata: &Metadata, rq: &Request, action: Option<Actio
     Ok(())
 }
 
-/// Reads the superblocks again after another process may have used the children.
-pub(crate) async fn activate(metadata: &Metadata, rq: &Request) -> Result<(), Error> {
-    if !metadata.mirror().has_superblocks() {
-        return Ok(());
-    }
-    open(metadata, rq, None).await
-}
-
 /// Also returns the time before the headers were read.
 async fn assemble(metadata: &Metadata, rq: &Request) -> Result<(Assembly, Stamp), Error> {
     let (mirror, mut attempts, mut earlier) = (metadata.mirror(), 1..ATTEMPTS, Headers::new());

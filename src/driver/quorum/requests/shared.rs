@@ -3,7 +3,7 @@
 
 //! What all kinds of requests share.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::slow_zeroes::SlowZeroes;
 use crate::driver::quorum::error::Error;
@@ -20,19 +20,12 @@ pub(crate) struct Requests {
     pub(super) waiting_reads: AtomicUsize,
     /// The budget of slow zeroes for discards.
     pub(super) slow_zeroes: SlowZeroes,
-    /// Whether the children's lengths were compared.
-    pub(super) are_lengths_compared: AtomicBool,
     pub(super) metadata: Metadata,
 }
 
 impl Requests {
     pub(crate) fn new(metadata: Metadata) -> Self {
-        Self {
-            waiting_reads: AtomicUsize::new(0),
-            slow_zeroes: SlowZeroes::new(),
-            are_lengths_compared: AtomicBool::new(false),
-            metadata,
-        }
+        Self { waiting_reads: AtomicUsize::new(0), slow_zeroes: SlowZeroes::new(), metadata }
     }
 
     #[inline]

@@ -3,8 +3,6 @@
 
 //! Length and block status, combined from the answers of all children.
 
-use std::sync::atomic::Ordering;
-
 use super::shared::Requests;
 use crate::abi::QBR_BLOCK_ZERO;
 use crate::driver::quorum::error::Error;
@@ -31,14 +29,12 @@ impl Requests {
     ///
     /// # Errors
     /// The most frequent error of the children, if fewer than the threshold report a length.
-    // DIVERGES: one child of another length, or without a length, is ignored; in the C driver the node can't be opened then, and
-    // if the length may change, every request fails.
+    // DIVERGES: a child that gets another length, or loses its length, is ignored; in the C driver the
+    // activation of the node fails then, and if the length may change, every request fails.
     pub(crate) fn length(&self) -> Result<i64, Error> {
         if self.mirror().has_superblocks() {
             return Ok(self.mirror().whole().end());
         }
-        // The block layer asks for the length when a node was opened, and when it becomes active.
-        self.compare_lengths();
         let answers =
             self.mirror().members().iter().map(|member| member.child.length().map(|length| (member, length)));
         let (lengths, errors): (Vec<_>, Vec<_>) = answers.partition(Result::is_ok);
@@ -52,24 +48,22 @@ impl Requests {
         self.mirror().note_lack(member.id, ByteRange::between(own.min(length), own.max(length)));
     }
 
-    /// Warns of children that are shorter or longer than the node, and records the difference as missed. Runs once, when the node
-    /// is first active: until then another process may be growing the children one after the other.
-    fn compare_lengths(&self) {
-        let (bs, members) = (self.mirror().bs(), self.mirror().members());
-        if bs.is_inactive() || self.are_lengths_compared.swap(true, Ordering::Relaxed) {
-            return;
-        }
-        let lengths = members.iter().map(|member| (member, member.child.known_length())).collect();
-        let Some(length) = self.length_from(lengths) else { return };
-        for member in members.iter().filter(|member| member.child.known_length() != length) {
-            self.note_other_length(member, length);
-            self.mirror().stats().warning(&format!(
-                "quorum node '{}': {} has {} bytes, and the quorum has {length}; to make them equal, resize the quorum to {length} bytes",
-                bs.name(),
-                member.label(),
-                member.child.known_length()
-            ));
-        }
+    /// Checks that the plain children have one length, except those that are known to be short or long.
+    ///
+    /// # Errors
+    /// The first two children that differ. One may be the disk of another VM.
+    pub(crate) fn check_lengths(&self) -> Result<(), Error> {
+        let members = self.mirror().members();
+        let shortest = members.iter().map(|member| member.child.known_length()).min().unwrap_or(0);
+        let ledger = self.mirror().ledger();
+        let mut in_sync =
+            members.iter().filter(|member| !ledger.lacks(member.id, ByteRange::ALL.advance(shortest)));
+        let Some(first) = in_sync.next() else { return Ok(()) };
+        let describe =
+            |member: &Member| format!("{} has {} bytes", member.label(), member.child.known_length());
+        in_sync
+            .find(|other| other.child.known_length() != first.child.known_length())
+            .map_or(Ok(()), |other| Err(Error::Lengths(describe(first), describe(other))))
     }
 
     /// Computes the node's length from its children's `lengths`; `None` if there are fewer lengths than the threshold.
