@@ -6,9 +6,10 @@ import json
 import subprocess
 
 from lib.harness import check_equal, test, wait_for
+from lib.nbd import Client
 from lib.nbd_server import Server
 from lib.qmp import Daemon, QmpError
-from lib.quorum import quorum_node, same_with_both
+from lib.quorum import answer, error_rule, quorum_node, same_with_both
 
 MIB = 1 << 20
 FIFO = {"read-pattern": "fifo"}
@@ -54,3 +55,37 @@ def larger_disk_of_another_vm_or_a_larger_blank_disk_is_refused_at_the_open(t):
 
     with Server(t, "a", MIB, b"d") as a, Server(t, "b", MIB, b"d") as b, Server(t, "c", 2 * MIB) as other:
         check_equal(same_with_both(t, work), [False, False])
+
+
+def when_connected(call, *arguments):
+    """An NBD child reconnects in the background, and fails its requests until then."""
+    return wait_for(lambda: (result := answer(call, *arguments))[0] == 0 and result, 30, "a request")[1]
+
+
+@test(core=True)
+def magic_of_a_record_in_the_guests_data_does_not_stop_an_open_with_a_failed_read(t):
+    data = b"d" * 65536 + b"\x89QBR-RECORD\r\n\x1a\n\xfb"
+
+    def work(cell, _):
+        flaky = {"driver": "blkdebug", "image": a.node(), "inject-error": [error_rule("read", "eio", once=True)]}
+        with Daemon(cell, t.work) as daemon:
+            daemon.add(quorum_node([flaky, b.node()], 1, **FIFO))
+            with Client(t.work, daemon.export("q"), "q") as guest:
+                return guest.read(0, len(data)) == data
+
+    with Server(t, "a", 2 * MIB, data) as a, Server(t, "b", 2 * MIB, data) as b:
+        check_equal(same_with_both(t, work), True)
+
+
+@test()
+def only_child_with_a_bad_first_sector_is_read_elsewhere(t):
+    def work(cell, _):
+        with Daemon(cell, t.work) as daemon:
+            daemon.add(quorum_node([a.node()], 1))
+            with Client(t.work, daemon.export("q"), "q") as guest:
+                return when_connected(guest.read, MIB, 1)
+
+    with Server(t, "a", 2 * MIB, b"d" * 2 * MIB) as a:
+        a.kill()
+        a.start(bad_sector=0)
+        check_equal(same_with_both(t, work), b"d")

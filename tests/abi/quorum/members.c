@@ -1619,6 +1619,27 @@ TEST(plain_child_with_a_bad_first_sector_is_used)
     finish(&voters);
 }
 
+TEST(plain_children_whose_guest_has_written_a_record_open_although_a_read_fails)
+{
+    for (unsigned count = 1; count <= 2; count++) {
+        struct voters voters;
+
+        create(&voters, 2, ONE);
+        quorum.close(&voters.bs);
+        memset(voters.disk[0]->content, 1, 512);
+        memcpy(voters.disk[1]->content, voters.disk[0]->content, voters.disk[0]->length);
+        if (count == 1) {
+            disk_fail_some(voters.disk[0], QBR_CHILD_READ, 0, 1, EIO);
+        } else {
+            voters.disk[0]->bad_bytes = 512;
+        }
+        OPEN(&voters, count == 1 ? "children.0=disk0," ONE : AB ONE);
+        CHECK_INT(voters.bs.length, DATA_OFFSET + LENGTH);
+        write_durably(&voters, CHUNK);
+        finish(&voters);
+    }
+}
+
 /* --- Missing members ------------------------------------------------------------------------------------------------------- */
 
 TEST(two_of_three_start_without_any_one_member_which_rejoins_later)

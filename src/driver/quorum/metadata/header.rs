@@ -27,6 +27,8 @@ const PAGE: usize = 4096;
 pub(super) enum Start {
     /// The magic of a member.
     Label,
+    /// The sector can't be read, and a record's magic follows. A guest may have written that magic.
+    Record,
     Zeroes,
     Data,
 }
@@ -34,29 +36,32 @@ pub(super) enum Start {
 /// The start of some children, or why it could not be read.
 pub(super) type Starts = Vec<(ChildId, Result<Start, Errno>)>;
 
-/// The start of each `chosen` child.
-pub(super) async fn read_starts(
+/// The start of a child. One bad sector must not keep a plain child out of use, so the place of the first
+/// record stands in for a first sector that can't be read. `qemu-nbd` ends the connection after a failed
+/// read, so the caller may have the record read first.
+pub(super) async fn read_start(
     rq: &Request,
     fanout: &Fanout,
-    chosen: impl Fn(&Member) -> bool,
-) -> Result<Starts, Errno> {
-    let judge = |magic: &[u8], bytes: &[u8]| match bytes {
-        _ if bytes.starts_with(magic) => Start::Label,
-        _ if is_zero(bytes) => Start::Zeroes,
-        _ => Start::Data,
+    child: ChildId,
+    begins_with_record: bool,
+) -> Result<Start, Errno> {
+    let look = async |offset, magic: &[u8], with_magic| {
+        let judge = |bytes: &[u8]| match bytes {
+            _ if bytes.starts_with(magic) => with_magic,
+            _ if is_zero(bytes) => Start::Zeroes,
+            _ => Start::Data,
+        };
+        let mut starts = read(rq, fanout, range(offset, SECTOR), |member| member.id == child, judge).await?;
+        starts.pop().map_or(Err(Errno::EIO), |(_, start)| start)
     };
-    let mut starts = read(rq, fanout, range(0, SECTOR), chosen, |bytes| judge(LABEL_MAGIC, bytes)).await?;
-    // One bad sector must not keep a plain child out of use.
-    let failed: Vec<ChildId> =
-        starts.iter().filter(|(_, start)| start.is_err()).map(|(child, _)| *child).collect();
-    if !failed.is_empty() {
-        let ([first, _], has_failed) = (COPIES, |member: &Member| failed.contains(&member.id));
-        starts.retain(|(_, start)| start.is_ok());
-        starts.extend(
-            read(rq, fanout, range(first, SECTOR), has_failed, |bytes| judge(RECORD_MAGIC, bytes)).await?,
-        );
+    if !begins_with_record {
+        if let Ok(start) = look(0, LABEL_MAGIC, Start::Label).await {
+            return Ok(start);
+        }
     }
-    Ok(starts)
+    let [first, _] = COPIES;
+    let record = look(first, RECORD_MAGIC, Start::Record).await?;
+    Ok(look(0, LABEL_MAGIC, Start::Label).await.unwrap_or(record))
 }
 
 /// Whether a `chosen` child has more than zeroes in its first MiB, as a disk with a partition table or a file system does.

@@ -3,21 +3,25 @@
 
 //! Identifies plain children: the node neither uses a member as a plain child, nor serves a blank disk in a member's place.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::header::{self, Start, Starts};
 use crate::driver::quorum::fanout::Fanout;
+use crate::driver::quorum::ledger::ChildId;
 use crate::driver::quorum::mirror::{Member, Mirror};
 use crate::driver::quorum::roster::{Finding, Flaw, Kind, Role};
 use crate::driver::quorum::superblock::DATA_OFFSET;
 use crate::errno::Errno;
-use crate::host::Request;
+use crate::host::{Mutex, Request};
 
 /// Reads the starts of children that are taken for plain. Any thread.
 #[derive(Debug, Default)]
 pub(super) struct Plain {
     /// Whether a warning has said that the node is undecided.
     has_warned: AtomicBool,
+    /// The children whose last read began with the first sector, and has failed.
+    unreadable: Mutex<BTreeSet<ChildId>>,
 }
 
 impl Plain {
@@ -31,24 +35,24 @@ impl Plain {
         let mirror = fanout.mirror();
         // Each child has its own job, so the first label starts the timeout of the other children.
         let probe = async |rq: &Request, child| {
-            let starts = header::read_starts(rq, fanout, |member| member.id == child).await?;
-            if starts.contains(&(child, Ok(Start::Label))) {
+            let start = self.read_start(rq, fanout, child).await;
+            if start == Ok(Start::Label) {
                 mirror.set_size(0);
             }
-            Ok::<_, Errno>(starts)
+            (child, start)
         };
         let children: Vec<_> =
             mirror.members().iter().filter(|member| answers_reads(member)).map(|member| member.id).collect();
-        fanout.set_probing(true);
         let starts = rq.join_all(children.into_iter(), probe).await;
-        fanout.set_probing(false);
-        let starts = starts.into_iter().collect::<Result<Vec<_>, _>>()?.concat();
-        if mirror.has_superblocks() {
+        // A guest can't write a label, but it can write a record. So a record counts only if no child shows
+        // anything else.
+        let has_only_records = starts.iter().any(|(_, start)| *start == Ok(Start::Record))
+            && !starts.iter().any(|(_, start)| is_plain(*start));
+        if mirror.has_superblocks() || has_only_records {
             return Ok(None);
         }
         let is_decided = self.decide(rq, fanout, &starts).await?;
-        let finding =
-            |start: Result<_, _>| if is_decided && start.is_ok() { Finding::Plain } else { Finding::Nothing };
+        let finding = |start| if is_decided && is_plain(start) { Finding::Plain } else { Finding::Nothing };
         Ok(Some(attached(fanout.mirror(), starts).map(|(member, start)| (member, finding(start))).collect()))
     }
 
@@ -66,22 +70,32 @@ impl Plain {
                 && !matches!(mirror.role(other.id), Role::Joining(_))
         };
         let asked: Vec<_> = mirror.members().iter().filter(is_asked).map(|other| other.id).collect();
-        let starts = header::read_starts(rq, fanout, |other| asked.contains(&other.id)).await?;
-        if starts.iter().find(|(child, _)| *child == member.id).map(|(_, start)| *start).transpose()?
-            == Some(Start::Label)
-        {
-            return Ok(Finding::Flaw(Flaw::Labelled));
+        let probe = async |rq: &Request, child| (child, self.read_start(rq, fanout, child).await);
+        let starts = rq.join_all(asked.into_iter(), probe).await;
+        match starts.iter().find(|(child, _)| *child == member.id).map(|(_, start)| *start).transpose()? {
+            Some(Start::Label) => return Ok(Finding::Flaw(Flaw::Labelled)),
+            Some(Start::Record) => return Ok(Finding::Nothing),
+            Some(Start::Zeroes | Start::Data) | None => {}
         }
         let is_decided = !is_undecided || self.decide(rq, fanout, &starts).await?;
         Ok(if is_decided { Finding::Plain } else { Finding::Nothing })
     }
 
+    /// Reads the start of a child. After each failure the next attempt begins with the other sector.
+    async fn read_start(&self, rq: &Request, fanout: &Fanout, child: ChildId) -> Result<Start, Errno> {
+        let begins_with_record = self.unreadable.lock().remove(&child);
+        let start = header::read_start(rq, fanout, child, begins_with_record).await;
+        if start.is_err() && !begins_with_record {
+            self.unreadable.lock().insert(child);
+        }
+        start
+    }
+
     /// Whether the starts of all children show that the blank ones have not replaced members: no child may be a member, or one has data.
     async fn decide(&self, rq: &Request, fanout: &Fanout, starts: &Starts) -> Result<bool, Errno> {
         let mirror = fanout.mirror();
-        let suspect = attached(mirror, starts.clone()).find(|(member, start)| {
-            !matches!(start, Ok(Start::Data | Start::Zeroes)) && member.child.known_length() > DATA_OFFSET
-        });
+        let suspect = attached(mirror, starts.clone())
+            .find(|(member, start)| !is_plain(*start) && member.child.known_length() > DATA_OFFSET);
         let may_be_blank = |member: &Member| starts.contains(&(member.id, Ok(Start::Zeroes)));
         let is_decided = suspect.is_none()
             || starts.iter().any(|(_, start)| *start == Ok(Start::Data))
@@ -100,6 +114,10 @@ impl Plain {
         }
         Ok(is_decided)
     }
+}
+
+fn is_plain(start: Result<Start, Errno>) -> bool {
+    matches!(start, Ok(Start::Data | Start::Zeroes))
 }
 
 /// The replication node of a primary answers no read.
