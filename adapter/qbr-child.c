@@ -143,18 +143,6 @@ bool qbr_host_child_may_grow(BdrvChild *child)
     return child->perm & BLK_PERM_RESIZE;
 }
 
-bool qbr_host_child_unmaps(BdrvChild *child)
-{
-    BlockDriverState *bs;
-
-    for (bs = child->bs; bs; bs = bdrv_primary_bs(bs)) {
-        if (!(bs->open_flags & BDRV_O_UNMAP)) {
-            return false;
-        }
-    }
-    return true;
-}
-
 uint32_t qbr_host_child_zero_alignment(BdrvChild *child)
 {
     return MAX(child->bs->bl.pwrite_zeroes_alignment, child->bs->bl.request_alignment);
@@ -190,13 +178,9 @@ static bool qbr_child_reaches(BdrvChild *child, int64_t end)
 {
     BlockDriverState *bs = child->bs;
 
-    return child->perm & BLK_PERM_RESIZE || !bs->drv || end <= bs->total_sectors * BDRV_SECTOR_SIZE;
-}
-
-/* The same for a write, which the block layer makes of whole blocks. */
-static bool qbr_child_reaches_block(BdrvChild *child, int64_t end)
-{
-    return qbr_child_reaches(child, ROUND_UP(end, qbr_host_bs_alignment(child->bs)));
+    /* The block layer writes whole blocks. */
+    return child->perm & BLK_PERM_RESIZE || !bs->drv ||
+           ROUND_UP(end, qbr_host_bs_alignment(bs)) <= bs->total_sectors * BDRV_SECTOR_SIZE;
 }
 
 /* Whether an NBD server has returned with a shorter export. QEMU aborts at a read beyond the new end. */
@@ -237,11 +221,8 @@ int64_t qbr_host_child_run(QbrChildIo *io)
     case QBR_CHILD_WRITE:
         return qbr_child_transfer(io);
     case QBR_CHILD_WRITE_ZEROES:
-        return qbr_child_reaches_block(io->child, io->offset + io->bytes)
-            ? bdrv_co_pwrite_zeroes(io->child, io->offset, io->bytes, io->flags) : -EIO;
-    case QBR_CHILD_DISCARD:
         return qbr_child_reaches(io->child, io->offset + io->bytes)
-            ? bdrv_co_pdiscard(io->child, io->offset, io->bytes) : -EIO;
+            ? bdrv_co_pwrite_zeroes(io->child, io->offset, io->bytes, io->flags) : -EIO;
     case QBR_CHILD_FLUSH:
         /* The block layer takes it for done where there is no image, and that would be a vote. */
         return QBR_CHILD_IS_INSERTED(io->child->bs) ? bdrv_co_flush(io->child->bs) : -ENOMEDIUM;
@@ -269,7 +250,7 @@ int coroutine_fn qbr_host_child_write(BdrvChild *child, int64_t offset, int64_t 
 {
     /* The block layer's own flush for FUA is skipped if this is the first write since the last flush. */
     uint32_t emulated = flags & BDRV_REQ_FUA & ~child->bs->supported_write_flags;
-    int ret = qbr_child_reaches_block(child, offset + bytes)
+    int ret = qbr_child_reaches(child, offset + bytes)
         ? bdrv_co_pwritev_part(child, offset, bytes, qiov, qiov_offset, flags & ~emulated) : -EIO;
 
     return emulated && ret >= 0 ? bdrv_co_flush(child->bs) : ret;

@@ -34,7 +34,7 @@ typedef struct QemuOpts QemuOpts;
 typedef struct ReplicationState ReplicationState;
 
 /* Raised whenever a declaration below changes; an adapter and an archive with different numbers do not register. */
-#define QBR_HOST_VERSION 32u
+#define QBR_HOST_VERSION 33u
 
 /* Modules and built-in drivers alike keep these services to themselves. */
 #ifndef QBR_HOST_API
@@ -183,8 +183,6 @@ QBR_HOST_API void qbr_host_child_flags(BdrvChild *child, QbrFlags *flags);
 QBR_HOST_API bool qbr_host_child_may_be_written(BdrvChild *child);
 /* Whether the node has permission to resize the child now, and so to write beyond its end. Any thread. */
 QBR_HOST_API bool qbr_host_child_may_grow(BdrvChild *child);
-/* Whether zeroes written with BDRV_REQ_MAY_UNMAP give space back all the way down (discard=unmap). With the graph locked. */
-QBR_HOST_API bool qbr_host_child_unmaps(BdrvChild *child);
 /* What ranges have to be multiples of, in bytes and at least 1, so that the child's node writes zeroes there quickly if it can. */
 QBR_HOST_API uint32_t qbr_host_child_zero_alignment(BdrvChild *child);
 /* Whether the child is @node and this parent is the only one it has. Main loop, with the graph locked for reading. */
@@ -200,8 +198,6 @@ typedef enum QbrChildOp {
     QBR_CHILD_WRITE,
     /* Write @bytes zero bytes at @offset, with @flags. */
     QBR_CHILD_WRITE_ZEROES,
-    /* Discard @bytes at @offset. */
-    QBR_CHILD_DISCARD,
     /* Make what was written durable. */
     QBR_CHILD_FLUSH,
     /* Set the length to @offset; @preallocation is a PreallocMode, @flags as for a truncate, and *@errp is set by a failure. */

@@ -33,7 +33,7 @@ typedef struct QemuOpts QemuOpts;
 /*
  Version of the exported functions; raised when a signature or a meaning changes.
  */
-#define QBR_ABI_VERSION 3
+#define QBR_ABI_VERSION 4
 
 /*
  `BDRV_O_RDWR`: the node is opened for writing.
@@ -453,16 +453,6 @@ int qbr_quorum_co_pwrite_zeroes(BlockDriverState *bs,
                                 int64_t offset,
                                 int64_t bytes,
                                 unsigned int flags);
-
-/*
- `.bdrv_co_pdiscard`. Discards @bytes bytes from @offset on, on all children. Coroutine. 0 or -errno.
-
- # Safety
- Pointers as the block layer passes them.
- */
-int qbr_quorum_co_pdiscard(BlockDriverState *bs,
-                           int64_t offset,
-                           int64_t bytes);
 
 /*
  `.bdrv_co_flush`. Flushes all children. Coroutine. 0 or -errno.
@@ -1013,14 +1003,6 @@ int qbr_replication_co_pwrite_zeroes(BlockDriverState *bs,
                                      int64_t offset,
                                      int64_t bytes,
                                      unsigned int flags);
-
-/*
- `.bdrv_co_pdiscard`. Discards @bytes bytes from @offset on. Coroutine. 0 or -errno.
-
- # Safety
- Pointers as the block layer passes them.
- */
-int qbr_replication_co_pdiscard(BlockDriverState *bs, int64_t offset, int64_t bytes);
 
 /*
  `.bdrv_co_flush`. Makes what was written durable on all disks. Coroutine. 0 or -errno.

@@ -9,7 +9,7 @@
 use crate::sys;
 
 /// Version of the exported functions; raised when a signature or a meaning changes.
-pub const QBR_ABI_VERSION: u32 = 3;
+pub const QBR_ABI_VERSION: u32 = 4;
 
 /// `BDRV_O_RDWR`: the node is opened for writing.
 pub const QBR_O_RDWR: i32 = 0x0002;

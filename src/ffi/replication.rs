@@ -194,23 +194,6 @@ pub unsafe extern "C" fn qbr_replication_co_pwrite_zeroes(
     unsafe { guard::direct(c"qbr_replication_co_pwrite_zeroes", bs, (RequestKind::Zero, bytes), body) }
 }
 
-/// `.bdrv_co_pdiscard`. Discards @bytes bytes from @offset on. Coroutine. 0 or -errno.
-///
-/// # Safety
-/// Pointers as the block layer passes them.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn qbr_replication_co_pdiscard(
-    bs: *mut BlockDriverState,
-    offset: i64,
-    bytes: i64,
-) -> c_int {
-    let body = |replication: &Replication| -> Result<c_int, Errno> {
-        replication.discard(ByteRange::new(offset, bytes)?).map(|()| 0)
-    };
-    // SAFETY: the block layer passes a valid node.
-    unsafe { guard::direct(c"qbr_replication_co_pdiscard", bs, (RequestKind::Discard, bytes), body) }
-}
-
 /// `.bdrv_co_flush`. Makes what was written durable on all disks. Coroutine. 0 or -errno.
 ///
 /// # Safety

@@ -62,8 +62,7 @@ def changes_beyond_the_end_of_a_short_child_succeed_on_the_others(t):
     with Daemon(ours(t), t.work) as daemon:
         with_a_short_child(t, daemon)
         with Client(t.work, daemon.export("q"), "q") as client:
-            for change in (lambda: client.write(2 * MIB, b"w" * 4096), lambda: client.zero(2 * MIB + 4096, 4096),
-                           lambda: client.trim(2 * MIB + 65536, 65536)):
+            for change in (lambda: client.write(2 * MIB, b"w" * 4096), lambda: client.zero(2 * MIB + 4096, 4096)):
                 check(answer(change) == (0, None), "a change fails")
                 check(reported(daemon) <= {"c0"}, "not the short child alone was reported")
             check(client.read(2 * MIB, 8192) == b"w" * 4096 + bytes(4096), "the data")

@@ -445,8 +445,19 @@ def qcow2_on_top_reads_its_tables_from_the_newest_member_after_a_kill(t):
         t.img("check", "-q", "json:" + json.dumps(qcow2_on({"driver": "raw", "offset": HEADER, "file": a.node()})))
 
 
+@test(core=True)
+def discard_takes_no_space_on_servers_that_do_not_unmap(t):
+    with cluster(t, "ab", HEADER + SIZE, discard="ignore") as (daemon, *servers):
+        act(t, nodes_of(servers), 1, "create", superblock_size=SIZE)
+        daemon.add(quorum_node(nodes_of(servers), 1))
+        with guest_of(t, daemon) as guest:
+            guest.trim(0, SIZE)
+            guest.flush()
+        check(all(os.stat(server.path).st_blocks * 512 <= HEADER for server in servers), "a member has grown")
+
+
 @test()
-def qcow2_on_top_grows_members_that_are_files_and_gives_space_back(t):
+def qcow2_on_top_grows_members_that_are_files(t):
     paths = raw_files(t, 2, HEADER)
     act(t, nodes := [file_node(path) for path in paths], 1, "create", superblock_size=0, superblock_chunk_size=MIB)
     with Daemon(t.cell, t.work) as daemon:
@@ -455,10 +466,8 @@ def qcow2_on_top_grows_members_that_are_files_and_gives_space_back(t):
         daemon.add(qcow2_on("q"))
         with Client(t.work, daemon.export("top"), "top") as guest:
             fill(guest, NEW * 2)
-            used = os.stat(paths[1]).st_blocks * 512
             guest.trim(SIZE, SIZE)
             guest.flush()
-            check(os.stat(paths[1]).st_blocks * 512 <= used - SIZE // 2, "the discard has freed no space")
             daemon.kill()
     url = "json:" + json.dumps(qcow2_on(node))
     t.io(url, f"read -P 0x6e 0 {SIZE}", f"read -P 0 {SIZE} {SIZE}", options=(), quiet=False)

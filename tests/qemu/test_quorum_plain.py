@@ -3,6 +3,7 @@
 
 import contextlib
 import json
+import os
 import subprocess
 
 from lib.harness import check_equal, test, wait_for
@@ -89,3 +90,19 @@ def only_child_with_a_bad_first_sector_is_read_elsewhere(t):
         a.kill()
         a.start(bad_sector=0)
         check_equal(same_with_both(t, work), b"d")
+
+
+@test(core=True)
+def discard_takes_no_space_and_zeroes_free_it_where_the_server_unmaps(t):
+    def work(cell, name):
+        with Server(t, f"a{name}", 512 * MIB, discard="ignore") as a, \
+                Server(t, f"b{name}", 512 * MIB) as b, Daemon(cell, t.work) as daemon:
+            daemon.add(quorum_node([a.node(), b.node()], 2))
+            with Client(t.work, daemon.export("q"), "q") as guest:
+                guest.trim(0, 512 * MIB)
+                guest.write(0, b"d" * 4 * MIB)
+                guest.zero(0, 4 * MIB)
+                guest.flush()
+            return [os.stat(server.path).st_blocks * 512 // MIB for server in (a, b)]
+
+    check_equal(same_with_both(t, work), [4, 0])

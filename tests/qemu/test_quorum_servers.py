@@ -50,19 +50,6 @@ def child_is_read_where_it_has_missed_nothing_after_a_long_outage(t):
 
 
 @test()
-def discarded_range_reads_the_same_when_the_first_server_is_gone(t):
-    old = b"o" * 2 * MIB
-    with Server(t, "a", len(old), old) as a, Server(t, "b", len(old), old, "ignore") as b, Daemon(our_cell(t), t.work) as daemon:
-        daemon.add(fifo(a, b))
-        with Client(t.work, daemon.export("q"), "q") as client:
-            client.trim(0, MIB)
-            before = client.read_all()
-            a.kill()
-            check(client.read_all() == before, "the second child has other data")
-        check(before == (old if is_self() else bytes(MIB) + old[MIB:]), "the discard has left something else")
-
-
-@test()
 def longer_child_is_added_and_takes_over(t):
     with Server(t, "a", 64 * MIB) as a, Server(t, "b", 68 * MIB) as b, Daemon(our_cell(t), t.work) as daemon:
         daemon.add(fifo(a))

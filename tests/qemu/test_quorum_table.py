@@ -82,18 +82,6 @@ def zeroed(case, c, done):
     return Outcome(error, c.data, sorted(events), tuple(children), c.space)
 
 
-def discard_reaches_the_children(case, c):
-    """The C driver says that all is well and does nothing."""
-    if case.operation != "discard":
-        return None
-    # A child that refuses a discard is no failure. Unless it is the only child, it gets zeroes instead.
-    refused = in_state(case, "enotsup")
-    done = in_state(case, "ok")
-    if case.count > 1:
-        done += refused
-    return zeroed(case, c, done)
-
-
 def winner_of(versions, threshold):
     """The version that most are for, of several the one seen last; None if it has too few."""
     best = max(reversed(versions), key=lambda version: len(versions[version]))
@@ -174,7 +162,7 @@ def quick_zeroes_reach_all_children_or_are_refused(case, c):
 
 FAST_ZERO = "fast-zero"
 NUMBER = {"eio": 5, "enospc": 28, "enotsup": 95}
-DIVERGENCES = (each_sector_is_voted_on, status_leaves_failed_children_out, fifo_read_of_which_all_children_failed_sends_a_failure, failed_flush_sends_a_failure, discard_reaches_the_children,
+DIVERGENCES = (each_sector_is_voted_on, status_leaves_failed_children_out, fifo_read_of_which_all_children_failed_sends_a_failure, failed_flush_sends_a_failure,
                quick_zeroes_reach_all_children_or_are_refused)
 
 
@@ -459,12 +447,6 @@ def write_zeroes_with_unmap_where_unmap_is_off(t):
 @test(core=True)
 def discard(t):
     changes(t, "discard", ("discard", "write-zeroes"), lambda client, offset, length: client.trim(offset, length), FALLIBLE)
-
-
-@test(core=True)
-def discard_where_discard_is_off(t):
-    changes(t, "discard-off", ("discard", "write-zeroes"), lambda client, offset, length: client.trim(offset, length), FALLIBLE, COUNTS[:3],
-            discard="ignore")
 
 
 def flush_rules(path, states):

@@ -172,16 +172,12 @@ def secondary_that_has_failed_over_gets_nothing_from_the_old_primary(t):
 
 
 def discard_and_fail_over(t, is_plain):
-    """The backup job's filter above the secondary disk drops discards, and reports success."""
     content = Content("discard")
     pair = Pair(t, content.bytes, is_plain)
     try:
         with pair.primary.client() as client:
             client.trim(0, SIZE // 2)
             client.flush()
-            # Beside a replication node the quorum ignores the discard.
-            if is_plain:
-                content.bytes[:SIZE // 2] = bytes(SIZE // 2)
             seen = Content(0, client.read_all())
         checkpoint(pair.primary, pair.secondary)
         pair.primary.machine.kill()

@@ -391,7 +391,7 @@ def at_once(calls):
 
 
 @test()
-def discards_and_zeroes_reach_the_disk_and_space_comes_back(t):
+def zeroes_reach_the_disk_and_space_comes_back(t):
     path = raw_image(t, "disk", b"x" * SIZE)
     with Machine(t.cell, t.work) as machine:
         machine.add({"driver": "replication", "node-name": "p", "mode": "primary", "discard": "unmap", "file": file_of(path)})
@@ -399,8 +399,7 @@ def discards_and_zeroes_reach_the_disk_and_space_comes_back(t):
         start(machine, True)
         with Client(t.work, socket, "p") as client:
             before = os.stat(path).st_blocks
-            client.trim(0, SIZE // 2)
-            client.zero(SIZE // 2, SIZE // 4)
+            client.zero(0, SIZE // 4 * 3)
             client.flush()
             check(os.stat(path).st_blocks * 512 <= SIZE // 4, f"{before} blocks before, {os.stat(path).st_blocks} now")
         check(status(machine) is None, status(machine))

@@ -15,14 +15,10 @@ STAGES = {
 
 # (side, stage, operation): what the C driver answers, and what ours does. Messages count up to their first colon.
 DIFFERENCES = {
-    # Discards are no longer dropped.
-    ("primary", "none", "discard"): ("ok", "EIO"),
-    ("primary", "stopped", "discard"): ("ok", "EIO"),
     # A write that can't be passed on fails, and there is no checkpoint after it.
     ("primary", "missed a write", "write"): ("ok", "EIO"),
     ("primary", "missed a write", "write of what nobody has"): ("ok", "EIO"),
     ("primary", "missed a write", "checkpoint"): ("ok", "Block replication can't make a checkpoint, as the secondary has missed writes"),
-    ("secondary", "none", "discard"): ("ok", "EIO"),
     # A plain stop of a secondary works.
     ("secondary", "running", "stop"): ("Backup job was cancelled unexpectedly", "ok"),
     ("secondary", "stopped", "status"): ("I/O error occurred", "ok"),

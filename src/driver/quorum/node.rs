@@ -69,8 +69,8 @@ impl Quorum {
     /// coroutines.
     ///
     /// # Errors
-    /// That of the first plain child that could not be opened. If plain children differ in their length. If the superblocks
-    /// don't allow an open, or can't be written.
+    /// That of the first plain child that could not be opened. If plain children differ in their length. If
+    /// the superblocks don't allow an open, or can't be written.
     // DIVERGES: a set is opened without the members that it can do without; the C driver fails if a child can't be opened.
     pub fn open(&self, action: Option<Action>, unopened: Vec<(String, HostError)>) -> Result<(), Error> {
         let (mirror, node) = (self.mirror(), self.mirror().node());
@@ -118,7 +118,8 @@ impl Quorum {
         report::publish(self.mirror(), &self.report());
     }
 
-    /// Reads the superblocks again when the node becomes active, or compares the lengths of plain children again. In a coroutine.
+    /// Reads the superblocks again when the node becomes active, or compares the lengths of plain children
+    /// again. In a coroutine.
     ///
     /// # Errors
     /// As for [`Quorum::open`].
@@ -233,15 +234,6 @@ impl Quorum {
         self.enter(rq).await.write_zeroes(rq, range, flags).await
     }
 
-    /// Discards a range.
-    ///
-    /// # Errors
-    /// As for [`Quorum::write`]. `ENOTSUP`, which the block layer ignores, if the discard could make the children differ.
-    pub async fn discard(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
-        self.resync.note_guest();
-        self.enter(rq).await.discard(rq, range).await
-    }
-
     /// Makes everything that was acknowledged durable.
     ///
     /// # Errors
@@ -304,7 +296,6 @@ impl Quorum {
         if !mirror.has_superblocks() {
             self.requests.note_other_length(member, mirror.bs().known_length());
         }
-        self.requests.retry_fast_zeroes();
         self.colo.note_addition(member);
         self.resync.note_command();
         self.report.warn_of_reconnects(mirror, member);

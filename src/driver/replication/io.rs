@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Reads, writes, write-zeroes and discards, and the length.
+//! Reads, writes and write-zeroes, and the length.
 //!
 //! Runs in coroutines, on any thread.
 
@@ -14,7 +14,7 @@ use crate::host::qemu::Bs;
 use crate::iov::GuestPart;
 use crate::range::ByteRange;
 
-/// Whether the block layer handles `ENOTSUP` from a change, by a fallback or by ignoring it. Then the change doesn't count as
+/// Whether the block layer handles `ENOTSUP` from a change, by a fallback. Then the change doesn't count as
 /// lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fallback {
@@ -56,16 +56,6 @@ impl Replication {
     // DIVERGES: zeroes are passed on as zeroes; the C driver writes them as data.
     pub fn write_zeroes(&self, range: ByteRange, flags: u32) -> Result<(), Errno> {
         self.change(range, Fallback::Yes, move |child, piece, _| child.write_zeroes(piece, flags))
-    }
-
-    /// Discards a range.
-    ///
-    /// # Errors
-    /// As for [`Replication::write`]; `ENOTSUP`, which the block layer ignores, where a disk can't do it safely.
-    // DIVERGES: discards reach the disks; the C driver drops them. An active disk refuses a discard that would expose its backing
-    // file. The backup job copies the secondary disk's old content before it is discarded.
-    pub fn discard(&self, range: ByteRange) -> Result<(), Errno> {
-        self.change(range, Fallback::Yes, |child, piece, _| child.discard(piece))
     }
 
     /// Makes what was written durable.

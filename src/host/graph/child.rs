@@ -191,13 +191,6 @@ impl Child {
         unsafe { raw::qbr_host_child_reset_at_close(self.as_raw()) }
     }
 
-    /// Whether write-zeroes with `QBR_REQ_MAY_UNMAP` deallocates space.
-    #[must_use]
-    pub fn unmaps(self) -> bool {
-        // SAFETY: valid by the constructor's contract.
-        unsafe { raw::qbr_host_child_unmaps(self.as_raw()) }
-    }
-
     /// The alignment in bytes that the child's node needs for fast write-zeroes, if it supports them.
     #[must_use]
     pub fn zero_alignment(self) -> u32 {
@@ -251,15 +244,6 @@ impl Child {
     /// The child's.
     pub fn write_zeroes(self, range: ByteRange, flags: u32) -> Result<(), Errno> {
         let mut io = QbrChildIo { op: raw::QBR_CHILD_WRITE_ZEROES, flags, ..range_io(range) };
-        self.run(&mut io).map(drop)
-    }
-
-    /// Discards a range. The coroutine may sleep.
-    ///
-    /// # Errors
-    /// The child's.
-    pub fn discard(self, range: ByteRange) -> Result<(), Errno> {
-        let mut io = QbrChildIo { op: raw::QBR_CHILD_DISCARD, ..range_io(range) };
         self.run(&mut io).map(drop)
     }
 

@@ -17,7 +17,7 @@ const SECTOR: i64 = 512;
 pub enum QuorumOp {
     /// Reading.
     Read,
-    /// Writing data or zeroes, or discarding.
+    /// Writing data or zeroes.
     Write,
     /// Flushing.
     Flush,

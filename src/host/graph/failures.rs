@@ -18,7 +18,7 @@ use crate::range::ByteRange;
 pub enum FailedOp {
     /// A read.
     Read,
-    /// A write of data or zeroes, or a discard.
+    /// A write of data or zeroes.
     Change,
     /// A change of the length.
     Resize,

@@ -28,7 +28,7 @@ use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::host::{
     qbr_host_child_run, qbr_host_child_start, QEMUIOVector, QbrChildIo, QbrChildOp, QBR_CHILD_BLOCK_STATUS,
-    QBR_CHILD_DISCARD, QBR_CHILD_FLUSH, QBR_CHILD_READ, QBR_CHILD_WRITE, QBR_CHILD_WRITE_ZEROES,
+    QBR_CHILD_FLUSH, QBR_CHILD_READ, QBR_CHILD_WRITE, QBR_CHILD_WRITE_ZEROES,
 };
 
 /// The result of an operation that has not completed.
@@ -52,8 +52,6 @@ pub enum Op<'rq> {
     },
     /// Write zeroes, with request flags.
     WriteZeroes(u32),
-    /// Discard.
-    Discard,
     /// Make what was written durable.
     Flush,
     /// Query the block status, with `BDRV_WANT_*` flags. The result is `BDRV_BLOCK_*`; see also [`ChildOperations::reach`].
@@ -564,7 +562,6 @@ fn describe(
         Op::Write(iov, flags) => (QBR_CHILD_WRITE, flags, iov.as_raw()),
         Op::WriteExtent(_, flags) | Op::Copy { flags, .. } => (QBR_CHILD_WRITE, flags, ptr::null_mut()),
         Op::WriteZeroes(flags) => (QBR_CHILD_WRITE_ZEROES, flags, ptr::null_mut()),
-        Op::Discard => (QBR_CHILD_DISCARD, 0, ptr::null_mut()),
         Op::Flush => (QBR_CHILD_FLUSH, 0, ptr::null_mut()),
         Op::BlockStatus(mode) => (QBR_CHILD_BLOCK_STATUS, mode, ptr::null_mut()),
     };

@@ -82,7 +82,7 @@ struct disk *disk_new(const char *name, int64_t length)
 
     *disk = (struct disk) {
         .bs = { .name = name, .disk = disk }, .name = name, .content = malloc(length + !length), .length = length, .capacity = length,
-        .flags = { .write = ~0u, .zero = ~0u, .truncate = ~0u }, .unmaps = true, .zero_alignment = 1,
+        .flags = { .write = ~0u, .zero = ~0u, .truncate = ~0u }, .zero_alignment = 1,
         .status = QBR_BLOCK_DATA, .reach = INT64_MAX,
     };
     for (at = 0; at < length; at += run) {
@@ -405,7 +405,7 @@ static bool make_room(const QbrChildIo *io)
     if (end > known_length(disk) && !disk->may_grow) {
         return false;
     }
-    if (end > disk->length && io->op != QBR_CHILD_DISCARD) {
+    if (end > disk->length) {
         set_length(disk, end);
     }
     own_sectors(disk, io->offset, io->bytes);
@@ -510,17 +510,6 @@ static int do_zeroes(const QbrChildIo *io)
     return quick_end < end ? -ENOTSUP : 0;
 }
 
-static void do_discard(const QbrChildIo *io)
-{
-    struct disk *disk = io->child->disk;
-    int64_t end = io->offset + io->bytes;
-
-    if (io->offset < disk->length) {
-        /* An overlay keeps what is behind it from showing. */
-        memset(disk->content + io->offset, disk->backing ? 0 : GARBAGE, (end < disk->length ? end : disk->length) - io->offset);
-    }
-}
-
 static int do_truncate(const QbrChildIo *io)
 {
     struct disk *disk = io->child->disk;
@@ -605,12 +594,6 @@ static int64_t change_or_tell(const QbrChildIo *io)
         return 0;
     case QBR_CHILD_WRITE_ZEROES:
         return make_room(io) ? do_zeroes(io) : -EIO;
-    case QBR_CHILD_DISCARD:
-        if (!make_room(io)) {
-            return -EIO;
-        }
-        do_discard(io);
-        return 0;
     case QBR_CHILD_TRUNCATE:
         return do_truncate(io);
     case QBR_CHILD_LENGTH:
@@ -986,14 +969,9 @@ void qbr_host_child_flags(BdrvChild *child, QbrFlags *flags)
     *flags = child->disk->flags;
 }
 
-bool qbr_host_child_unmaps(BdrvChild *child)
-{
-    return child->disk->unmaps;
-}
-
 uint32_t qbr_host_child_zero_alignment(BdrvChild *child)
 {
-    return child->disk->hides_alignment ? 1 : child->disk->zero_alignment;
+    return child->disk->zero_alignment;
 }
 
 bool qbr_host_child_is_only_parent_of(BdrvChild *child, BlockDriverState *node)

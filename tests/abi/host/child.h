@@ -59,14 +59,11 @@ struct disk {
     unsigned char *durable;
     /* Its file name, if that isn't its name. */
     const char *filename;
-    /* Whether it gives space back for zeroes. */
-    bool unmaps;
     /*
      * It writes zeroes quickly in multiples of that many bytes: it does what comes before an end that is none, and refuses that
-     * then. And whether it says so; else it says 1.
+     * then.
      */
     uint32_t zero_alignment;
-    bool hides_alignment;
     /* Another number after another image has taken the place of its own. */
     unsigned image;
     /* Why it can't be opened or attached; NULL if it can. */

@@ -128,7 +128,7 @@ static const struct range {
 
 TEST(quorum_refuses_negative_and_overflowing_ranges_and_asks_no_child)
 {
-    static const enum quorum_op ops[] = { Q_READ, Q_WRITE, Q_ZERO, Q_DISCARD, Q_STATUS };
+    static const enum quorum_op ops[] = { Q_READ, Q_WRITE, Q_ZERO, Q_STATUS };
     QEMUIOVector *qiov = qiov_flat(512);
     struct voters voters;
     unsigned i, j, op;
@@ -195,7 +195,6 @@ TEST(quorum_requests_without_bytes_succeed)
     CHECK_INT(quorum_read(&voters.bs, 0, &empty), 0);
     CHECK_INT(quorum_write(&voters.bs, 4096, &empty), 0);
     check_refused((struct quorum_request) { .op = Q_ZERO, .bs = &voters.bs }, 0);
-    check_refused((struct quorum_request) { .op = Q_DISCARD, .bs = &voters.bs }, 0);
     CHECK(disk_is_intact(voters.disk[0], 0, 4096));
     voters_close(&voters);
 }

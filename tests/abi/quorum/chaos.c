@@ -140,7 +140,7 @@ static void set_node_length(unsigned sectors)
 
 static bool is_change(const struct job *job)
 {
-    return job->op == Q_WRITE || job->op == Q_ZERO || job->op == Q_DISCARD;
+    return job->op == Q_WRITE || job->op == Q_ZERO;
 }
 
 static bool covers(const struct job *job, unsigned sector)
@@ -151,7 +151,7 @@ static bool covers(const struct job *job, unsigned sector)
 static void choose(struct job *job)
 {
     static const enum quorum_op ops[] = {
-        Q_READ, Q_READ, Q_READ, Q_READ, Q_WRITE, Q_WRITE, Q_WRITE, Q_ZERO, Q_DISCARD, Q_FLUSH, Q_STATUS,
+        Q_READ, Q_READ, Q_READ, Q_READ, Q_WRITE, Q_WRITE, Q_WRITE, Q_ZERO, Q_FLUSH, Q_STATUS,
     };
 
     unsigned end = t.length;
@@ -256,9 +256,9 @@ static void note_changes(const struct job *jobs, unsigned count, unsigned sector
             t.is_unsettled[sector] |= last->ret != 0;
         }
     }
-    if (changes > 1 || (changes && last->op == Q_DISCARD && t.count == 1)) {
+    if (changes > 1) {
         t.sectors[sector].is_open = true;
-    } else if (changes && last->ret == 0 && last->op != Q_DISCARD) {
+    } else if (changes && last->ret == 0) {
         versions_set(&t.sectors[sector], last->version);
         t.is_unsettled[sector] = false;
     }
@@ -280,8 +280,6 @@ static void run_requests(void)
             for (sector = 0; sector < SECTORS && is_change(&jobs[j]); sector++) {
                 if (i != j && covers(&jobs[j], sector)) {
                     versions_add(&jobs[i].allowed[sector], jobs[j].version);
-                    /* What the discard of an only child or two writes leave may be anything. */
-                    jobs[i].allowed[sector].is_open |= jobs[j].op == Q_DISCARD && t.count == 1;
                 }
             }
         }

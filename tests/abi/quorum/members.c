@@ -471,14 +471,13 @@ TEST(member_that_has_lost_a_write_takes_over_from_the_dead_one_that_had_it)
     finish(&voters);
 }
 
-TEST(overlapping_writes_zeroes_and_discards_are_sent_again_with_their_newest_data)
+TEST(overlapping_writes_and_zeroes_are_sent_again_with_their_newest_data)
 {
-    static const enum quorum_op ops[] = { Q_WRITE, Q_WRITE, Q_ZERO, Q_WRITE, Q_DISCARD };
+    static const enum quorum_op ops[] = { Q_WRITE, Q_WRITE, Q_ZERO, Q_WRITE, Q_ZERO };
     struct voters voters;
     struct image right;
 
     create(&voters, 2, ONE);
-    voters.disk[0]->unmaps = voters.disk[1]->unmaps = true;
     for (unsigned i = 0; i < 200; i++) {
         int64_t offset = i * 7919 % 101 * 512, bytes = (1 + i * 31 % 17) * 512;
         QEMUIOVector *qiov = qiov_flat(bytes);

@@ -14,8 +14,6 @@ static int64_t call(struct quorum_request *rq)
         return quorum.co_pwritev(rq->bs, rq->offset, rq->bytes, rq->qiov, rq->flags);
     case Q_ZERO:
         return quorum.co_pwrite_zeroes(rq->bs, rq->offset, rq->bytes, rq->flags);
-    case Q_DISCARD:
-        return quorum.co_pdiscard(rq->bs, rq->offset, rq->bytes);
     case Q_FLUSH:
         return quorum.co_flush(rq->bs);
     case Q_STATUS:
@@ -291,7 +289,8 @@ bool voters_agree(const struct voters *voters)
         const struct disk *disk = voters->disk[i];
 
         if (disk->length != first->length ||
-            memcmp(disk->content + voters->offset, first->content + voters->offset, first->length - voters->offset)) {
+            memcmp(disk->content + voters->offset, first->content + voters->offset,
+                   first->length - voters->offset)) {
             return false;
         }
     }

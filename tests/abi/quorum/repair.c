@@ -251,11 +251,6 @@ TEST(write_zeroes_waits_for_a_repair_that_it_overlaps)
     check_waits_for_repair(Q_ZERO, QBR_CHILD_WRITE_ZEROES);
 }
 
-TEST(discard_waits_for_a_repair_that_it_overlaps)
-{
-    check_waits_for_repair(Q_DISCARD, QBR_CHILD_WRITE_ZEROES);
-}
-
 TEST(write_elsewhere_does_not_wait_for_a_repair)
 {
     QEMUIOVector *old = qiov_flat(BYTES), *news = qiov_of_news(BYTES);

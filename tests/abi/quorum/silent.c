@@ -59,7 +59,7 @@ static void resume_and_close(struct voters *voters)
 
 TEST(each_kind_of_request_goes_on_without_a_silent_child_after_15_seconds)
 {
-    static const enum quorum_op ops[] = { Q_READ, Q_WRITE, Q_ZERO, Q_DISCARD, Q_FLUSH, Q_STATUS };
+    static const enum quorum_op ops[] = { Q_READ, Q_WRITE, Q_ZERO, Q_FLUSH, Q_STATUS };
     QEMUIOVector *qiov = qiov_flat(BYTES);
     struct voters voters;
     unsigned i, silent;
@@ -252,7 +252,8 @@ TEST(open_continues_without_a_silent_child_only_if_another_child_has_a_superbloc
         ticks_of_open = 0;
         voters.bs.run = run_beside_a_silent_disk;
         disk_hang(voters.disk[0]);
-        CHECK_INT(quorum_open(&voters.bs, "children.0=disk0,children.1=disk1,children.2=disk2," MAJORITY, NULL), 0);
+        CHECK_INT(quorum_open(&voters.bs, "children.0=disk0,children.1=disk1,children.2=disk2," MAJORITY,
+                              NULL), 0);
         CHECK_INT(ticks_of_open, is_set ? TIMEOUT : 2 * TIMEOUT);
         messages_forget();
         resume_and_close(&voters);

@@ -30,7 +30,7 @@ static struct trial {
     bool has_no_backup, is_torn;
 } t;
 
-enum kind { READ, WRITE, ZERO, DISCARD, FLUSH, OF_THE_PRIMARY };
+enum kind { READ, WRITE, ZERO, FLUSH, OF_THE_PRIMARY };
 
 struct job {
     enum kind kind;
@@ -68,11 +68,11 @@ static void write_as_primary(void *opaque)
 
 static void begin(struct job *job, bool is_primary_there)
 {
-    static const enum replication_op ops[] = { R_READ, R_WRITE, R_ZERO, R_DISCARD, R_FLUSH };
+    static const enum replication_op ops[] = { R_READ, R_WRITE, R_ZERO, R_FLUSH };
     struct loop *loop = t.loops[chaos_below(2)];
     unsigned i;
 
-    *job = (struct job) { .kind = chaos_below(is_primary_there ? 6 : 5), .begin = chaos_below(SECTORS) };
+    *job = (struct job) { .kind = chaos_below(is_primary_there ? 5 : 4), .begin = chaos_below(SECTORS) };
     job->count = 1 + chaos_below(SECTORS - job->begin < 10 ? SECTORS - job->begin : 10);
     job->qiov = qiov_flat(job->count * SECTOR);
     if (job->kind == WRITE || job->kind == OF_THE_PRIMARY) {
@@ -192,9 +192,6 @@ static void update_guest(const struct job *jobs, unsigned count, unsigned sector
             }
         }
     }
-    for (i = 0; i < count; i++) {
-        guest->is_open |= jobs[i].kind == DISCARD && covers(&jobs[i], sector);
-    }
     if (changes == 1 && is_change(last) && last->ret == 0 && !is_new && !guest->is_open) {
         versions_set(guest, last->version);
     }
@@ -305,7 +302,6 @@ static void run_primary(void)
             if (covers(&jobs[i], sector) && is_change(&jobs[i])) {
                 versions_add(&t.guest[sector], jobs[i].version);
             }
-            t.guest[sector].is_open |= covers(&jobs[i], sector) && jobs[i].kind == DISCARD;
         }
         qiov_free(jobs[i].qiov);
     }

@@ -4,8 +4,8 @@
 
 #include "replication.h"
 
-static const enum replication_op changes[] = { R_WRITE, R_ZERO, R_DISCARD };
-static const QbrChildOp as_child[] = { QBR_CHILD_WRITE, QBR_CHILD_WRITE_ZEROES, QBR_CHILD_DISCARD };
+static const enum replication_op changes[] = { R_WRITE, R_ZERO };
+static const QbrChildOp as_child[] = { QBR_CHILD_WRITE, QBR_CHILD_WRITE_ZEROES };
 
 TEST(replication_reads_of_a_primary_always_fail)
 {
@@ -27,7 +27,7 @@ TEST(replication_changes_of_a_primary_reach_its_disk_only_while_it_runs)
     struct side_node node;
     unsigned i, k;
 
-    for (k = 0; k < 3; k++) {
+    for (k = 0; k < 2; k++) {
         for (i = 0; i < 2; i++) {
             side_bring(&node, PRIMARY, stages[i]);
             CHECK_INT(side_request(&node, changes[k], 512, 1024, 0), -EIO);
@@ -48,7 +48,7 @@ TEST(replication_change_of_a_primary_that_fails_is_told_and_remembered)
     struct side_node node;
     unsigned k;
 
-    for (k = 0; k < 3; k++) {
+    for (k = 0; k < 2; k++) {
         side_bring(&node, PRIMARY, RUNNING);
         disk_fail(node.active, as_child[k], ENOSPC);
         CHECK_INT(side_request(&node, changes[k], 0, 512, 0), -ENOSPC);
@@ -62,12 +62,12 @@ TEST(replication_change_of_a_primary_that_fails_is_told_and_remembered)
 
 TEST(replication_checkpoint_of_a_primary_whose_secondary_has_missed_a_change_is_refused)
 {
-    static const QbrChildOp lost[] = { QBR_CHILD_WRITE, QBR_CHILD_WRITE_ZEROES, QBR_CHILD_DISCARD, QBR_CHILD_FLUSH };
-    static const enum replication_op ops[] = { R_WRITE, R_ZERO, R_DISCARD, R_FLUSH };
+    static const QbrChildOp lost[] = { QBR_CHILD_WRITE, QBR_CHILD_WRITE_ZEROES, QBR_CHILD_FLUSH };
+    static const enum replication_op ops[] = { R_WRITE, R_ZERO, R_FLUSH };
     struct side_node node;
     unsigned k;
 
-    for (k = 0; k < 4; k++) {
+    for (k = 0; k < 3; k++) {
         side_bring(&node, PRIMARY, RUNNING);
         CHECK(!side_checkpoint(&node));
         disk_fail(node.active, lost[k], ENOSPC);
@@ -103,7 +103,7 @@ TEST(replication_change_that_can_be_done_otherwise_is_not_remembered)
     struct side_node node;
     unsigned k;
 
-    for (k = 1; k < 3; k++) {
+    for (k = 1; k < 2; k++) {
         side_bring(&node, PRIMARY, RUNNING);
         disk_fail(node.active, as_child[k], ENOTSUP);
         CHECK_INT(side_request(&node, changes[k], 0, 512, QBR_REQ_NO_FALLBACK), -ENOTSUP);
@@ -131,7 +131,7 @@ TEST(replication_requests_of_a_secondary_in_each_stage_without_a_failure)
 
     side_bring(&node, SECONDARY, NONE);
     CHECK_INT(side_request(&node, R_READ, 0, 512, 0), -EIO);
-    for (k = 0; k < 3; k++) {
+    for (k = 0; k < 2; k++) {
         CHECK_INT(side_request(&node, changes[k], 0, 512, 0), -EIO);
     }
     side_close(&node);
@@ -139,7 +139,7 @@ TEST(replication_requests_of_a_secondary_in_each_stage_without_a_failure)
         side_bring(&node, SECONDARY, stages[i]);
         CHECK_INT(side_request(&node, R_READ, 4096, 512, 0), 0);
         CHECK_INT(node.active->calls[QBR_CHILD_READ], 1);
-        for (k = 0; k < 3; k++) {
+        for (k = 0; k < 2; k++) {
             CHECK_INT(side_request(&node, changes[k], 0, 512, QBR_REQ_MAY_UNMAP), 0);
             CHECK_INT(node.active->calls[as_child[k]], 1);
             CHECK_INT(node.secondary->calls[as_child[k]], 0);
@@ -159,7 +159,7 @@ TEST(replication_changes_after_a_failed_failover_go_where_the_data_is)
     struct side_node node;
     unsigned k, at;
 
-    for (k = 0; k < 3; k++) {
+    for (k = 0; k < 2; k++) {
         side_bring(&node, SECONDARY, FAILOVER_FAILED);
         memset(node.active->content, 0x11, R_BYTES);
         memset(node.secondary->content, 0x22, R_BYTES);
@@ -335,7 +335,7 @@ TEST(replication_bad_arguments_are_einval_and_reach_no_disk)
     unsigned k;
 
     side_bring(&node, SECONDARY, RUNNING);
-    for (k = 0; k < 3; k++) {
+    for (k = 0; k < 2; k++) {
         CHECK_INT(side_request(&node, changes[k], -512, 512, 0), -EINVAL);
         CHECK_INT(side_request(&node, changes[k], INT64_MAX - 100, 512, 0), -EINVAL);
         CHECK_INT(node.active->calls[as_child[k]], 0);
@@ -344,7 +344,6 @@ TEST(replication_bad_arguments_are_einval_and_reach_no_disk)
     CHECK_INT(qbr_replication_co_pwritev_part(qbr_host_bs_state(&node.bs), 0, 512, NULL, 0, 0), -EINVAL);
     CHECK_INT(qbr_replication_co_preadv_part(NULL, 0, 512, NULL, 0, 0), -ENOMEDIUM);
     CHECK_INT(qbr_replication_co_pwritev_part(NULL, 0, 512, NULL, 0, 0), -ENOMEDIUM);
-    CHECK_INT(qbr_replication_co_pdiscard(NULL, 0, 512), -EINVAL);
     CHECK_INT(qbr_replication_getlength(NULL), -EINVAL);
     qbr_replication_close(NULL);
     qbr_replication_backup_ended(NULL, 0);

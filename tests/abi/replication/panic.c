@@ -92,7 +92,6 @@ REQUEST(co_flush, R_FLUSH)
 REQUEST(co_preadv, R_READ)
 REQUEST(co_pwritev, R_WRITE)
 REQUEST(co_pwrite_zeroes, R_ZERO)
-REQUEST(co_pdiscard, R_DISCARD)
 
 static const struct export known[] = {
     { "qbr_replication_open", call_open, -EIO, true, UNTOUCHED },
@@ -103,7 +102,6 @@ static const struct export known[] = {
     { "qbr_replication_co_preadv_part", call_co_preadv, -EIO, false, POISONED },
     { "qbr_replication_co_pwritev_part", call_co_pwritev, -EIO, false, POISONED },
     { "qbr_replication_co_pwrite_zeroes", call_co_pwrite_zeroes, -EIO, false, POISONED },
-    { "qbr_replication_co_pdiscard", call_co_pdiscard, -EIO, false, POISONED },
     { "qbr_replication_child_perm", call_child_perm, 0, false, POISONED },
     { "qbr_replication_start", call_start, 0, true, POISONED },
     { "qbr_replication_checkpoint", call_checkpoint, 0, true, POISONED },

@@ -166,9 +166,6 @@ static void entry(void *opaque)
     case R_ZERO:
         rq->ret = qbr_replication_co_pwrite_zeroes(rq->bs, rq->offset, rq->bytes, rq->flags);
         break;
-    case R_DISCARD:
-        rq->ret = qbr_replication_co_pdiscard(rq->bs, rq->offset, rq->bytes);
-        break;
     case R_TRUNCATE:
         rq->ret = qbr_replication_co_truncate(rq->bs, rq->bytes, true, 0, rq->flags, &rq->error);
         break;

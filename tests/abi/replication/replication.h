@@ -22,7 +22,7 @@ struct side_node {
     struct disk *active, *hidden, *secondary;
 };
 
-enum replication_op { R_READ, R_WRITE, R_ZERO, R_DISCARD, R_TRUNCATE, R_LENGTH, R_FLUSH };
+enum replication_op { R_READ, R_WRITE, R_ZERO, R_TRUNCATE, R_LENGTH, R_FLUSH };
 
 #define R_BYTES 32768
 

@@ -287,7 +287,7 @@ TEST(replication_starts_again_after_a_stop_on_both_sides)
     }
 }
 
-static const enum replication_op changes[] = { R_WRITE, R_ZERO, R_DISCARD };
+static const enum replication_op changes[] = { R_WRITE, R_ZERO };
 
 /* A primary whose secondary has missed something can't be started, however often that is tried. */
 static void check_missed(struct side_node *node)
@@ -309,7 +309,7 @@ TEST(replication_primary_that_was_changed_while_it_was_stopped_does_not_start)
     struct side_node node;
     unsigned k;
 
-    for (k = 0; k < 3; k++) {
+    for (k = 0; k < 2; k++) {
         side_bring(&node, PRIMARY, STOPPED);
         CHECK_INT(side_request(&node, changes[k], 0, 512, 0), -EIO);
         check_missed(&node);
@@ -318,12 +318,12 @@ TEST(replication_primary_that_was_changed_while_it_was_stopped_does_not_start)
 
 TEST(replication_primary_that_has_lost_a_change_does_not_start_again)
 {
-    static const QbrChildOp as_child[] = { QBR_CHILD_WRITE, QBR_CHILD_WRITE_ZEROES, QBR_CHILD_DISCARD };
+    static const QbrChildOp as_child[] = { QBR_CHILD_WRITE, QBR_CHILD_WRITE_ZEROES };
     struct side_node node;
     bool failover;
     unsigned k;
 
-    for (k = 0; k < 3; k++) {
+    for (k = 0; k < 2; k++) {
         for (failover = false;; failover = true) {
             side_bring(&node, PRIMARY, RUNNING);
             disk_fail(node.active, as_child[k], ENOSPC);

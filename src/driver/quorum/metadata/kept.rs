@@ -94,8 +94,6 @@ impl Kept {
     pub(crate) fn add(&self, room: &Room<'_>, job: Job<'_>) -> bool {
         let zeroes = match job.op {
             Op::WriteZeroes(flags) => Some(flags & QBR_REQ_MAY_UNMAP),
-            // Members that are added meanwhile must not differ.
-            Op::Discard => Some(QBR_REQ_MAY_UNMAP),
             _ => None,
         };
         let mut state = self.state.lock();

@@ -72,13 +72,6 @@ impl Children {
         Some(Removed(self.members.remove(index)))
     }
 
-    /// The alignment at which every child can write a whole range as fast zeroes. Not cached, as a reopen of a child may change
-    /// it.
-    #[must_use]
-    pub fn zero_alignment(&self) -> u32 {
-        self.list.iter().map(|child| child.zero_alignment()).max().unwrap_or(1)
-    }
-
     /// The request flags that the node supports, which depend on the flags of all children.
     #[must_use]
     pub fn flags(&self) -> Flags {

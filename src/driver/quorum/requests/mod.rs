@@ -6,7 +6,6 @@
 mod read;
 mod resize;
 mod shared;
-mod slow_zeroes;
 mod status;
 mod write;
 

@@ -5,7 +5,6 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::slow_zeroes::SlowZeroes;
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::fanout::Fanout;
 use crate::driver::quorum::metadata::Metadata;
@@ -18,14 +17,12 @@ use crate::host::graph::QuorumEvent;
 pub(crate) struct Requests {
     /// The number of reads that wait for overlapping requests, in order to read their range again exclusively.
     pub(super) waiting_reads: AtomicUsize,
-    /// The budget of slow zeroes for discards.
-    pub(super) slow_zeroes: SlowZeroes,
     pub(super) metadata: Metadata,
 }
 
 impl Requests {
     pub(crate) fn new(metadata: Metadata) -> Self {
-        Self { waiting_reads: AtomicUsize::new(0), slow_zeroes: SlowZeroes::new(), metadata }
+        Self { waiting_reads: AtomicUsize::new(0), metadata }
     }
 
     #[inline]
@@ -40,11 +37,6 @@ impl Requests {
     #[inline]
     pub(crate) fn mirror(&self) -> &Mirror {
         self.metadata.mirror()
-    }
-
-    /// Lets discards try fast zeroes again, which a new child may support.
-    pub(crate) fn retry_fast_zeroes(&self) {
-        self.slow_zeroes.reset();
     }
 
     /// Makes the current request wait for overlapping reads that are waiting for exclusive access to their range.

@@ -1,12 +1,16 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Writes, write-zeroes, discards and flushes. Each goes to all children concurrently, and succeeds if enough children succeed.
+//! Writes, write-zeroes and flushes. Each goes to all children concurrently, and succeeds if enough children
+//! succeed.
+//!
+//! There is no discard, as in the C driver. A real discard would let the children differ. Zeroes in its place
+//! take space on a server that doesn't unmap, and NBD doesn't tell whether a server does.
 //!
 //! Runs in coroutines, on any thread.
 
 use super::shared::Requests;
-use crate::abi::{QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK};
+use crate::abi::QBR_REQ_NO_FALLBACK;
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::fanout::Writing;
 use crate::driver::quorum::ledger::Stamp;
@@ -17,11 +21,7 @@ use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, Job, Op, QuorumEvent, QuorumOp};
 use crate::host::{Arena, Request};
 use crate::iov::GuestIov;
-use crate::range::{ByteRange, Exact};
-
-/// Discards are split at multiples of this many bytes. It is a multiple of all cluster sizes, so a split creates no unaligned end
-/// that a child would refuse.
-const PIECE: i64 = 16 << 20;
+use crate::range::ByteRange;
 
 /// For how many ticks of the node's timer a flush waits until the resync has made one member complete.
 const PATIENCE: u32 = 100;
@@ -70,64 +70,12 @@ impl Requests {
         if flags & QBR_REQ_NO_FALLBACK == 0 {
             return self.change(rq, Op::WriteZeroes(flags), range, None).await;
         }
-        self.zero_quickly(rq, range, flags, || false).await
-    }
-
-    /// Discards a range.
-    ///
-    /// # Errors
-    /// As for [`Requests::write`]. `ENOTSUP`, which the block layer ignores, if the discard could make the children differ.
-    // DIVERGES: discards reach the children; the C driver drops them.
-    pub(crate) async fn discard(&self, rq: &Request, range: ByteRange) -> Result<(), Error> {
-        // A single child can't differ from another.
-        if self.mirror().members().len() == 1 {
-            return self.change(rq, Op::Discard, range, None).await;
-        }
-        // After a real discard each child may return other data, and a child that ignores the discard reports success. Then no
-        // version would have enough votes; with `fifo` the old data would come back from the next child, or after a failover. So
-        // write zeroes that unmap, which read the same on all children. If a child can't unmap, the zeroes would allocate space:
-        // refuse.
-        let quick = QBR_REQ_MAY_UNMAP | QBR_REQ_NO_FALLBACK;
-        let (bs, children) = (self.mirror().bs(), self.mirror().children().get());
-        if children.flags().zero & quick != quick || !children.list().iter().all(|child| child.unmaps()) {
-            return Err(Errno::ENOTSUP.into());
-        }
-        // Zeroes beyond the end would grow the children, which a discard must not do.
-        let range = range.truncate(bs.known_length().saturating_sub(range.offset()));
-        // A child zeroes the whole clusters of a range and refuses the unaligned ends, so children with different cluster sizes
-        // would differ. The end of the image counts as aligned.
-        let inner = range.shrink_to(children.zero_alignment().into());
-        let end = if range.end() >= bs.known_length() { range.end() } else { inner.end() };
-        let mut rest = ByteRange::new(inner.offset(), end.minus(inner.offset()))?;
-        if rest.is_empty() && !range.is_empty() {
-            return Err(Errno::ENOTSUP.into());
-        }
-        // One record marks all pieces.
-        let _intent = self.mark(rq, rest).await?;
-        while !rest.is_empty() {
-            if !self.slow_zeroes.are_allowed() {
-                return Err(Errno::ENOTSUP.into());
-            }
-            let piece = rest.truncate(PIECE.minus(rest.offset().rem_euclid(PIECE)));
-            self.zero_quickly(rq, piece, quick, || {
-                self.slow_zeroes.add(piece);
-                true
-            })
-            .await?;
-            rest = rest.advance(piece.bytes());
-        }
-        Ok(())
+        self.zero_quickly(rq, range, flags).await
     }
 
     /// Writes fast zeroes (`flags` has `QBR_REQ_NO_FALLBACK`) to all children. A child that refuses writes slow zeroes instead,
-    /// if another child has succeeded or `or_slowly` returns true.
-    async fn zero_quickly(
-        &self,
-        rq: &Request,
-        range: ByteRange,
-        flags: u32,
-        or_slowly: impl FnOnce() -> bool,
-    ) -> Result<(), Error> {
+    /// if another child has succeeded.
+    async fn zero_quickly(&self, rq: &Request, range: ByteRange, flags: u32) -> Result<(), Error> {
         let event = QuorumEvent::new(QuorumOp::Write, range);
         let change = self.begin_change(rq, range, None).await?;
         let children = self.mirror().children().get().list();
@@ -137,9 +85,7 @@ impl Requests {
         self.fanout().run(rq, &mut operations, fast, |_| true).await?;
         let unable: Vec<bool> =
             (0..children.len()).map(|index| operations.result(index) == Err(Errno::ENOTSUP)).collect();
-        if (0..children.len()).any(|index| operations.result(index).is_ok()) {
-            self.slow_zeroes.reset();
-        } else if unable.contains(&true) && !or_slowly() {
+        if unable.contains(&true) && (0..children.len()).all(|index| operations.result(index).is_err()) {
             return Err(Errno::ENOTSUP.into());
         }
         // Some children may have zeroed all or a part of the range, so all children must.
