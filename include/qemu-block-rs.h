@@ -601,7 +601,7 @@ void qbr_quorum_query(BlockDriverState *bs,
                       Error **errp);
 
 /*
- Carries out @name, a value of the property `resync`: `CHILD` has the resync overwrite that child; `new:NODE`, `source:CHILD` and
+ Carries out @name, a value of the property `resync`: `CHILD` has the resync overwrite that child; `new:NODE` and
  `lost:CHILD` are in the manual. Main loop. On failure @errp is set.
 
  # Safety

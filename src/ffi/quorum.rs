@@ -557,7 +557,7 @@ pub unsafe extern "C" fn qbr_quorum_query(
     unsafe { operation(c"qbr_quorum_query", bs, errp, body) }
 }
 
-/// Carries out @name, a value of the property `resync`: `CHILD` has the resync overwrite that child; `new:NODE`, `source:CHILD` and
+/// Carries out @name, a value of the property `resync`: `CHILD` has the resync overwrite that child; `new:NODE` and
 /// `lost:CHILD` are in the manual. Main loop. On failure @errp is set.
 ///
 /// # Safety

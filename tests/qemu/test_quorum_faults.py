@@ -186,26 +186,6 @@ def reconnect_delay_is_warned_of(t):
 
 
 @test()
-def write_that_both_servers_may_have_lost_waits_for_the_operator(t):
-    with cluster(t, "ab", image_format="qcow2") as (daemon, a, b):
-        daemon.add(quorum_node([a.node(), b.node()], 1, **FIFO))
-        with guest_of(t, daemon) as guest:
-            fill(guest, NEW)
-            guest.write(MIB, NEW)
-            for server in (a, b):
-                server.kill()
-                server.start()
-            check_equal(answer(guest.flush)[0], errno.EIO)
-            wait_for_message(daemon, "resync source:CHILD'; a format node on top, such as qcow2, has to be opened anew then; all flushed data is on: a, b")
-            wait_for(lambda: set(states(daemon).values()) == {"stale"}, 120, "the servers")
-            check_equal((answer(guest.flush)[0], answer(guest.read, MIB, 512)[0], guest.read(0, 4096)), (errno.EIO, errno.EIO, NEW))
-            resync(daemon, "source:b")
-            wait_until_in_sync(daemon)
-            guest.flush()
-        check(a.content() == b.content(), "the images differ")
-
-
-@test()
 def failed_write_leaves_the_old_or_the_new_data(t):
     with cluster(t, "abc") as (daemon, a, b, c):
         daemon.add(quorum_node([a.node(), b.node(), c.node()], 2, **REPAIRS))

@@ -6,7 +6,7 @@ import json
 import os
 import subprocess
 
-from lib.harness import check_equal, test, wait_for
+from lib.harness import check, check_equal, test, wait_for
 from lib.nbd import Client
 from lib.nbd_server import Server
 from lib.qmp import Daemon, QmpError
@@ -24,7 +24,8 @@ def copy_waits_for_a_server_that_stalls_for_longer_than_the_timeout_of_members(t
 
     def work(cell, name):
         with Server(t, f"a{name}", len(data)) as a, Server(t, f"b{name}", len(data)) as b:
-            target = "json:" + json.dumps({"driver": "raw", "file": quorum_node([a.node(), b.node()], 1, **FIFO)})
+            node = quorum_node([a.node(), b.node()], 1, **FIFO)
+            target = "json:" + json.dumps({"driver": "raw", "file": node})
             with cell.start("qemu-img", "convert", "-n", "-r", "4M", "-f", "raw", "source", target,
                             cwd=t.work, variables={"QBR_QUORUM_TIMEOUT": "0.5"}) as copy:
                 wait_for(lambda: a.content().startswith(b"d"), 60, "the first write")
@@ -68,7 +69,8 @@ def magic_of_a_record_in_the_guests_data_does_not_stop_an_open_with_a_failed_rea
     data = b"d" * 65536 + b"\x89QBR-RECORD\r\n\x1a\n\xfb"
 
     def work(cell, _):
-        flaky = {"driver": "blkdebug", "image": a.node(), "inject-error": [error_rule("read", "eio", once=True)]}
+        rules = [error_rule("read", "eio", once=True)]
+        flaky = {"driver": "blkdebug", "image": a.node(), "inject-error": rules}
         with Daemon(cell, t.work) as daemon:
             daemon.add(quorum_node([flaky, b.node()], 1, **FIFO))
             with Client(t.work, daemon.export("q"), "q") as guest:
@@ -106,3 +108,41 @@ def discard_takes_no_space_and_zeroes_free_it_where_the_server_unmaps(t):
             return [os.stat(server.path).st_blocks * 512 // MIB for server in (a, b)]
 
     check_equal(same_with_both(t, work), [4, 0])
+
+
+def guest_continues(t, cell, children, fault):
+    """Whether a fault after an unflushed write fails a request, and what the guest reads afterwards."""
+    with Daemon(cell, t.work) as daemon:
+        daemon.add(quorum_node([child.node() for child in children], len(children) // 2 + 1))
+        with Client(t.work, daemon.export("q"), "q") as guest:
+            guest.write(MIB, b"n")
+            has_failed = fault(guest) != 0
+            when_connected(guest.flush)
+            data = when_connected(guest.read, MIB, 1)
+        check(cell is t.c_drivers or "on may be lost" in daemon.output(), daemon.output())
+    return has_failed, data
+
+
+@test(core=True)
+def guest_continues_after_a_reset_of_all_connections(t):
+    def reset(guest):
+        for server in servers:
+            # A raw image keeps its unflushed writes in the page cache.
+            server.kill()
+            server.start()
+        return answer(guest.flush)[0]
+
+    with contextlib.ExitStack() as stack:
+        servers = [stack.enter_context(Server(t, name, 2 * MIB)) for name in "abc"]
+        check_equal(same_with_both(t, lambda cell, _: guest_continues(t, cell, servers, reset)), (True, b"n"))
+
+
+@test()
+def guest_continues_after_it_has_read_a_bad_sector_of_the_only_child(t):
+    def read(guest):
+        return answer(guest.read, 1000 * 512, 512)[0]
+
+    with Server(t, "a", 2 * MIB, b"d" * MIB) as a:
+        a.kill()
+        a.start(bad_sector=1000, is_lasting=True)
+        check_equal(same_with_both(t, lambda cell, _: guest_continues(t, cell, [a], read)), (True, b"n"))

@@ -65,7 +65,7 @@ impl Ledger {
     }
 
     /// Lets all children work, and none be known to have all flushed data.
-    pub(crate) fn forget_failures_and_advice(&mut self) {
+    pub(crate) fn forget_failures(&mut self) {
         self.accounts
             .iter_mut()
             .for_each(|account| (account.failure, account.has_flushed_data) = (None, false));

@@ -37,7 +37,7 @@ use stateright::{Checker, HasDiscoveries, Model, Property};
 
 use driver::quorum::ledger::{Ledger, Rules};
 use world::{
-    Action, OldRule, Outside, Setup, World, ADVISES_WELL, COPIES_NEW_DATA, HEALS, IS_AVAILABLE, KEEPS_DATA,
+    Action, OldRule, Outside, Setup, World, RESTORES_WELL, COPIES_NEW_DATA, HEALS, IS_AVAILABLE, KEEPS_DATA,
     KNOWS_ROLES, NEEDS_NO_COMMAND, OPENS, OUTVOTES, READS_NEW_DATA, SPARES_OTHERS,
 };
 
@@ -160,7 +160,7 @@ impl Model for Search {
             Property::always(COPIES_NEW_DATA, |_, state: &State| {
                 state.outside.broken != Some(COPIES_NEW_DATA)
             }),
-            Property::always(ADVISES_WELL, |_, state: &State| state.outside.broken != Some(ADVISES_WELL)),
+            Property::always(RESTORES_WELL, |_, state: &State| state.outside.broken != Some(RESTORES_WELL)),
             Property::always(READS_NEW_DATA, |search: &Self, state: &State| {
                 state.outside.broken != Some(READS_NEW_DATA) && search.world(state).reads_new_data()
             }),

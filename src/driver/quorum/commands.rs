@@ -50,9 +50,9 @@ impl Commands {
     ///
     /// - `CHILD`: the resync overwrites the child, except where no other working child has the data.
     /// - `new:NODE`: the node that is added next is blank. `new:` takes that back. In a set it may be a child that doesn't work.
-    /// - `source:CHILD`: a plain child's data is right where no child is known to have the newest data.
-    /// - `lost:CHILD`: the child has nothing any more, so it can be removed. A removed child is no longer waited for. A member, which
-    ///   may also be named by its UUID, leaves the set.
+    /// - `lost:CHILD`: the child has nothing any more, so it can be removed; plain children continue with
+    ///   older data. A removed child is no longer waited for. A member, which may also be named by its UUID,
+    ///   leaves the set.
     pub(super) fn resync(&self, metadata: &Metadata, value: &str) -> Result<(), Error> {
         let mirror = metadata.mirror();
         let result = match value.split_once(':') {
@@ -60,10 +60,6 @@ impl Commands {
                 Err("the quorum is read-only or inactive, so its superblocks can't be changed")
             }
             Some(("new", node)) => self.announce(metadata, node),
-            Some(("source", _)) if mirror.has_superblocks() => {
-                Err("members need no source, as the quorum sends them the writes that they have lost")
-            }
-            Some(("source", name)) => named(mirror, name).and_then(|member| choose(mirror, member)),
             Some(("lost", name)) if mirror.has_superblocks() => retire(metadata, name),
             Some(("lost", name)) => give_up(mirror, name),
             _ => named(mirror, value).and_then(|member| overwrite(metadata, member)),
@@ -144,11 +140,7 @@ fn overwrite(metadata: &Metadata, member: &Member) -> Result<(), &'static str> {
         return Err("it leads to a secondary of COLO, which may have failed over");
     }
     if !mirror.ledger().unknown(whole).is_empty() {
-        return Err(if mirror.has_superblocks() {
-            "no member is known to have the newest data; bring the others back first"
-        } else {
-            "no child is known to have the newest data; choose one with 'source:CHILD' first"
-        });
+        return Err("no child is known to have the newest data; bring the others back first");
     }
     let others = mirror.members().iter().filter(|other| other.id != member.id && other.works());
     let witnesses: Vec<ChildId> = others.map(|other| other.id).collect();
@@ -160,18 +152,6 @@ fn overwrite(metadata: &Metadata, member: &Member) -> Result<(), &'static str> {
         ranges: &Ranges::from_iter([whole]),
         witnesses: &witnesses,
     });
-    Ok(())
-}
-
-fn choose(mirror: &Mirror, member: &Member) -> Result<(), &'static str> {
-    let within = mirror.whole().truncate(mirror.length_of(member));
-    if mirror.ledger().unknown(within).is_empty() {
-        return Err("the quorum knows which children have the newest data, so there is nothing to choose");
-    }
-    if !member.works() {
-        return Err("that child does not work");
-    }
-    mirror.apply(Event::Chosen { child: member.id, within });
     Ok(())
 }
 

@@ -258,37 +258,31 @@ impl Report {
         self.announce_unknown(metadata);
     }
 
-    /// Warns once when the node can't restore ranges that have no source, and says what the operator can do.
+    /// Warns once when a set can't restore ranges that have no source, and says what the operator can do.
     fn announce_unknown(&self, metadata: &Metadata) {
         let mirror = metadata.mirror();
-        let (mut unknown, safe) = {
+        if !mirror.has_superblocks() {
+            return;
+        }
+        let mut unknown = {
             let ledger = mirror.ledger();
-            (ledger.unknown(mirror.whole()), ledger.with_flushed_data())
+            if ledger.with_flushed_data().is_empty() {
+                ledger.unknown(mirror.whole())
+            } else {
+                Ranges::default()
+            }
         };
-        if mirror.has_superblocks() && !unknown.is_empty() {
-            unknown =
-                if safe.is_empty() { unknown.without(&metadata.kept().ranges()) } else { Ranges::default() };
+        if !unknown.is_empty() {
+            unknown.subtract(&metadata.kept().ranges());
         }
         let (name, bytes) = (mirror.bs().name(), unknown.bytes_within(ByteRange::ALL));
         if std::mem::replace(&mut self.0.lock().has_unknown, bytes > 0) || bytes == 0 {
             return;
         }
-        let safe = mirror.members().iter().filter(|member| safe.contains(&member.id));
-        let safe: Vec<String> = safe.map(|member| member.child.node_name()).collect();
-        let choose = format!(
-            "you choose a child with 'qom-set /quorum/{name} resync source:CHILD'; a format node on top, such as qcow2, has to be opened anew \
-             then"
-        );
-        let advice = if mirror.has_superblocks() {
-            "you stop the VM, and choose a member with 'qemu-block-rs quorum choose'; flushed data was lost with a member".to_owned()
-        } else if safe.is_empty() {
-            format!("{choose}; no child is known to have all flushed data, so save the images first")
-        } else {
-            format!("{choose}; all flushed data is on: {}", safe.join(", "))
-        };
         mirror.stats().log_events();
         mirror.stats().warning(&format!(
-            "quorum node '{name}': no child is known to have the newest data of {bytes} bytes; reads of them and all flushes fail until {advice}"
+            "quorum node '{name}': no child is known to have the newest data of {bytes} bytes; reads of them and all flushes fail until \
+             you stop the VM, and choose a member with 'qemu-block-rs quorum choose'; flushed data was lost with a member"
         ));
     }
 

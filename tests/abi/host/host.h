@@ -195,6 +195,8 @@ const char *warning_wait(void);
 const char *warnings_take(unsigned count);
 /* The last warning; it and the others after the first @count don't count any more. */
 const char *warnings_keep(unsigned count);
+/* Sets *@seen at each later warning that contains @text. */
+void warnings_watch(const char *text, bool *seen);
 /* How many lines of information were printed; waits for the one with that index, from 0. */
 unsigned infos_reported(void);
 const char *info_wait(unsigned index);

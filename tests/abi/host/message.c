@@ -156,11 +156,23 @@ void qbr_host_error_report(const char *message)
     pthread_mutex_unlock(&lock);
 }
 
+static const char *watched_text;
+static bool *watched_seen;
+
+void warnings_watch(const char *text, bool *seen)
+{
+    watched_text = text;
+    watched_seen = seen;
+}
+
 void qbr_host_warn_report(const char *message)
 {
     check_line(message);
     pthread_mutex_lock(&lock);
     warnings++;
+    if (watched_text && strstr(message, watched_text)) {
+        *watched_seen = true;
+    }
     snprintf(last_warning, sizeof(last_warning), "%s", message);
     pthread_cond_broadcast(&warned);
     pthread_mutex_unlock(&lock);

@@ -1,6 +1,6 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* Servers that restart, sectors that can't be read, and several faults at once: where the quorum doesn't know, it doesn't guess. */
+/* Servers that restart, sectors that can't be read, and several faults at once: no good data is overwritten. */
 
 #include "quorum.h"
 
@@ -175,53 +175,141 @@ TEST(read_is_repeated_also_if_its_child_has_missed_a_later_write_before_the_loss
     check_read_is_repeated(true);
 }
 
-TEST(write_that_all_children_may_have_lost_fails_reads_and_flushes_until_the_operator_chooses)
+TEST(reset_of_all_connections_fails_one_flush_with_a_warning_and_needs_no_operator)
 {
     static const char *const options[] = { FIFO, "vote-threshold=#1,rewrite-corrupted=?on", MAJORITY };
     struct voters voters;
-    const char *warning;
-    unsigned i;
 
-    for (i = 0; i < 3; i++) {
+    for (unsigned i = 0; i < 3; i++) {
         open_servers(&voters, 2, LENGTH, options[i]);
-        CHECK_CONTAINS(voters_resync(&voters, "source:disk1"), "nothing to choose");
-        CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
-        disk_crash(voters.disk[0], true);
-        disk_crash(voters.disk[1], false);
+        CHECK_INT(quorum_write_news(&voters.bs, BYTES, BYTES), 0);
+        voters.disk[0]->has_lost_connection = voters.disk[1]->has_lost_connection = true;
         CHECK_INT(quorum_flush(&voters.bs), -EIO);
-        CHECK_CONTAINS(voters_resync(&voters, "source:disk1"), "does not work");
-        disk_restart(voters.disk[0]);
-        disk_restart(voters.disk[1]);
+        CHECK_CONTAINS(warning_take(), "the last writes to 4096 bytes from offset 4096 on may be lost");
+        CHECK_INT(quorum_flush(&voters.bs), 0);
+        CHECK_INT(read_news(&voters, BYTES), 0);
         CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
-        warning = warnings_take(3);
-        CHECK_CONTAINS(warning, "no child is known to have the newest data of 4096 bytes");
-        CHECK_CONTAINS(warning, "'qom-set /quorum/q resync source:CHILD'; a format node on top, such as qcow2, has to be opened anew then; "
-                                "all flushed data is on: disk0, disk1");
-        CHECK_TEXT(states(&voters), "disk0:stale:4096 disk1:stale:4096 ");
-        CHECK_INT(read_news(&voters, 0), -EIO);
-        CHECK_INT(read_old(&voters, BYTES, BYTES), 0);
-        CHECK_INT(quorum_flush(&voters.bs), -EIO);
-        CHECK_CONTAINS(voters_resync(&voters, "disk0"), "choose one with 'source:CHILD' first");
-        CHECK_TEXT(voters_resync(&voters, "source:disk1"), "");
-        quorum_rounds(&voters.bs, ENOUGH);
-        CHECK_INT(read_news(&voters, 0), 0);
-        heal_and_end(&voters);
+        CHECK_TEXT(states(&voters), "disk0:assumed-equal:0 disk1:assumed-equal:0 ");
+        end(&voters);
     }
 }
 
-TEST(operator_is_not_advised_to_choose_a_child_that_lacks_flushed_data)
+TEST(bad_sector_of_the_only_child_fails_no_other_request)
+{
+    static const enum quorum_op ops[] = { Q_WRITE, Q_FLUSH };
+    static const QbrChildOp as_child[] = { QBR_CHILD_WRITE, QBR_CHILD_FLUSH };
+    QEMUIOVector *news = qiov_of_news(BYTES);
+    struct quorum_request *rq;
+    struct voters voters;
+
+    for (unsigned i = 0; i < 2; i++) {
+        open_servers(&voters, 1, LENGTH, FIFO);
+        voters.disk[0]->bad_bytes = 512;
+        CHECK_INT(quorum_write_news(&voters.bs, BYTES, BYTES), 0);
+        disk_mode(voters.disk[0], as_child[i], DISK_WHEN_RELEASED);
+        rq = start(&voters, ops[i], BYTES, news);
+        CHECK_INT(read_old(&voters, 0, BYTES), -EIO);
+        disk_release(voters.disk[0], as_child[i]);
+        CHECK_INT(finish(rq), 0);
+        CHECK_INT(quorum_flush(&voters.bs), 0);
+        CHECK_INT(read_news(&voters, BYTES), 0);
+        end(&voters);
+    }
+    qiov_free(news);
+}
+
+TEST(server_that_has_crashed_is_outvoted_by_servers_whose_connections_were_reset)
+{
+    struct voters voters;
+
+    for (unsigned crashed = 0; crashed < 3; crashed++) {
+        open_servers(&voters, 3, LENGTH, MAJORITY);
+        CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
+        restart(voters.disk[crashed]);
+        for (unsigned i = 0; i < 3; i++) {
+            voters.disk[i]->has_lost_connection = true;
+        }
+        CHECK_INT(quorum_flush(&voters.bs), -EIO);
+        CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
+        CHECK_INT(read_news(&voters, 0), 0);
+        end(&voters);
+    }
+}
+
+TEST(read_returns_to_the_first_child_when_the_second_one_fails_too)
 {
     struct voters voters;
 
     open_servers(&voters, 2, LENGTH, FIFO);
-    disk_crash(voters.disk[0], false);
     CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
+    voters.disk[0]->has_lost_connection = true;
+    CHECK_INT(read_news(&voters, 0), 0);
+    disk_crash(voters.disk[1], true);
+    CHECK_INT(read_news(&voters, 0), 0);
+    end(&voters);
+}
+
+TEST(stale_child_stays_stale_when_the_connection_of_the_other_child_is_reset)
+{
+    struct voters voters;
+
+    open_servers(&voters, 2, LENGTH, FIFO);
+    voters_miss(&voters, 0, 0, BYTES);
+    voters.disk[1]->has_lost_connection = true;
+    CHECK_INT(quorum_flush(&voters.bs), -EIO);
+    CHECK_INT(read_news(&voters, 0), 0);
+    heal_and_end(&voters);
+}
+
+TEST(disk_beside_a_replication_node_is_read_after_it_has_failed_a_flush)
+{
+    struct voters voters;
+
+    open_servers(&voters, 2, LENGTH, FIFO);
+    quorum.close(&voters.bs);
+    voters.disk[1]->is_replication = true;
+    disk_fail(voters.disk[1], QBR_CHILD_READ, EIO);
+    CHECK_INT(quorum_open(&voters.bs, "children.0=disk0,children.1=disk1," FIFO, NULL), 0);
+    CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
+    voters.disk[0]->has_lost_connection = true;
     CHECK_INT(quorum_flush(&voters.bs), 0);
-    CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
+    CHECK_INT(read_news(&voters, 0), 0);
+    end(&voters);
+}
+
+/* The second child may be stale since an earlier open. */
+TEST(resync_copies_no_range_that_the_guest_has_not_written_however_many_writes_are_unflushed)
+{
+    enum { WRITES = 20000, STRIDE = 32 };
+    static bool has_warned;
+    struct voters voters;
+
+    open_servers(&voters, 2, WRITES * STRIDE, FIFO);
+    warnings_watch("children.0 has failed with more unflushed writes than the quorum records", &has_warned);
+    disk_corrupt(voters.disk[1], STRIDE + 16);
+    for (unsigned i = 1; i < WRITES; i++) {
+        CHECK_INT(quorum_write_news(&voters.bs, i * STRIDE, 8), 0);
+    }
+    voters.disk[0]->has_lost_connection = true;
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
+    CHECK(disk_is_intact(voters.disk[0], STRIDE + 16, 1));
+    CHECK(has_warned);
+    end(&voters);
+}
+
+TEST(child_that_has_lost_a_write_over_a_missed_one_does_not_overwrite_the_flushed_data)
+{
+    struct voters voters;
+
+    open_servers(&voters, 2, LENGTH, FIFO);
+    voters_miss(&voters, 1, 0, BYTES);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    voters_miss(&voters, 0, 0, BYTES);
     restart(voters.disk[1]);
     CHECK_INT(quorum_flush(&voters.bs), -EIO);
-    quorum_rounds(&voters.bs, 1);
-    CHECK_CONTAINS(warnings_take(3), "all flushed data is on: disk1");
+    CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
+    CHECK_INT(read_news(&voters, 0), 0);
     end(&voters);
 }
 
@@ -616,8 +704,6 @@ TEST(source_with_an_unreadable_sector_is_replaced_after_the_operator_has_given_t
     CHECK_CONTAINS(voters_remove(&voters, 0), "has 512 bytes of its data");
     CHECK_TEXT(voters_resync(&voters, "lost:disk0"), "");
     CHECK_TEXT(voters_remove(&voters, 0), "");
-    CHECK_INT(read_old(&voters, 512, 512), -EIO);
-    CHECK_TEXT(voters_resync(&voters, "source:disk1"), "");
     CHECK_INT(read_old(&voters, 0, LENGTH), 0);
     end(&voters);
 }

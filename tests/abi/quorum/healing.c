@@ -2,7 +2,8 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
  * Random trials of a quorum that heals: children fail, hang, lose their cache, come back and are exchanged, beside a guest that reads and
- * writes. At the end all children come back, and must become equal: plain ones if need be after the operator has chosen one.
+ * writes. At the end all children come back, and must become equal. A trial of plain children ends
+ * early when the quorum warns that writes may be lost.
  *
  * Most trials are reckless: any number of children may fail, and so may any request. No read may give old data, and flushed data must stay
  * durable on some disk. The other trials leave as many children as the threshold in sync, so every request must succeed.
@@ -72,6 +73,8 @@ static struct trial {
     unsigned offset;
     /* The process is dead, so the results of its requests don't count. */
     bool is_dead;
+    /* The quorum has warned that plain children may have lost writes. Likewise. */
+    bool has_lost;
     /* No member was in sync since the last open. */
     bool may_be_unreconciled;
     struct sector sectors[SECTORS];
@@ -184,7 +187,7 @@ static void end_job(struct job *job)
     QEMUIOVector *qiov = job->rq->qiov;
     unsigned i;
 
-    if (t.is_dead) {
+    if (t.is_dead || t.has_lost) {
         job->rq->ret = -EIO;
     } else if (job->rq->ret < 0 && !t.is_reckless) {
         test_fail(__FILE__, __LINE__, "request %u of sectors %u+%u ends with %d; %s", job->rq->op, job->begin, job->count,
@@ -484,29 +487,6 @@ static void exchange(void)
     }
 }
 
-/* Chooses a source if the quorum asks for one. What that child has may be read from now on. */
-static void choose(struct member *member)
-{
-    Error *error = NULL;
-    char value[32];
-    unsigned sector;
-
-    settle(true);
-    snprintf(value, sizeof(value), "source:%s", member->name);
-    qbr_quorum_request_resync(&t.bs, value, &error);
-    if (error) {
-        error_free(error);
-        return;
-    }
-    CHECK(t.is_reckless && !t.offset);
-    for (sector = 0; sector < SECTORS; sector++) {
-        uint32_t version = sector_version(member->disk->content + t.offset + sector * SECTOR);
-
-        versions_add(&t.sectors[sector].readable, version);
-        versions_add(&t.sectors[sector].durable, version);
-    }
-}
-
 /* A crash may come before a blank disk has become a member. */
 static void name_foreign_children(void)
 {
@@ -683,8 +663,6 @@ static void do_something(void)
         renew_trust();
     } else if (choice < 142) {
         exchange();
-    } else if (choice < 143 && t.is_reckless) {
-        choose(&t.members[chaos_below(t.count)]);
     } else if (choice < 145 && t.offset) {
         reopen();
     } else if (choice < 200) {
@@ -700,7 +678,7 @@ static void run_rounds(void)
 {
     unsigned rounds;
 
-    for (rounds = 0; t.bs.has_round; rounds++) {
+    for (rounds = 0; t.bs.has_round && !t.has_lost; rounds++) {
         CHECK(rounds < 1000);
         name_foreign_children();
         start_round();
@@ -733,8 +711,20 @@ static void bring_all_back(void)
     }
     flush_alone();
     run_rounds();
-    choose(&t.members[chaos_below(t.count)]);
-    run_rounds();
+}
+
+static void check_healed(void)
+{
+    /* From here on all requests must succeed. */
+    t.is_reckless = false;
+    renew_trust();
+    for (unsigned i = 0; i < t.count; i++) {
+        CHECK(t.members[i].is_trusted);
+        CHECK(!memcmp(t.members[i].disk->content + t.offset, t.members[0].disk->content + t.offset, SECTORS * SECTOR));
+    }
+    for (unsigned sector = 0; sector < SECTORS; sector++) {
+        sector_check(t.members[0].disk->content + t.offset + sector * SECTOR, &t.sectors[sector].readable, sector);
+    }
 }
 
 void quorum_healing_trial(void)
@@ -743,6 +733,7 @@ void quorum_healing_trial(void)
     unsigned i, sector;
 
     setenv("QBR_QUORUM_TIMEOUT", TIMEOUT, 1);
+    warnings_watch("on may be lost", &t.has_lost);
     t.count = 2 + chaos_below(MAX_CHILDREN - 1);
     t.is_reckless = !chaos_one_in(4);
     t.threshold = 1 + chaos_below(t.count - !t.is_reckless);
@@ -761,23 +752,18 @@ void quorum_healing_trial(void)
     snprintf(action, sizeof(action), ",superblock=create,superblock-size=%u,superblock-chunk-size=%u", SECTORS * SECTOR, CHUNK);
     open_node(t.offset ? action : "");
     renew_trust();
-    for (i = 300 + chaos_below(1500); i; i--) {
+    for (i = 300 + chaos_below(1500); i && !t.has_lost; i--) {
         do_something();
     }
-    CHECK(is_flushed_data_safe(NULL));
+    CHECK(t.has_lost || is_flushed_data_safe(NULL));
     bring_all_back();
-    /* From here on all requests must succeed. */
-    t.is_reckless = false;
-    renew_trust();
-    for (i = 0; i < t.count; i++) {
-        CHECK(t.members[i].is_trusted);
-        CHECK(!memcmp(t.members[i].disk->content + t.offset, t.members[0].disk->content + t.offset, SECTORS * SECTOR));
-    }
-    for (sector = 0; sector < SECTORS; sector++) {
-        sector_check(t.members[0].disk->content + t.offset + sector * SECTOR, &t.sectors[sector].readable, sector);
+    CHECK(!t.has_lost || (t.is_reckless && !t.offset));
+    if (!t.has_lost) {
+        check_healed();
     }
     close_node();
-    CHECK_INT(warnings_reported(), 0);
+    CHECK(t.has_lost || !warnings_reported());
+    messages_forget();
     for (i = 0; i < t.count; i++) {
         disk_free(t.members[i].disk);
     }

@@ -729,7 +729,7 @@ TEST(node_with_writes_that_it_can_not_flush_refuses_to_become_inactive)
     finish(&voters);
 }
 
-TEST(flushed_data_that_is_lost_with_a_member_needs_a_new_start_and_no_source)
+TEST(flushed_data_that_is_lost_with_a_member_needs_a_new_start)
 {
     struct voters voters;
 
@@ -741,7 +741,6 @@ TEST(flushed_data_that_is_lost_with_a_member_needs_a_new_start_and_no_source)
     quorum_rounds(&voters.bs, 1);
     CHECK_CONTAINS(warnings_keep(0), "until you stop the VM, and choose a member");
     quorum_rounds(&voters.bs, 2);
-    CHECK_CONTAINS(voters_resync(&voters, "source:disk0"), "members need no source");
     quorum.close(&voters.bs);
     OPEN(&voters, "children.0=disk0," ONE ",superblock=choose");
     write_durably(&voters, 0);

@@ -13,6 +13,7 @@
 static void end(struct voters *voters)
 {
     CHECK_CONTAINS(events_take(), "bad(");
+    messages_forget();
     voters_close(voters);
 }
 
@@ -113,30 +114,11 @@ TEST(only_child_that_has_a_write_is_removed_only_after_the_operator_has_given_it
         CHECK_CONTAINS(voters_remove(&voters, 1), "'qom-set /quorum/q resync lost:disk1'");
         CHECK_TEXT(voters_resync(&voters, "lost:disk1"), "");
         CHECK_TEXT(voters_remove(&voters, 1), "");
-        CHECK_INT(quorum_read(&voters.bs, BYTES, qiov), -EIO);
-        CHECK_TEXT(voters_resync(&voters, "source:disk0"), "");
         CHECK_INT(quorum_read(&voters.bs, BYTES, qiov), 0);
         CHECK(qiov_is_intact(qiov, BYTES));
         messages_forget();
         end(&voters);
     }
-    qiov_free(qiov);
-}
-
-TEST(copy_that_is_added_is_no_source_of_what_all_children_lack)
-{
-    struct disk *copy = disk_new("copy", LENGTH);
-    QEMUIOVector *qiov = qiov_flat(BYTES);
-    struct voters voters;
-
-    voters_open(&voters, 2, LENGTH, few_votes[0]);
-    write_news(&voters, 0);
-    disk_fail_some(voters.disk[1], QBR_CHILD_FLUSH, 0, 1, EIO);
-    CHECK_INT(quorum_flush(&voters.bs), -EIO);
-    quorum.add_child(&voters.bs, &copy->bs, NULL);
-    CHECK_INT(quorum_read(&voters.bs, BYTES, qiov), -EIO);
-    end(&voters);
-    disk_free(copy);
     qiov_free(qiov);
 }
 
@@ -344,16 +326,11 @@ TEST(flush_fails_if_only_a_child_that_has_missed_a_write_is_flushed)
         events_take();
         disk_fail(voters.disk[1], QBR_CHILD_FLUSH, EIO);
         CHECK_INT(quorum_flush(&voters.bs), -EIO);
-        CHECK_INT(quorum_flush(&voters.bs), -EIO);
-        CHECK_TEXT(events_take(), "bad(flush,disk1,EIO,0+0) failure(q,0+0) bad(flush,disk1,EIO,0+0) failure(q,0+0) ");
-        /* It may have lost the write, and no later flush shows that. */
-        disk_fail(voters.disk[1], QBR_CHILD_FLUSH, 0);
-        CHECK_INT(quorum_flush(&voters.bs), -EIO);
-        CHECK_INT(quorum_write_news(&voters.bs, BYTES, BYTES), 0);
+        CHECK_TEXT(events_take(), "bad(flush,disk1,EIO,0+0) failure(q,0+0) ");
+        CHECK_CONTAINS(warning_take(), "may be lost");
+        /* As with fsync, the error is reported once. */
         CHECK_INT(quorum_flush(&voters.bs), 0);
-        /* What was flushed once is durable. */
-        disk_fail(voters.disk[1], QBR_CHILD_FLUSH, EIO);
-        CHECK_INT(quorum_flush(&voters.bs), 0);
+        check_news(&voters);
         end(&voters);
     }
 }
@@ -495,13 +472,10 @@ TEST(child_whose_flush_has_failed_too_does_not_overwrite_another_one)
         CHECK_INT(quorum_flush(&voters.bs), -EIO);
         lose_writes(&voters);
         if (is_flushed_again) {
-            CHECK_INT(quorum_flush(&voters.bs), -EIO);
+            CHECK_INT(quorum_flush(&voters.bs), 0);
         }
         CHECK(quorum_rounds(&voters.bs, 100) < 100);
         CHECK(disk_has_news(voters.disk[1], BYTES, BYTES));
-        CHECK_CONTAINS(warnings_take(3), "no child is known to have the newest data");
-        CHECK_TEXT(voters_resync(&voters, "source:disk1"), "");
-        check_news(&voters);
         end(&voters);
     }
 }

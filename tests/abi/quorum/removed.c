@@ -71,8 +71,6 @@ TEST(child_that_is_added_again_does_not_count_for_the_flush_of_what_it_has_misse
     disk_fail_some(voters.disk[1], QBR_CHILD_FLUSH, 0, 1, EIO);
     CHECK_INT(quorum_flush(&voters.bs), -EIO);
     events_take();
-    quorum_rounds(&voters.bs, ENOUGH);
-    CHECK_TEXT(voters_resync(&voters, "source:disk1"), "");
     heal_and_close(&voters);
 }
 

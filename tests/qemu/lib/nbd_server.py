@@ -49,13 +49,15 @@ class Server:
             t.img("convert", "-f", "raw", "-O", image_format, *(("-o", f"cluster_size={cluster_size}") if cluster_size else ()), raw, self.path)
         self.start()
 
-    def start(self, bad_sector=None):
-        """With `bad_sector`, reads of that sector of a raw image fail until something is written."""
+    def start(self, bad_sector=None, is_lasting=False):
+        """With `bad_sector`, reads of that sector of a raw image fail: until something is written, unless the
+        fault `is_lasting`."""
         image = ["-f", self._format, self.path]
         if bad_sector is not None:
             rules = self._t.path(f"{self._name}.rules")
             with open(rules, "w", encoding="ascii") as file:
-                file.write(BAD_SECTOR.format(bad_sector))
+                text = BAD_SECTOR.format(bad_sector)
+                file.write(text.split("[set-state]")[0] if is_lasting else text)
             image[-1] = f"blkdebug:{rules}:{self.path}"
         address = ("-k", f"/proc/self/cwd/{self._socket}") if self._socket else ("-b", "127.0.0.1", "-p", str(self._port))
         self._process = self._t.cell.start("qemu-nbd", "-t", "--shared=0", *address, f"--discard={self._discard}", *self._options, *image,

@@ -26,8 +26,8 @@ use crate::range::ByteRange;
 pub const KEEPS_DATA: &str = "no write destroys the last copy of flushed data";
 pub const COPIES_NEW_DATA: &str = "no copy writes old data";
 pub const READS_NEW_DATA: &str = "no read returns data older than the last acknowledged write";
-pub const ADVISES_WELL: &str = "a child that the operator is advised to choose has all flushed data";
-pub const HEALS: &str = "children that work become equal, plain ones if need be after the operator's choice";
+pub const RESTORES_WELL: &str = "one of the plain children that become sources again has the flushed data";
+pub const HEALS: &str = "children that work become equal, plain ones if need be after the guest has rewritten what was reported lost";
 pub const KNOWS_ROLES: &str = "each child has a role, and works only if the role allows it";
 pub const SPARES_OTHERS: &str =
     "a member among plain children, a blank disk, or the loser of a split brain is not used without the operator's word";
@@ -68,8 +68,9 @@ pub struct Setup {
     /// Whether the last child is stale from an earlier open, unknown to the ledger. Then only [`KEEPS_DATA`] is promised, and only while
     /// writes succeed and the operator gives up no good child.
     pub has_forgotten: bool,
-    /// Whether all events are searched. Without them the search gets much deeper: the operator only chooses sources
-    /// and gets no advice, and a child that has failed works again at once, which allows all that it could do otherwise.
+    /// Whether all events are searched. Without them the search gets much deeper: the operator
+    /// does nothing, and a child that has failed works again at once, which allows all that it could do
+    /// otherwise.
     pub has_all_events: bool,
     /// Whether the children are members of a set. Then all events are the operator's backups, blank disks and choices of a winner.
     pub has_superblocks: bool,
@@ -262,9 +263,6 @@ pub enum Action {
     Resync {
         child: usize,
     },
-    Choose {
-        child: usize,
-    },
     GiveUp {
         child: usize,
     },
@@ -300,6 +298,8 @@ pub struct Outside {
     kept: [Option<Version>; SECTORS],
     /// The sectors that were copied since their last write. Only for [`OldRule::CopiesAreShared`].
     copied: Set,
+    /// The sectors in which plain children may differ since a reported loss.
+    lost: Set,
     set: Option<Box<Superblocks>>,
     /// The property that the last action has broken.
     pub broken: Option<&'static str>,
@@ -326,7 +326,7 @@ impl<'a> World<'a> {
         let promises = [Promise { flushed: 1, acknowledged: 1 }; SECTORS];
         let (roster, operations, kept) = Default::default();
         let outside =
-            Outside { roster, disks, promises, operations, kept, copied: 0, set: None, broken: None };
+            Outside { roster, disks, promises, operations, kept, copied: 0, lost: 0, set: None, broken: None };
         let mut world = Self { setup, ledger: Ledger::new(setup.rules), outside, fault: None };
         for child in 0..setup.children {
             world.attach(child, Origin::Open);
@@ -390,7 +390,6 @@ impl<'a> World<'a> {
                     .filter(|_| is_silent)
                     .map(|is_applied| Action::Answer { child, is_applied }),
             );
-            actions.extend((!self.setup.has_superblocks).then_some(Action::Choose { child }));
             if self.has_all_plain_events() {
                 actions.extend([Action::Resync { child }, Action::GiveUp { child }]);
                 actions.extend([false, true].map(|fails| Action::Identify { child, fails }));
@@ -519,10 +518,10 @@ impl<'a> World<'a> {
                 let (ranges, witnesses) = (&Ranges::from_iter([whole]), &ids(self.working()));
                 self.ledger.apply(Event::Distrusted { child: id(child), ranges, witnesses });
             }
-            Action::Choose { child } => self.choose(child)?,
             Action::GiveUp { child } => {
                 require(!self.setup.has_forgotten && !self.ledger.works(id(child)))?;
                 self.ledger.apply(Event::Lacks { child: id(child), ranges: &Ranges::from_iter([whole]) });
+                self.accept_losses(true);
             }
             Action::HandOver => self.ledger.apply(Event::HandedOver),
             Action::Set(action, fault) => self.act_on_set(action, fault)?,
@@ -563,6 +562,7 @@ impl<'a> World<'a> {
         } else if disk.is_labelled {
             self.ledger
                 .apply(Event::Lacks { child: id(child), ranges: &Ranges::from_iter([self.setup.whole()]) });
+            self.accept_losses(true);
             Finding::Flaw(Flaw::Labelled)
         } else {
             Finding::Plain
@@ -648,6 +648,8 @@ impl<'a> World<'a> {
                 if is_healthy || self.ledger.end_write(range(sector), began, &ids(failed)) {
                     self.outside.promises[sector].acknowledged = version;
                     self.keep(sector, version);
+                    self.outside.lost &= !(1 << sector);
+                    self.accept_losses(false);
                 } else if self.setup.old_rule == Some(OldRule::FailedWritesLeaveNoTrace) {
                     self.ledger.forget_failed_writes();
                 } else {
@@ -806,6 +808,7 @@ impl<'a> World<'a> {
             .filter(|sector| has(copied, *sector))
             .for_each(|sector| self.ledger.spare_last_source(id(child), range(sector)));
         self.ledger.apply(Event::Failed { child: id(child), errno: Errno::EIO, has_lost_cache });
+        self.accept_losses(false);
     }
 
     fn time_out(&mut self, child: usize, usable: Set) -> Option<()> {
@@ -857,44 +860,30 @@ impl<'a> World<'a> {
         require(self.keeps_data())
     }
 
-    /// The chosen child's data counts as written from now on.
-    fn choose(&mut self, child: usize) -> Option<()> {
-        let unknown = self.ledger.unknown(self.setup.whole());
-        require(!unknown.is_empty() && self.ledger.works(id(child)) && !self.setup.has_forgotten)?;
-        require(!self.outside.disks[child].is_labelled)?;
-        let is_advised = self.ledger.with_flushed_data().contains(&id(child));
-        for sector in (0..self.setup.sectors).filter(|sector| unknown.overlaps(range(*sector))) {
-            self.outside.versions(sector).into_iter().for_each(|version| *version *= 2);
-            let (data, Promise { flushed, acknowledged }) =
-                (self.outside.disks[child].cache[sector], self.outside.promises[sector]);
-            self.check(ADVISES_WELL, data >= flushed || !is_advised);
-            if data >= acknowledged {
-                continue;
-            }
-            let Outside { disks, promises, operations, .. } = &mut self.outside;
-            let Disk { cache, durable, .. } = &mut disks[child];
-            for version in
-                [&mut cache[sector], &mut durable[sector]].into_iter().filter(|version| **version == data)
-            {
-                *version = acknowledged + 1;
-            }
-            promises[sector] =
-                Promise { flushed: if data < flushed { 0 } else { flushed }, acknowledged: acknowledged + 1 };
+    /// After a reported loss the guest may get what any source has. The operator answers for a child that he
+    /// has `given_up`.
+    fn accept_losses(&mut self, given_up: bool) {
+        let lost = self.ledger.take_losses().ranges;
+        for sector in (0..self.setup.sectors).filter(|sector| lost.overlaps(range(*sector))) {
+            let sources = self.ledger.first_section(range(sector)).sources;
+            let disks = sources.iter().map(|source| self.outside.disks[source.0 as usize]);
+            let data: Vec<Version> = disks.map(|disk| disk.cache[sector].min(disk.durable[sector])).collect();
+            let flushed = self.outside.promises[sector].flushed;
+            self.check(RESTORES_WELL, given_up || data.iter().any(|data| *data >= flushed));
+            let least = data.into_iter().min().unwrap();
+            let Outside { promises, operations, lost, .. } = &mut self.outside;
+            *lost |= 1 << sector;
+            let Promise { flushed, acknowledged } = &mut promises[sector];
+            let mut promised = vec![flushed, acknowledged];
             for operation in operations {
                 match operation {
-                    // The last acknowledged write is still welcome.
-                    Operation::CopyWrite { sector: own, data, .. } if *own == sector => {
-                        *data = (*data).max(acknowledged + 1)
-                    }
-                    Operation::Flush { covers, .. } => {
-                        covers[sector] = covers[sector].min(promises[sector].flushed)
-                    }
+                    Operation::Flush { covers, .. } => promised.push(&mut covers[sector]),
+                    Operation::Read { section, oldest, .. } if section.range == range(sector) => promised.push(oldest),
                     _ => {}
                 }
             }
+            promised.into_iter().for_each(|version| *version = least.min(*version));
         }
-        self.ledger.apply(Event::Chosen { child: id(child), within: self.setup.whole() });
-        Some(())
     }
 
     /// The data that wins among the children that have `answered`, and whether it may be returned, repaired with, and copied.
@@ -937,7 +926,7 @@ impl<'a> World<'a> {
                 .for_each(|version| **version = if **version < flushed { 0 } else { rank(**version) });
         }
         if !self.setup.has_all_events && !self.setup.has_superblocks {
-            self.ledger.forget_failures_and_advice();
+            self.ledger.forget_failures();
         }
         // No operation is in flight when the order of the children has changed.
         let mut order = self.children();
@@ -1043,8 +1032,13 @@ impl World<'_> {
                 self.join(child);
             }
         }
-        if !self.setup.has_superblocks {
-            self.choose(children[0]);
+        // The operator has given up the only child.
+        if !self.setup.has_superblocks && !self.ledger.unknown(whole).is_empty() {
+            return self.setup.has_all_events;
+        }
+        let lost = self.outside.lost;
+        for sector in (0..self.setup.sectors).filter(|sector| has(lost, *sector)) {
+            self.run(Request::Write { sector }, Fate::default());
         }
         self.resend();
         // The operator has taken flushed data away, or has left a member out. He has to open the set anew.

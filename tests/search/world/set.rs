@@ -11,7 +11,7 @@ use super::{
     has, id, range, require, subsets, Action, Disk, Fate, OldRule, Request, Set, World, CHILDREN,
     READS_NEW_DATA, SPARES_OTHERS,
 };
-use crate::driver::quorum::ledger::{ChildId, Ledger, Origin};
+use crate::driver::quorum::ledger::{Caches, ChildId, Ledger, Origin};
 use crate::driver::quorum::roster::{Change, Finding, Kind, Roster};
 use crate::driver::quorum::superblock::{
     Assembly, BadLabel, Candidate, Header, Label, Membership, Record, Refusal, Standing, Uuid,
@@ -107,6 +107,7 @@ impl World<'_> {
                 .map(Arc::new);
         self.outside.set = Some(Box::new(set));
         self.outside.roster.decide(Kind::Set);
+        self.ledger.set_caches(Caches::Kept);
         (0..self.setup.children).for_each(|child| self.note_finding(child, Finding::Member));
         assert!(self.settle());
         // All members have to store the second record too. The tool that creates a set goes on to a third.
@@ -372,6 +373,7 @@ impl World<'_> {
             self.attach(child, Origin::Open);
         }
         self.outside.roster.decide(Kind::Set);
+        self.ledger.set_caches(Caches::Kept);
         let (threshold, mut missing) = (self.setup.rules.threshold, (CHILDREN..).map(id));
         let threshold = if winner.is_some() { 1 } else { threshold };
         let membership = Membership::open(&assembly, &mut self.ledger, threshold, session, true, || {

@@ -29,6 +29,18 @@ pub(crate) enum Health {
     Suspended,
 }
 
+/// What decides whether a plain child becomes a source again when no source is left.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Hash)]
+pub(super) struct Doubts {
+    /// The ranges that the child lacks only because it may have lost its cache.
+    pub(super) doubted: Ranges,
+    /// The ranges that the child lacked before its unflushed writes. Without these writes it has not even the
+    /// flushed data.
+    pub(super) outdated: Ranges,
+    /// The period in which unflushed writes were last dropped from the record.
+    pub(super) forgot_in: Option<Period>,
+}
+
 /// One child. `lacks` takes precedence over `unflushed`, and a byte that is in neither is durable.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct Account {
@@ -37,6 +49,8 @@ pub(super) struct Account {
     /// The number of ranges above which some of `lacks` are joined.
     limit: usize,
     pub(super) unflushed: Dated,
+    /// `None` for a member.
+    pub(super) doubts: Option<Doubts>,
     /// The unsettled ranges whose last write the child has failed, and a source has done.
     pub(super) failed_writes: Ranges,
     /// The period of the last unflushed copy.
@@ -56,12 +70,13 @@ pub(super) struct Account {
 
 impl Account {
     /// A child that works, and is durable everywhere.
-    pub(super) fn new(id: ChildId, has_flushed_data: bool) -> Self {
+    pub(super) fn new(id: ChildId, has_flushed_data: bool, is_plain: bool) -> Self {
         Self {
             id,
             lacks: Ranges::default(),
             limit: EXACT_RANGES,
             unflushed: Dated::default(),
+            doubts: is_plain.then(Doubts::default),
             failed_writes: Ranges::default(),
             copied_in: None,
             has_flushed_data,
@@ -109,6 +124,15 @@ impl Account {
     /// The range stays in `unflushed`: a read that is in flight may still rely on the child's cache.
     pub(super) fn lack(&mut self, range: ByteRange) {
         self.lacks.add(range);
+        self.doubts.iter_mut().for_each(|doubts| doubts.doubted.remove(range));
+    }
+
+    /// Like [`Account::lack`], for a child that may still have the range.
+    pub(super) fn doubt(&mut self, ranges: &Ranges) {
+        if let Some(doubts) = &mut self.doubts {
+            doubts.doubted.extend(ranges.clone().without(&self.lacks).iter());
+        }
+        self.lacks.extend(ranges.iter());
     }
 
     /// Like [`Account::lack`], for a child whose data in the range may be anything, and not just older.
@@ -123,6 +147,13 @@ impl Account {
     }
 
     pub(super) fn receive(&mut self, period: Period, range: ByteRange) {
+        if let Some(Doubts { doubted, outdated, .. }) = &mut self.doubts {
+            doubted.remove(range);
+            outdated.extend(self.lacks.within(range));
+            if outdated.len() > EXACT_RANGES {
+                outdated.close_gaps(EXACT_RANGES, |_| true);
+            }
+        }
         self.lacks.remove(range);
         self.unflushed.add(period, range);
     }
@@ -137,6 +168,19 @@ impl Account {
     pub(super) fn note_flush(&mut self, period: Period) {
         self.unflushed.forget(period);
         self.copied_in = self.copied_in.filter(|copied_in| *copied_in > period);
+        let Some(Doubts { doubted, outdated, forgot_in }) = &mut self.doubts else { return };
+        *forgot_in = forgot_in.filter(|forgot_in| *forgot_in > period);
+        if !outdated.is_empty() {
+            let is_volatile = |range| doubted.within(range).chain(self.unflushed.within(range));
+            *outdated = outdated.iter().flat_map(is_volatile).collect();
+        }
+    }
+
+    /// Drops the unflushed writes of a plain child from the record.
+    pub(super) fn forget_unflushed(&mut self, period: Period) {
+        if let Some(doubts) = &mut self.doubts {
+            (self.unflushed, doubts.forgot_in) = (Dated::default(), Some(period));
+        }
     }
 
     /// Forgets the unflushed ranges that the child lacks. Returns whether there were any; no read in flight may rely on the child then.
@@ -146,12 +190,15 @@ impl Account {
         !lacked.is_empty()
     }
 
-    /// Returns whether the child had anything to lose.
-    pub(super) fn lose_cache(&mut self, now: Stamp) -> bool {
-        let lost = std::mem::take(&mut self.unflushed);
-        self.lacks.extend(lost.iter());
+    /// Returns what the child had to lose, and whether that was more than the record has.
+    pub(super) fn lose_cache(&mut self, now: Stamp) -> (Ranges, bool) {
+        let mut lost = std::mem::take(&mut self.unflushed).all();
+        let forgetful =
+            self.doubts.as_mut().and_then(|doubts| doubts.forgot_in.take().map(|_| &doubts.outdated));
+        let has_forgotten = forgetful.inspect(|outdated| lost.extend(outdated.iter())).is_some();
+        self.doubt(&lost);
         (self.lost_at, self.copied_in) = (now, None);
-        !lost.is_empty()
+        (lost, has_forgotten)
     }
 
     pub(super) fn has_too_many_ranges(&self) -> bool {

@@ -63,7 +63,8 @@ pub(crate) enum Event<'a> {
     Replaced(ChildId),
     /// All children but the `failed` ones have the new `length`. `changed` begins at the old or the new length, whichever is smaller.
     Resized { length: i64, changed: ByteRange, failed: &'a [ChildId] },
-    /// The child is known to lack these ranges, even if it was their last source.
+    /// The child is known to lack these ranges, even if it was their last source. Other plain children become
+    /// sources then.
     Lacks { child: ChildId, ranges: &'a Ranges },
     /// The superblocks say what the child lacks. The child has had no write since.
     Assigned { child: ChildId, lacks: &'a Ranges, has_flushed_data: bool },
@@ -76,8 +77,6 @@ pub(crate) enum Event<'a> {
     Trusted { child: ChildId, range: ByteRange },
     /// The child is to be overwritten in these ranges, where one of the `witnesses` is a source.
     Distrusted { child: ChildId, ranges: &'a Ranges, witnesses: &'a [ChildId] },
-    /// The operator takes a plain child's data for right in the unknown ranges. The child works.
-    Chosen { child: ChildId, within: ByteRange },
     /// The node has sent its kept writes again, which cover these ranges. No write is in flight.
     Resent { kept: &'a Ranges, whole: ByteRange },
     /// Another open takes over, which learns only what each child lacks.
@@ -108,7 +107,6 @@ impl Event<'_> {
             Self::Distrusted { child, ranges, .. } => {
                 (child, format!("is to be overwritten in {} bytes", bytes(ranges)))
             }
-            Self::Chosen { child, .. } => (child, "is the operator's choice of a source".to_owned()),
             Self::Copied { .. }
             | Self::Restored { .. }
             | Self::Forgotten(_)

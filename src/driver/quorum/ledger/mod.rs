@@ -13,7 +13,8 @@
 //! | `Unflushed` | the child completes a flush that began later | `Durable` |
 //! | `Unflushed` | the child may have lost its cache: [`Event::Failed`], [`Event::TimedOut`] | `Lacks` |
 //! | `Unflushed` | a flush of the node succeeds without the child, and another source exists | `Lacks` |
-//! | `Lacks` | [`Event::Copied`], [`Event::Chosen`], [`Event::Resent`] | `Unflushed` |
+//! | `Lacks` | [`Event::Copied`], [`Event::Resent`] | `Unflushed` |
+//! | `Lacks` | no plain child is a source any more, and the child is among those that come closest | `Durable` |
 //! | source | the byte is unsettled, and another source is the first to complete a flush | `Lacks` |
 //! | source | [`Event::Distrusted`], if another source exists; [`Event::Lacks`] | `Lacks` |
 //! | `Lacks` | [`Event::Trusted`], [`Event::Replaced`], [`Event::Resized`] | `Durable` |
@@ -26,8 +27,16 @@
 //! so each version is valid. The byte is neither returned nor copied until the sources have voted on it, and the losers were rewritten or
 //! distrusted: [`Event::Reconciled`]. A write ends that state too.
 //!
-//! A byte without a source is *unknown*. The ledger never guesses: reads of the byte and all flushes fail, and no child is overwritten,
-//! until the byte is written again. Among plain children the guest has to do that, or the operator chooses a child.
+//! A byte without a source is *unknown*: reads of the byte and all flushes fail, and no child is overwritten,
+//! until the byte is written again.
+//!
+//! Plain children don't stay in that state. The children that had the byte's last write, and only *may* have
+//! lost it, become sources again, and vote as with the C driver. If a loss would leave none of them with the
+//! flushed data, all children become sources. So nothing is copied over a child that may be the last with the
+//! newest data, or with the flushed data. [`Ledger::take_losses`] reports it.
+//!
+//! Nothing proves that plain children were equal at the open, so only ranges that were written may be copied
+//! between them. The ledger drops unflushed or failed writes that are too many to record exactly.
 //!
 //! For members the node *keeps* each write until a flush has succeeded, and such a flush needs a member that lacks nothing. So the node
 //! itself writes unknown bytes again, and to the ledger these are ordinary writes. An unknown byte that is not kept has not changed since
@@ -65,7 +74,7 @@ mod written;
 pub(crate) mod inside;
 
 use absent::Absent;
-use account::Account;
+use account::{Account, Doubts};
 use dated::{Dated, Period};
 use written::Log;
 
@@ -81,10 +90,32 @@ use crate::range::ByteRange;
 /// Up to this many unreconciled ranges are recorded exactly. Beyond that the smallest gaps are compared once more.
 const UNRECONCILED_RANGES: usize = 1 << 16;
 
+/// What it means that a child may have lost its cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Caches {
+    /// The member lacks its unflushed writes, which the node has kept.
+    Kept,
+    /// The plain child lacks its unflushed writes, as long as another child has them.
+    Doubted,
+    /// Nothing, as no other child could stand in: the replication node of a primary answers no read.
+    Trusted,
+}
+
+/// What plain children may have lost, although the node continues.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Losses {
+    /// The ranges that have lost their last source.
+    pub(crate) ranges: Ranges,
+    /// The children that may have lost more writes than the ledger has recorded.
+    pub(crate) children: Vec<ChildId>,
+}
+
 /// What a node knows about its children.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Ledger {
     rules: Rules,
+    caches: Caches,
+    losses: Losses,
     /// The children, in the order in which they vote.
     accounts: Vec<Account>,
     /// The children that were removed.
@@ -102,7 +133,7 @@ pub(crate) struct Ledger {
     now: Stamp,
     /// The latest `lost_at` of all accounts.
     lost_at: Stamp,
-    /// When a silent child last answered, or a suspension ended.
+    /// When a silent child last answered, a suspension ended, or a plain child became a source again.
     readmitted_at: Stamp,
 }
 
@@ -125,6 +156,8 @@ impl Ledger {
     pub(crate) fn new(rules: Rules) -> Self {
         Self {
             rules,
+            caches: Caches::Doubted,
+            losses: Losses::default(),
             accounts: Vec::new(),
             absent: Vec::new(),
             log: Log::new(),
@@ -137,6 +170,19 @@ impl Ledger {
             lost_at: Stamp::default(),
             readmitted_at: Stamp::default(),
         }
+    }
+
+    /// Members stay members.
+    pub(crate) fn set_caches(&mut self, caches: Caches) {
+        self.caches = caches;
+        if caches == Caches::Kept {
+            self.accounts.iter_mut().for_each(|account| account.doubts = None);
+        }
+    }
+
+    /// The losses since the last call.
+    pub(crate) fn take_losses(&mut self) -> Losses {
+        std::mem::take(&mut self.losses)
     }
 
     /// The short way of [`Ledger::end_write`] for a write that all children have done. Returns false and records nothing if the write would
@@ -163,10 +209,14 @@ impl Ledger {
             for account in &mut self.accounts {
                 if account.has_kept(began, failed) {
                     account.receive(self.period, range);
+                } else if account.doubts.is_some() && !failed.contains(&account.id) {
+                    account.receive(self.period, range);
+                    account.doubt(&Ranges::from_iter([range]));
                 } else {
                     account.lack(range);
                 }
             }
+            self.restore_sources(Ranges::from_iter([range]), None);
         } else {
             self.unsettled.add(self.period, range);
             self.unreconciled.remove(range);
@@ -231,7 +281,14 @@ impl Ledger {
             self.note_flush(child, flush);
         }
         let kept = self.ids(|account| account.has_kept(flush.began, failed));
-        let is_durable = flush.needs.iter().all(|sources| sources.iter().any(|source| kept.contains(source)));
+        let is_doubted = |source: &ChildId| {
+            self.account(*source).is_some_and(|own| own.doubts.is_some() && own.lost_at > flush.began)
+        };
+        // If all sources were doubted meanwhile, they are sources again, and their flush counts.
+        let is_durable = flush.needs.iter().all(|sources| {
+            sources.iter().any(|source| kept.contains(source))
+                || (sources.iter().all(is_doubted) && sources.iter().any(|source| !failed.contains(source)))
+        });
         let has_succeeded = is_durable && self.are_enough(flush.began, failed);
         if has_succeeded {
             for account in &mut self.accounts {
@@ -304,6 +361,7 @@ impl Ledger {
             Event::Lacks { child, ranges } => {
                 self.change(child, |account| ranges.iter().for_each(|range| account.forfeit(range)));
                 self.revise(child);
+                self.restore_sources(ranges.clone(), Some(child));
             }
             Event::Assigned { child, lacks, has_flushed_data } => {
                 self.change(child, |account| account.assign(lacks.clone(), has_flushed_data));
@@ -321,7 +379,6 @@ impl Ledger {
                 self.distrust(child, ranges, |account| witnesses.contains(&account.id));
                 self.change(child, |account| account.has_flushed_data = false);
             }
-            Event::Chosen { child, within } => self.choose(child, within),
             Event::Resent { kept, whole } => {
                 if let Some(&child) = self.ids(|account| account.works() && account.has_flushed_data).first()
                 {
@@ -333,8 +390,8 @@ impl Ledger {
         self.end_event();
     }
 
-    // DIVERGES: a child that may have lost its cache counts as having missed all writes since its last good flush; the C driver goes on
-    // reading from it.
+    // DIVERGES: a child that may have lost its cache counts as having missed all writes since its last good
+    // flush, if another child has them; the C driver goes on reading from it.
     fn fail(&mut self, child: ChildId, errno: Option<Errno>, has_lost_cache: bool) {
         if self.works(child)
             || self.accounts.iter().filter(|account| account.works()).count() < self.rules.threshold
@@ -343,12 +400,44 @@ impl Ledger {
         }
         let now = self.tick();
         self.change(child, |account| account.failure = Some((errno, now)));
-        if has_lost_cache {
-            self.lost_at = now;
-            if self.account_mut(child).is_some_and(|account| account.lose_cache(now)) {
-                self.revise(child);
+        if !has_lost_cache || self.caches == Caches::Trusted {
+            return;
+        }
+        self.lost_at = now;
+        let Some((lost, has_forgotten)) = self.account_mut(child).map(|account| account.lose_cache(now))
+        else {
+            return;
+        };
+        self.losses.children.extend(has_forgotten.then_some(child));
+        if !lost.is_empty() {
+            self.revise(child);
+            self.restore_sources(lost, None);
+        }
+    }
+
+    /// Gives the parts of `ranges` that all plain children lack sources again, but not the `excluded` child.
+    fn restore_sources(&mut self, ranges: Ranges, excluded: Option<ChildId>) {
+        if self.caches == Caches::Kept || self.accounts.iter().all(|account| Some(account.id) == excluded) {
+            return;
+        }
+        let unknown = self.lacked_by(ranges, |_| true);
+        if unknown.is_empty() {
+            return;
+        }
+        let mut for_all = unknown.clone();
+        for Doubts { doubted, outdated, .. } in self.accounts.iter().flat_map(|account| &account.doubts) {
+            for_all.subtract(&unknown.intersection(doubted).without(outdated));
+        }
+        for account in self.accounts.iter_mut().filter(|account| Some(account.id) != excluded) {
+            let Some(Doubts { doubted, .. }) = &mut account.doubts else { continue };
+            for range in unknown.intersection(doubted).iter().chain(for_all.iter()) {
+                doubted.remove(range);
+                account.lacks.remove(range);
             }
         }
+        unknown.iter().for_each(|range| self.note_settled(range));
+        self.losses.ranges.extend(unknown.iter());
+        self.readmitted_at = self.tick();
     }
 
     /// Lets all suspended children take operations again, as the node may need them now.
@@ -406,7 +495,7 @@ impl Ledger {
 
     // DIVERGES: a child that is removed and added again lacks what it has missed; the C driver takes it for up to date.
     fn add(&mut self, child: ChildId, origin: Origin, whole: ByteRange) {
-        let mut account = Account::new(child, origin == Origin::Open);
+        let mut account = Account::new(child, origin == Origin::Open, self.caches != Caches::Kept);
         let returning = self.absent.iter().position(|absent| origin == Origin::Returned(absent.id));
         match (origin, returning) {
             (Origin::Open, _) => {}
@@ -486,14 +575,27 @@ impl Ledger {
     }
 
     fn move_log(&mut self) {
-        for (period, range) in self.log.entries() {
-            self.accounts.iter_mut().for_each(|account| account.unflushed.add(period, range));
+        if self.caches == Caches::Kept || self.log.is_exact() {
+            for (period, range) in self.log.entries() {
+                self.accounts.iter_mut().for_each(|account| account.unflushed.add(period, range));
+            }
+        } else {
+            self.accounts.iter_mut().for_each(|account| account.forget_unflushed(self.period));
         }
         self.log.clear();
+        if self.caches == Caches::Trusted {
+            self.accounts.iter_mut().for_each(|account| account.unflushed = Dated::default());
+        }
     }
 
     /// Limits the memory, and updates `first`.
     fn end_event(&mut self) {
+        for account in self.accounts.iter_mut().filter(|account| account.unflushed.len() > EXACT_WRITES) {
+            account.forget_unflushed(self.period);
+        }
+        if self.caches != Caches::Kept && self.unsettled.len() > EXACT_WRITES {
+            self.note_settled(ByteRange::ALL);
+        }
         while let Some(index) = self.accounts.iter().position(Account::has_too_many_ranges) {
             let mut account = self.accounts.remove(index);
             account.join_ranges(|gap| self.accounts.iter().any(|other| !other.lacks.overlaps(gap)));
@@ -558,7 +660,8 @@ impl Ledger {
         children.iter().filter_map(|child| self.account(*child)).any(|account| account.revised_at > began)
     }
 
-    /// Whether a silent child has answered after `began`, or a suspension has ended. A request that has failed is worth another attempt then.
+    /// Whether a silent child has answered after `began`, a suspension has ended, or a plain child has become
+    /// a source again.
     pub(crate) fn has_readmitted(&self, began: Stamp) -> bool {
         self.readmitted_at > began
     }
@@ -655,8 +758,7 @@ impl Ledger {
         self.lacked_by(Ranges::from_iter([range]), |_| true)
     }
 
-    /// The children that are known to have all that the last successful flush has covered. [`Event::Chosen`] with one of them loses only
-    /// unflushed writes.
+    /// The children that are known to have all that the last successful flush has covered.
     pub(crate) fn with_flushed_data(&self) -> Vec<ChildId> {
         self.ids(|account| account.has_flushed_data)
     }
@@ -769,10 +871,12 @@ impl Ledger {
         alone
     }
 
-    /// Whether as many children as the threshold have done an operation, and one of them has certainly kept its cache since.
+    /// Whether as many children as the threshold have done an operation, and among members one has certainly
+    /// kept its cache since.
     fn are_enough(&self, began: Stamp, failed: &[ChildId]) -> bool {
         self.accounts.len().saturating_sub(failed.len()) >= self.rules.threshold
-            && self.accounts.iter().any(|account| account.has_kept(began, failed))
+            && (self.caches != Caches::Kept
+                || self.accounts.iter().any(|account| account.has_kept(began, failed)))
     }
 
     /// See [`Flush::needs`]. An unknown range has the empty set.

@@ -47,6 +47,9 @@ impl Log {
             std::mem::swap(&mut self.recent, &mut self.earlier);
         } else {
             self.recent.1.ranges().for_each(|range| self.earlier.1.add(range));
+            if self.recent.1.has_bits {
+                self.earlier.1.fold();
+            }
             self.earlier.0 = self.recent.0;
             self.recent.1.clear();
         }
@@ -64,6 +67,11 @@ impl Log {
 
     pub(super) fn clear(&mut self) {
         self.forget(Period(u64::MAX));
+    }
+
+    /// Whether the entries have only ranges that were written.
+    pub(super) fn is_exact(&self) -> bool {
+        !self.recent.1.has_bits && !self.earlier.1.has_bits
     }
 
     /// The writes with their periods, the oldest first.

@@ -272,7 +272,13 @@ impl Metadata {
     /// Whether a request that has failed is worth another attempt; see [`Fanout::has_stand_in`] and [`Metadata::has_returned`].
     #[cold]
     pub(crate) async fn has_stand_in(&self, rq: &Request, began: Stamp, retries: &mut Retries) -> bool {
-        self.has_returned(rq, retries).await || self.fanout.has_stand_in(rq, began).await
+        if self.has_returned(rq, retries).await {
+            return true;
+        }
+        let has_answered = self.mirror().has_superblocks() && self.fanout.has_stand_in(rq, began).await;
+        // A member that was silent gets no request until it is identified.
+        retries.has_identified &= !has_answered;
+        has_answered
     }
 
     /// Once for each request, identifies the children that get no requests until then: the resync may be a second away, and doesn't run

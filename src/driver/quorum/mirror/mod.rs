@@ -22,7 +22,7 @@ pub use children::{Children, Removed};
 pub(crate) use member::{new_id, Member};
 pub(crate) use vacancies::Vacancy;
 
-use super::ledger::{ChildId, Event, Flush, Ledger, Origin, Ranges, Rules, Stamp};
+use super::ledger::{Caches, ChildId, Event, Flush, Ledger, Losses, Origin, Ranges, Rules, Stamp};
 use super::options::{Options, ReadPattern};
 use super::roster::{Change, Finding, Kind, Role, Roster};
 use super::superblock::DATA_OFFSET;
@@ -64,6 +64,8 @@ struct State {
     vacancies: Vacancies,
     /// The child that a copy of the node is about to replace, and the image that it has until then.
     replacing: Option<(Child, ImageId)>,
+    /// Whether a warning has reported a range without a source since the last successful flush.
+    has_warned: bool,
 }
 
 /// The locked ledger, for questions.
@@ -93,6 +95,7 @@ impl Mirror {
                 roster: Roster::default(),
                 vacancies: Vacancies::default(),
                 replacing: None,
+                has_warned: false,
             }),
             failures: Arc::default(),
             first_difference: AtomicI64::new(i64::MAX),
@@ -241,7 +244,7 @@ impl Mirror {
             return true;
         }
         let has_succeeded = state.ledger.end_write(range, began, failed);
-        self.publish(&state);
+        self.publish(&mut state);
         has_succeeded
     }
 
@@ -264,10 +267,12 @@ impl Mirror {
     pub(crate) fn end_flush(&self, flush: &Flush, failed: &[ChildId]) -> bool {
         let mut state = self.lock();
         if failed.is_empty() && state.ledger.end_healthy_flush(flush) {
+            state.has_warned = false;
             return true;
         }
         let has_succeeded = state.ledger.end_flush(flush, failed);
-        self.publish(&state);
+        self.publish(&mut state);
+        state.has_warned &= !has_succeeded;
         has_succeeded
     }
 
@@ -308,6 +313,7 @@ impl Mirror {
     pub(crate) fn decide(&self, kind: Kind) {
         let mut state = self.lock();
         state.roster.decide(kind);
+        self.update_caches(&mut state);
         self.update_atomics(&state);
     }
 
@@ -416,9 +422,18 @@ impl Mirror {
     fn attach(&self, state: &mut State, member: &Member, origin: Origin, whole: ByteRange) {
         self.record(&mut state.ledger, Event::Added { child: member.id, origin, whole });
         self.cast(state, member.id, Change::Attached);
+        self.update_caches(state);
         if member.child.is_replication() && state.roster.kind() != Kind::Set {
             self.cast(state, member.id, Change::Found(Finding::Plain, state.ledger.now()));
         }
+    }
+
+    fn update_caches(&self, state: &mut State) {
+        state.ledger.set_caches(match state.roster.kind() {
+            Kind::Set => Caches::Kept,
+            _ if self.members().iter().any(|member| member.child.is_replication()) => Caches::Trusted,
+            _ => Caches::Doubted,
+        });
     }
 
     /// Records the removal of a child that has left the list. The ledger remembers a member, and the latest plain children. Main loop.
@@ -435,6 +450,7 @@ impl Mirror {
         self.change(|state| {
             self.record(&mut state.ledger, Event::Removed(id));
             self.cast(state, id, Change::Removed);
+            self.update_caches(state);
             let forgotten =
                 vacancy.map_or((!is_member).then_some(id), |vacancy| state.vacancies.note_removal(vacancy));
             forgotten.into_iter().for_each(|child| self.record(&mut state.ledger, Event::Forgotten(child)));
@@ -472,7 +488,7 @@ impl Mirror {
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.lock();
         let result = change(&mut state);
-        self.publish(&state);
+        self.publish(&mut state);
         result
     }
 
@@ -539,11 +555,35 @@ impl Mirror {
         Some(Event::Failed { child: member.id, errno, has_lost_cache })
     }
 
-    /// Updates the atomics, and wakes the resync. The caller holds the mutex.
+    /// Updates the atomics, warns of losses, and wakes the resync. The caller holds the mutex.
     #[cold]
-    fn publish(&self, state: &State) {
+    fn publish(&self, state: &mut State) {
         self.update_atomics(state);
+        self.warn_of_losses(state);
         self.wake_resync();
+    }
+
+    /// Warns at once, as the process may exit before the next round of the resync.
+    fn warn_of_losses(&self, state: &mut State) {
+        let Losses { ranges, children } = state.ledger.take_losses();
+        if let Some(offset) = ranges.first_offset().filter(|_| !state.has_warned) {
+            state.has_warned = true;
+            self.stats.warning(&format!(
+                "quorum node '{}': the last writes to {} bytes from offset {offset} on may be lost, as each \
+                 child that had them has failed; if a server has crashed, scrub the children, and \
+                 check the guest's file systems",
+                self.bs().name(),
+                ranges.bytes_within(ByteRange::ALL)
+            ));
+        }
+        for Member { name: child, .. } in children.into_iter().filter_map(|child| self.member_by_id(child)) {
+            let name = self.bs().name();
+            self.stats.warning(&format!(
+                "quorum node '{name}': {child} has failed with more unflushed writes than the quorum \
+                 records; if its server has crashed, overwrite it with \
+                 'qom-set /quorum/{name} resync {child}'"
+            ));
+        }
     }
 
     fn update_atomics(&self, State { ledger, roster, .. }: &State) {

@@ -70,14 +70,23 @@ impl Requests {
     pub(crate) async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         range.check_memory(iov.bytes())?;
         let (mirror, event) = (self.mirror(), QuorumEvent::new(QuorumOp::Read, range));
-        let mut retries = Retries::default();
+        let (mut retries, mut has_asked_again) = (Retries::default(), false);
         loop {
             let read = Read { iov, range, event, began: mirror.now() };
+            let has_left_out_children = mirror.may_differ(range);
             let result = self.attempt(rq, &read).await;
             match result {
                 Ok(()) => return Ok(()),
                 Err(Miss::Revised) => {}
                 Err(Miss::Children(_)) if self.metadata.has_stand_in(rq, read.began, &mut retries).await => {}
+                // A plain child is a source again. Ask once, or a bad sector could loop beside writes.
+                Err(Miss::Children(_))
+                    if has_left_out_children
+                        && !has_asked_again
+                        && mirror.ledger().has_readmitted(read.began) =>
+                {
+                    has_asked_again = true
+                }
                 Err(Miss::Children(errno)) => {
                     // DIVERGES: that no child could be read is a QUORUM_FAILURE too; the C driver does not send one in fifo mode.
                     event.failure(mirror.bs());
