@@ -239,22 +239,6 @@ def unreadable_sector_of_the_source_keeps_only_itself_from_being_copied(t):
 
 
 @test()
-def sector_that_one_server_cannot_read_is_rewritten(t):
-    data = b"d" * 4 * MIB
-    with cluster(t, "ab", content=data) as (daemon, a, b):
-        a.kill()
-        a.start(bad_sector=2100)
-        daemon.add(quorum_node([a.node(), b.node()], 1, **FIFO))
-        with guest_of(t, daemon) as guest:
-            check(guest.read_all() == data, "the guest reads other data")
-            wait_for(lambda: children(daemon)["a"]["copied-bytes"], 120, "the rewrite")
-            wait_until_in_sync(daemon)
-            check_equal(children(daemon)["a"]["copied-bytes"], 4096)
-            b.kill()
-            check(guest.read_all() == data, "the guest reads other data")
-
-
-@test()
 def two_of_three_is_read_with_one_source_while_a_blank_disk_is_filled(t):
     data = b"d" * 4 * MIB
     with cluster(t, "ab", content=data) as (daemon, a, b), Server(t, "n", len(data)) as blank:

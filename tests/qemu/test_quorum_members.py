@@ -150,6 +150,17 @@ cases("quorum_members", [(f"member is used with a bad sector in {part}", bad_sec
 
 
 @test()
+def sector_that_one_server_cannot_read_is_rewritten(t):
+    with members(t, "ab", 1) as (daemon, a, b):
+        daemon.add(quorum_node(nodes_of((a, b)), 1, **FIFO))
+        a.kill()
+        a.start(bad_sector=4100, is_lasting=True)
+        with guest_of(t, daemon) as guest:
+            wait_for(lambda: guest.read_all() == OLD and children(daemon)["a"]["copied-bytes"], 120, "the rewrite")
+        check_equal(children(daemon)["a"]["copied-bytes"] % 4096, 0)
+
+
+@test()
 def two_empty_disks_do_not_outvote_the_third(t):
     with members(t, "abc", 2) as (daemon, a, b, c):
         daemon.add(quorum_node(nodes_of((a, b, c)), 2, **REPAIRS))

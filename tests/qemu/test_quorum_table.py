@@ -162,8 +162,8 @@ def quick_zeroes_reach_all_children_or_are_refused(case, c):
 
 FAST_ZERO = "fast-zero"
 NUMBER = {"eio": 5, "enospc": 28, "enotsup": 95}
-DIVERGENCES = (each_sector_is_voted_on, status_leaves_failed_children_out, fifo_read_of_which_all_children_failed_sends_a_failure, failed_flush_sends_a_failure,
-               quick_zeroes_reach_all_children_or_are_refused)
+DIVERGENCES = (each_sector_is_voted_on, status_leaves_failed_children_out, fifo_read_of_which_all_children_failed_sends_a_failure,
+               failed_flush_sends_a_failure, quick_zeroes_reach_all_children_or_are_refused)
 
 
 def expected(case, c):
@@ -175,11 +175,11 @@ def expected(case, c):
 
 
 def without_the_resync(case, wanted, found):
-    """`found` without what the resync may have done by now: it rewrites what a child can't read, and evens out a write that has failed."""
+    """`found` without what the resync may have done by now: it evens out a write that has failed."""
     if IS_SELF:
         return found
     is_read = case.operation == "read"
-    targets = in_state(case, "eio", "enospc") if is_read else range(case.count) if wanted.error else ()
+    targets = range(case.count) if wanted.error and not is_read else ()
 
     def is_copy(data):
         return all(any(data[at:at + 512] == source[at:at + 512] for source in wanted.children) for at in range(0, SLOT, 512))

@@ -467,7 +467,7 @@ TEST(failed_write_is_not_evened_out_from_a_child_that_has_failed_it)
     }
 }
 
-/* --- Silent members - ------------------------------------------------------------------------------------------------------- */
+/* --- Silent members -------------------------------------------------------------------------------------------------------- */
 
 TEST(silent_child_times_out_while_another_one_is_stale)
 {
@@ -738,15 +738,15 @@ TEST(source_that_is_down_is_not_asked_for_each_sector)
     heal_and_end(&voters);
 }
 
-TEST(sector_that_one_child_cannot_read_is_rewritten)
+TEST(sector_that_one_member_cannot_read_is_rewritten)
 {
     static const int64_t offsets[] = { 0, 5 * BYTES + 512 };
     struct voters voters;
     unsigned i;
 
-    for (i = 0; i < 8; i++) {
-        (i & 1 ? voters_open_nbd : voters_open)(&voters, 3, LENGTH, i & 2 ? FIFO : MAJORITY);
-        voters.disk[0]->bad_offset = offsets[i / 4];
+    for (i = 0; i < 4; i++) {
+        open_members(&voters, 3, LENGTH, i & 1 ? FIFO : MAJORITY);
+        voters.disk[0]->bad_offset = DATA_OFFSET + offsets[i / 2];
         voters.disk[0]->bad_bytes = 512;
         CHECK_INT(read_old(&voters, 0, LENGTH), 0);
         CHECK_CONTAINS(states(&voters), "disk0:failed:0 ");
@@ -755,6 +755,20 @@ TEST(sector_that_one_child_cannot_read_is_rewritten)
         CHECK_INT(quorum_query(&voters.bs)->copied_bytes, BYTES);
         heal_and_end(&voters);
     }
+}
+
+/* The other children may be stale since an earlier open, and the fault may pass. */
+TEST(sector_that_a_plain_child_cannot_read_is_left_alone)
+{
+    struct voters voters;
+
+    open_servers(&voters, 2, LENGTH, FIFO);
+    voters.disk[0]->bad_bytes = 512;
+    CHECK_INT(read_old(&voters, 0, LENGTH), 0);
+    CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
+    CHECK_INT(voters_calls(&voters, QBR_CHILD_WRITE), 0);
+    CHECK_TEXT(states(&voters), "disk0:assumed-equal:0 disk1:assumed-equal:0 ");
+    end(&voters);
 }
 
 TEST(read_of_two_of_three_succeeds_with_one_source_and_a_child_that_is_catching_up)

@@ -188,10 +188,10 @@ TEST(scrub_has_a_bad_sector_rewritten_and_compares_its_chunk_again)
 {
     struct voters voters;
 
-    voters_open_nbd(&voters, 2, LENGTH, FIFO);
-    voters.disk[1]->bad_offset = BYTES;
+    voters_open_set(&voters, 2, LENGTH, FIFO);
+    voters.disk[1]->bad_offset = DATA_OFFSET + BYTES;
     voters.disk[1]->bad_bytes = 512;
-    disk_corrupt(voters.disk[0], 0);
+    disk_corrupt(voters.disk[0], DATA_OFFSET);
     CHECK_CONTAINS(run(&voters, "check"), "differing=512 repaired=0 undecided=512 unchecked=0");
     CHECK_CONTAINS(events_take(), "bad(read,disk1,EIO,0+128)");
     end(&voters);

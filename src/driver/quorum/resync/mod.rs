@@ -257,7 +257,7 @@ impl Resync {
     /// Whether something is to be written to a child, or flushed.
     fn needs_turn(&self, target: Target<'_>) -> bool {
         let (mirror, child, range) = (target.fanout.mirror(), target.member.id, target.writable_range());
-        let may_have_bad_sectors = target.member.has_unreadable()
+        let may_have_bad_sectors = (mirror.has_superblocks() && target.member.has_unreadable())
             || self.state.lock().progress.get(&child).is_some_and(Progress::is_searching);
         let ledger = mirror.ledger();
         mirror.bs().is_writable()

@@ -42,7 +42,9 @@ impl Turn<'_> {
     pub(super) async fn run(&mut self, rq: &Request, has_failed: bool) {
         let (began, target) = (Instant::now(), self.target);
         let mut count = if has_failed { 1 } else { BATCH_CHUNKS };
-        self.rewrite_unreadable(rq).await;
+        if self.mirror().has_superblocks() {
+            self.rewrite_unreadable(rq).await;
+        }
         while self.may_go_on() && target.member.works() {
             let chunks = self.next_batch(count);
             let needs_flush = self.mirror().ledger().needs_flush(target.member.id);
@@ -153,8 +155,9 @@ impl Turn<'_> {
         }
     }
 
-    /// Finds the blocks that the child can't read, among the ranges of its failed reads, and rewrites them from the other sources.
-    // DIVERGES: a sector that one child can't read is rewritten; with the C driver it stays unreadable.
+    /// Finds the blocks that a member can't read, among the ranges of its failed reads, and rewrites them
+    /// from the other sources.
+    // DIVERGES: a sector that one member can't read is rewritten; with the C driver it stays unreadable.
     async fn rewrite_unreadable(&mut self, rq: &Request) {
         let (began, target, all) = (Instant::now(), self.target, self.target.writable_range());
         let failed = target.member.take_unreadable();
