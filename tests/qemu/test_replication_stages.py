@@ -38,7 +38,7 @@ def start_that_fails_leaves_nothing_behind_and_can_be_repeated(t):
 
 
 @test(core=True)
-def secondary_that_is_stopped_forgets_its_guests_writes_and_starts_again(t):
+def secondary_that_is_stopped_keeps_its_guests_writes_until_it_starts_again(t):
     content = Content("stopped")
     secondary = Secondary(t, content.bytes)
     with secondary.machine as machine, secondary.client() as guest:
@@ -50,7 +50,7 @@ def secondary_that_is_stopped_forgets_its_guests_writes_and_starts_again(t):
             on_guest.compare(guest, "while it runs")
             stop(machine, False, False)
             check(status(machine) is None, status(machine))
-            content.compare(guest, "after the stop")
+            on_guest.compare(guest, "after the stop")
         check(machine.quit() == 0, machine.output())
 
 
@@ -103,10 +103,9 @@ def secondary_that_is_inactive_refuses_what_changes_its_disks_and_goes_on(t):
             content.change(client)
         # The disk is exported and stays active, so that this fails; but what is above has become inactive by then.
         refused(machine.command, "blockdev-set-active", node_name="top", active=False)
-        for call in (lambda: machine.command("xen-colo-do-checkpoint"), lambda: stop(machine, False, False)):
-            message = refused(call)
-            check("inactive" in message, message)
-            check(status(machine) is None, status(machine))
+        message = refused(machine.command, "xen-colo-do-checkpoint")
+        check("inactive" in message, message)
+        check(status(machine) is None, status(machine))
         # The command leaves the errors of a failover out.
         stop(machine, False, True)
         check("Permission denied" in (status(machine) or ""), status(machine))
@@ -178,9 +177,9 @@ def secondary_without_hidden_disk(t, before=lambda machine: None):
 
 
 @test(core=True)
-def stop_of_a_secondary_whose_hidden_disk_has_lost_its_image_tells_it(t):
+def stop_of_a_secondary_whose_hidden_disk_has_lost_its_image_works(t):
     with secondary_without_hidden_disk(t) as machine:
-        refused(stop, machine, False, False)
+        stop(machine, False, False)
         check(machine.quit() == 0, machine.output())
 
 

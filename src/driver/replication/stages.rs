@@ -81,7 +81,7 @@ impl Replication {
     }
 
     /// Returns the hidden disk, if it is still the backing file of the active disk.
-    // DIVERGES: with another disk in between a checkpoint or stop is refused; the C driver empties the wrong disks.
+    // DIVERGES: with another disk in between a checkpoint is refused; the C driver empties the wrong disks.
     fn check_chain(&self, bs: Bs) -> Result<Child, Error> {
         let hidden = self.held().hidden.ok_or(Errno::ENOMEDIUM)?;
         if bs.is_hidden_disk(hidden) {
@@ -127,38 +127,23 @@ impl Replication {
         Ok(self.status.now().get_error()?)
     }
 
-    /// Stops the replication. With `failover` the secondary's guest keeps its current data.
+    /// Stops the replication. With `failover` a secondary merges its disks; without, they stay as they are.
     ///
     /// # Errors
-    /// If the stop is refused; the stage is unchanged then. If the disks can't be emptied; the replication is stopped
-    /// nevertheless. A failover returns no error.
+    /// If the replication is not running. A failover returns no error.
     pub fn stop(&self, bs: Bs, failover: bool) -> Result<(), Error> {
         if self.status.now().stop(failover)? == Action::Ignore {
             return Ok(());
         }
-        if self.mode() == Mode::Primary {
-            self.status.step(Status::stopped);
-            return Ok(());
-        }
-        if failover {
+        if self.mode() == Mode::Secondary && failover {
             self.fail_over(bs);
             return Ok(());
         }
-        check_writable(bs)?;
-        self.check_chain(bs)?;
-        self.stop_secondary(bs)
-    }
-
-    /// Stops a secondary, and drops the writes of its guest.
-    // DIVERGES: a plain stop of a secondary empties the active and the hidden disk and succeeds; the C driver's always fails,
-    // and leaves them as they are.
-    fn stop_secondary(&self, bs: Bs) -> Result<(), Error> {
-        self.end_backup(bs);
-        let emptied = self.empty_disks();
+        // DIVERGES: a plain stop of a secondary succeeds; the C driver's stops too, but always reports an
+        // error.
         self.release(bs);
-        let error = number(&emptied).err();
-        self.status.step(|now| Status { error, ..now.stopped() });
-        emptied
+        self.status.step(Status::stopped);
+        Ok(())
     }
 
     /// Starts to commit the writes of the secondary's guest to the secondary disk. A failure to start is printed and recorded in

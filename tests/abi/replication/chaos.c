@@ -232,8 +232,8 @@ static void run_secondary(void)
         was[sector] = sector_version(t.node.secondary->content + sector * SECTOR);
     }
     for (i = 0; i < count; i++) {
-        /* There is a failover when the primary is gone, and its server was stopped. */
-        begin(&jobs[i], t.stage == RUNNING && event != FAIL_OVER);
+        /* A failover or a stop comes when the primary is gone, and its server was stopped. */
+        begin(&jobs[i], t.stage == RUNNING && event != FAIL_OVER && event != STOP);
     }
     is_done = happen(event);
     t.is_torn |= t.has_no_backup;
@@ -242,7 +242,7 @@ static void run_secondary(void)
         CHECK(before != NONE || t.stage != NONE || jobs[i].ret == -EIO || jobs[i].kind == FLUSH);
     }
     /* The guest goes on with what is on the secondary disk. */
-    is_new = (event == START && (before == NONE || before == STOPPED)) || (event == STOP && before == RUNNING) ||
+    is_new = (event == START && (before == NONE || before == STOPPED)) ||
         (event == CHECKPOINT && before == RUNNING);
     for (sector = 0; sector < SECTORS; sector++) {
         update_guest(jobs, count, sector, was[sector], is_new, is_done);

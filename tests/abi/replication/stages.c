@@ -203,32 +203,26 @@ TEST(replication_start_of_a_read_only_secondary_is_refused)
 TEST(replication_secondary_that_is_inactive_refuses_what_changes_its_disks_and_goes_on)
 {
     struct side_node node;
-    bool failover;
 
-    for (failover = false;; failover = true) {
-        side_bring(&node, SECONDARY, RUNNING);
-        replica.writable = false;
-        CHECK_CONTAINS(side_checkpoint(&node), "inactive");
-        /* QEMU's core would leave out the other nodes if a failover that can't begin were an error. */
-        check(failover ? "failover" : "stop", SECONDARY, RUNNING, side_stop(&node, failover), failover ? NULL : "inactive");
-        CHECK_INT(errors_reported(), failover);
-        CHECK(!failover || strstr(last_error_reported(), "'r': its failover can't begin: The replication node is read-only or inactive"));
-        CHECK_CONTAINS(side_start(&node, SECONDARY), ALREADY);
-        CHECK(!!side_get_error(&node) == failover);
-        CHECK(replica.backup_runs);
-        CHECK_INT(replica.blocked, 1);
-        CHECK_INT(replica.checkpoints, 1);
-        CHECK_INT(replica.emptied_active, 1);
-        CHECK_INT(node.bs.child_count, 3);
-        replica.writable = true;
-        CHECK(!side_checkpoint(&node));
-        CHECK(!side_get_error(&node));
-        CHECK(!side_stop(&node, failover));
-        side_close(&node);
-        if (failover) {
-            break;
-        }
-    }
+    side_bring(&node, SECONDARY, RUNNING);
+    replica.writable = false;
+    CHECK_CONTAINS(side_checkpoint(&node), "inactive");
+    /* QEMU's core would leave out the other nodes if a failover that can't begin were an error. */
+    CHECK(!side_stop(&node, true));
+    CHECK_INT(errors_reported(), 1);
+    CHECK(strstr(last_error_reported(), "'r': its failover can't begin: The replication node is read-only or inactive"));
+    CHECK_CONTAINS(side_start(&node, SECONDARY), ALREADY);
+    CHECK(side_get_error(&node));
+    CHECK(replica.backup_runs);
+    CHECK_INT(replica.blocked, 1);
+    CHECK_INT(replica.checkpoints, 1);
+    CHECK_INT(replica.emptied_active, 1);
+    CHECK_INT(node.bs.child_count, 3);
+    replica.writable = true;
+    CHECK(!side_checkpoint(&node));
+    CHECK(!side_get_error(&node));
+    CHECK(!side_stop(&node, true));
+    side_close(&node);
 }
 
 TEST(replication_secondary_that_is_inactive_closes)
@@ -240,32 +234,17 @@ TEST(replication_secondary_that_is_inactive_closes)
     side_close(&node);
 }
 
-TEST(replication_stop_of_a_secondary_empties_its_disks_and_clears_the_error)
+TEST(replication_stop_of_a_secondary_keeps_its_guests_writes_and_clears_the_error)
 {
     struct side_node node;
 
     side_bring(&node, SECONDARY, RUNNING);
     CHECK(!side_stop(&node, false));
-    CHECK_INT(replica.emptied_active, 2);
-    CHECK_INT(replica.emptied_hidden, 2);
+    CHECK_INT(replica.emptied_active, 1);
+    CHECK_INT(replica.emptied_hidden, 1);
     side_check_let_go(&node);
     CHECK(!side_get_error(&node));
     CHECK_INT(side_request(&node, R_READ, 0, 512, 0), 0);
-    side_close(&node);
-}
-
-TEST(replication_stop_that_cannot_empty_a_disk_says_so_and_stops)
-{
-    struct side_node node;
-
-    side_bring(&node, SECONDARY, RUNNING);
-    replica.failing = STEP_EMPTY_HIDDEN;
-    CHECK_CONTAINS(side_stop(&node, false), "the host fails here");
-    replica.failing = STEP_NONE;
-    side_check_let_go(&node);
-    CHECK_CONTAINS(side_get_error(&node), "I/O error occurred: No space left");
-    CHECK(!side_start(&node, SECONDARY));
-    CHECK(!side_get_error(&node));
     side_close(&node);
 }
 
@@ -428,7 +407,6 @@ TEST(replication_with_another_disk_behind_the_active_one_empties_none)
     replica.has_another_behind = true;
     CHECK_CONTAINS(side_checkpoint(&node), "another backing file");
     CHECK_CONTAINS(side_get_error(&node), "I/O error");
-    CHECK_CONTAINS(side_stop(&node, false), "another backing file");
     CHECK_INT(replica.emptied_active, 1);
     CHECK_INT(replica.emptied_hidden, 1);
     replica.has_another_behind = false;
