@@ -39,6 +39,8 @@ static struct trial {
     bool is_fifo, is_wild, resyncs;
     /* Requests may make it longer; they may not change it; there is no memory. */
     bool may_grow, is_read_only, is_poor;
+    /* The quorum has warned that writes may be lost. It promises no data from then on. */
+    bool has_lost;
     /* In sectors. */
     unsigned length;
     struct versions sectors[SECTORS];
@@ -112,7 +114,7 @@ static bool is_sure(unsigned sector)
     unsigned i, count = 0;
     uint32_t version = 0;
 
-    if (t.is_wild || t.sectors[sector].is_open || t.is_unsettled[sector]) {
+    if (t.is_wild || t.has_lost || t.sectors[sector].is_open || t.is_unsettled[sector]) {
         return false;
     }
     for (i = 0; i < t.count; i++) {
@@ -196,7 +198,7 @@ static void check_sector(const struct job *job, unsigned index)
     unsigned sector = job->begin + index;
     bool has_witness = whole_and_able(QBR_CHILD_READ) && !t.is_unsettled[sector] && job->allowed[sector].count == 1;
 
-    if (has_witness || sector_version(content) <= CORRUPT) {
+    if (!t.has_lost && (has_witness || sector_version(content) <= CORRUPT)) {
         sector_check(content, &job->allowed[sector], sector);
     }
 }
@@ -231,7 +233,7 @@ static void check_answer(const struct job *job)
         }
         CHECK(job->reach > 0 && job->reach <= job->count * SECTOR && job->reach % SECTOR == 0);
         for (i = 0; i < job->reach / SECTOR && job->ret & QBR_BLOCK_ZERO; i++) {
-            CHECK(versions_have(&job->allowed[job->begin + i], 0));
+            CHECK(t.has_lost || versions_have(&job->allowed[job->begin + i], 0));
         }
         return;
     default:
@@ -301,7 +303,7 @@ static void run_requests(void)
         quorum_finish(round);
     }
     memory_runs_out(false);
-    if (t.resyncs) {
+    if (t.resyncs || t.has_lost) {
         /* That the node is degraded, or that the resync has no source. */
         messages_forget();
     }
@@ -580,6 +582,7 @@ CHAOS(quorum)
         quorum_healing_trial();
         return;
     }
+    warnings_watch("on may be lost", &t.has_lost);
     t.resyncs = chaos_one_in(2);
     t.count = 1 + chaos_below(5);
     t.threshold = 1 + chaos_below(t.count);
@@ -603,7 +606,7 @@ CHAOS(quorum)
             change_something();
         }
     }
-    warnings_take(0);
+    CHECK(t.has_lost || !warnings_reported());
     quorum.close(&t.bs);
     /* Of stale children. */
     messages_forget();
