@@ -138,10 +138,10 @@ def odd_size_write_into_the_tail_keeps_the_rest(t):
 
 
 @test()
-def odd_size_write_before_the_tail_keeps_size_and_tail(t):
+def odd_size_write_before_the_tail_keeps_the_tail_and_pads_the_sector(t):
     odd(t)
     t.io(t.url(), "write -P 0x66 512 100", "read -P 0x55 612 388", "read -P 0 1000 24")
-    check(content(t) == b"U" * 512 + b"\x66" * 100 + b"U" * 388, "the file differs")
+    check(content(t) == b"U" * 512 + b"\x66" * 100 + b"U" * 388 + bytes(24), "the file differs")
 
 
 @test()

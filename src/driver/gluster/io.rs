@@ -28,8 +28,9 @@ impl Gluster {
             let skip = range.len().saturating_sub(rest.len());
             let done = checked(self.file.preadv(rq, iov, skip, rest.offset()).await?, rest)?;
             rest = rest.advance(done);
-            // An unaligned short read means the end of the file, and O_DIRECT allows no read of the rest of that block.
-            if done == 0 || !self.is_aligned(rest.offset()) {
+            // With O_DIRECT an unaligned short read means the end of the file, and the rest of that block can't
+            // be read.
+            if done == 0 || (self.access.direct && !self.is_aligned(rest.offset())) {
                 iov.zero_from(range.len().saturating_sub(rest.len()));
                 break;
             }
@@ -100,8 +101,9 @@ impl Gluster {
     }
 
     /// Records whether a write has the flag FUA, and returns whether the flag applies: `cache.no-flush` overrides it.
+    /// QEMU 7.2 leaves this to the driver, and so do later versions for writes of zeroes.
     fn record_fua(&self, fua: bool) -> bool {
-        let fua = fua && !self.no_flush;
+        let fua = fua && !self.access.no_flush;
         self.is_write_through.store(fua, Ordering::Relaxed);
         fua
     }

@@ -18,7 +18,7 @@ mod status;
 
 pub use create::{create, parse_create_options, parse_create_opts, Create};
 pub use error::Error;
-pub use open::{open, reopen, Access};
+pub use open::{open, reopen};
 pub use resize::{Preallocation, Truncate};
-pub use state::Gluster;
+pub use state::{Access, Gluster};
 pub use status::BlockStatus;

@@ -7,35 +7,12 @@ use std::sync::Arc;
 
 use super::error::Error;
 use super::options::Options;
-use super::resize::is_whole;
-use super::state::Gluster;
+use super::resize::{is_whole, SECTOR};
+use super::state::{Access, Gluster};
 use crate::backend::gfapi::{self, Connection, File, VolumeSpec};
 use crate::errno::{Errno, ToErrno};
 use crate::host::stats::Stats;
 use crate::options::OptionMap;
-
-/// The mode in which a node opens its file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Access {
-    /// Open for writing, too.
-    pub writable: bool,
-    /// Bypass the page caches (`cache.direct=on`).
-    pub direct: bool,
-    /// Never call fsync (`cache.no-flush=on`).
-    pub no_flush: bool,
-}
-
-impl Access {
-    /// The flags of `open(2)`.
-    fn flags(self) -> i32 {
-        let mode = if self.writable { libc::O_RDWR } else { libc::O_RDONLY };
-        if self.direct {
-            mode | libc::O_DIRECT
-        } else {
-            mode
-        }
-    }
-}
 
 /// Opens a node. Unknown options stay in the dictionary, and the block layer refuses them.
 ///
@@ -155,8 +132,10 @@ fn open_file(connection: &Connection, options: &Options, access: Access) -> Resu
 fn node(file: Arc<File>, options: Options, access: Access, stats: &Stats) -> Result<Gluster, Error> {
     // This call also caches the size on disk, for `File::allocated`.
     file.length()?;
-    let alignment = if access.direct { direct_alignment(&file) } else { 1 };
-    Ok(Gluster::new(file, options, alignment, access.no_flush, stats.clone()))
+    // Smaller requests would let a format driver leave a file that ends within a sector. The C driver can't
+    // read that sector.
+    let alignment = if access.direct { direct_alignment(&file) } else { SECTOR };
+    Ok(Gluster::new(file, options, alignment, access, stats.clone()))
 }
 
 /// Probes the request alignment, in bytes, that the bricks need when they bypass their page cache.

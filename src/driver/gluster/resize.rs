@@ -75,7 +75,7 @@ impl Gluster {
 }
 
 /// The block layer rounds lengths up to a multiple of this many bytes.
-const SECTOR: u32 = 512;
+pub(super) const SECTOR: u32 = 512;
 
 /// Rounds `length` up to a multiple of `multiple`, which is a power of two.
 fn round_up(length: i64, multiple: u32) -> i64 {

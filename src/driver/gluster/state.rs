@@ -13,6 +13,29 @@ use crate::errno::{Errno, ToErrno};
 use crate::host::stats::Stats;
 use crate::host::RwLock;
 
+/// The mode in which a node opens its file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Access {
+    /// Open for writing, too.
+    pub writable: bool,
+    /// Bypass the page caches (`cache.direct=on`).
+    pub direct: bool,
+    /// Never call fsync (`cache.no-flush=on`).
+    pub no_flush: bool,
+}
+
+impl Access {
+    /// The flags of `open(2)`.
+    pub(super) fn flags(self) -> i32 {
+        let mode = if self.writable { libc::O_RDWR } else { libc::O_RDONLY };
+        if self.direct {
+            mode | libc::O_DIRECT
+        } else {
+            mode
+        }
+    }
+}
+
 /// An open node. Requests on all threads share it; a reopen replaces it.
 #[derive(Debug)]
 pub struct Gluster {
@@ -20,8 +43,7 @@ pub struct Gluster {
     pub(super) options: Options,
     /// The request alignment, in bytes.
     pub(super) alignment: u32,
-    /// `cache.no-flush`: the driver ignores FUA. QEMU 7.2 leaves this to the driver, and so do later versions for writes of zeroes.
-    pub(super) no_flush: bool,
+    pub(super) access: Access,
     /// Whether the last write had FUA. Discards and resizes have no FUA flag, and a guest without a write cache never flushes them. So
     /// the node syncs each discard and resize while this is set.
     pub(super) is_write_through: AtomicBool,
@@ -54,14 +76,14 @@ impl Gluster {
         file: Arc<File>,
         options: Options,
         alignment: u32,
-        no_flush: bool,
+        access: Access,
         stats: Stats,
     ) -> Self {
         Self {
             file,
             options,
             alignment,
-            no_flush,
+            access,
             is_write_through: AtomicBool::new(false),
             data_after_hole: RwLock::new(-1),
             is_loss_reported: AtomicBool::new(false),

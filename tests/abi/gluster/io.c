@@ -199,14 +199,14 @@ TEST(direct_short_read_at_a_sector_boundary_goes_on)
     qiov_free(qiov);
 }
 
-TEST(limits_without_direct_access_allow_single_bytes)
+TEST(limits_without_direct_access_are_those_of_the_c_driver)
 {
     BlockDriverState bs = { 0 };
 
     node_with_image(&bs, 512);
     gluster.refresh_limits(&bs, NULL);
     CHECK(bs.limits_set);
-    CHECK_INT(bs.limits.request_alignment, 1);
+    CHECK_INT(bs.limits.request_alignment, 512);
     CHECK_INT(bs.limits.max_transfer, 512 << 20);
     CHECK_INT(bs.limits.max_pdiscard, INT64_MAX);
     gluster.close(&bs);

@@ -46,7 +46,7 @@ TEST(block_status_finds_holes_and_data)
     open_with_hole(&bs);
     check_status(&bs, QBR_WANT_ZERO, 0, 65536, ZERO, 4 * FAKE_PIECE);
     check_status(&bs, QBR_WANT_ZERO, 4 * FAKE_PIECE, 49152, DATA, 4 * FAKE_PIECE);
-    check_status(&bs, QBR_WANT_ZERO, 5 * FAKE_PIECE + 1, 100, DATA, 3 * FAKE_PIECE - 1);
+    check_status(&bs, QBR_WANT_ZERO, 5 * FAKE_PIECE + 512, 512, DATA, 3 * FAKE_PIECE - 512);
     /* The last hole reaches to the end of what was asked for. */
     check_status(&bs, QBR_WANT_ZERO, 8 * FAKE_PIECE, 8 * FAKE_PIECE, ZERO, 8 * FAKE_PIECE);
     gluster.close(&bs);
