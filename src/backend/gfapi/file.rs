@@ -20,9 +20,9 @@ use super::calls::Call;
 use super::connection::Connection;
 use super::durability::Change;
 use super::error::Error;
+use super::held_back::Mark;
 use super::last_hole::{LastHole, Moment};
 use super::state::{State, Unblock};
-use super::unflushed::Span;
 use super::watch::{begin_call, spawn_helper};
 use crate::errno::Errno;
 use crate::host::{Completion, Mutex, Request, RwLock, Token};
@@ -148,12 +148,6 @@ impl File {
         &self.connection
     }
 
-    /// A span that covers all writes which may not be on the bricks yet, from every node of the same image.
-    #[must_use]
-    pub fn unflushed_by_all(&self) -> Span {
-        self.state.unflushed_by_all()
-    }
-
     /// Whether a change was acknowledged that is not durable yet.
     #[must_use]
     pub fn is_at_risk(&self) -> bool {
@@ -230,18 +224,24 @@ impl File {
     fn search_data(&self, offset: i64) -> Result<i64, Error> {
         let is_hole =
             |result: &Result<i64, Error>| result.as_ref().is_err_and(|error| error.errno == Errno::ENXIO);
-        // Read both before the search, and in this order: then every write that `now` counts is also in `unflushed`.
+        // Read both before the search, and in this order: then every completed write that `now` counts is on
+        // the bricks or in `held_back`.
         let now = self.now();
-        let unflushed = self.unflushed_by_all();
-        let first = self.search(offset, Target::Data);
+        let held_back = self.state.first_held_back(offset);
+        let mut first = self.search(offset, Target::Data);
+        // DIVERGES: a hole with a recent write is searched again after an fstat. A search misses writes that
+        // the client has acknowledged but still holds back, and the C driver reports them as a hole.
+        if held_back.is_some_and(|at| is_hole(&first) || first.as_ref().is_ok_and(|data| at < *data)) {
+            self.stat()?;
+            first = self.search(offset, Target::Data);
+        }
         let last_hole = || self.last_hole.lock();
         // A recently confirmed hole needs no second search: a rebalance doesn't turn a hole into data.
         if !is_hole(&first) || last_hole().is_some_and(|hole| hole.reaches(offset, now)) {
             return first;
         }
         let result = self.search_again(offset);
-        // Don't cache a hole that has unflushed writes: they become data later, and the count of changes would not show it.
-        if is_hole(&result) && !unflushed.meets(offset, i64::MAX) {
+        if is_hole(&result) {
             *last_hole() = Some(LastHole { start: offset, found: now });
         }
         result
@@ -315,7 +315,7 @@ impl File {
         /// The unit of `st_blocks`, in bytes.
         const BLOCK: i64 = 512;
         let _call = begin_call(&self.state);
-        let began = self.now();
+        let (began, mark) = (self.now(), Mark::now());
         let mut stat = MaybeUninit::<libc::stat>::zeroed();
         // SAFETY: `fd` is valid (type invariant), and `stat` is a writable struct stat.
         let ret = unsafe { glfs_fstat(self.fd.as_ptr(), stat.as_mut_ptr()) };
@@ -324,6 +324,7 @@ impl File {
         let stat = unsafe { stat.assume_init() };
         self.known_length.store(stat.st_size, Ordering::Relaxed);
         self.state.number.store(stat.st_ino, Ordering::Relaxed);
+        self.state.clear_held_back(mark);
         let version = (stat.st_size, stat.st_ctime, stat.st_ctime_nsec);
         self.connection.volume()?.versions.lock().insert(self.state.path.clone(), version);
         let allocated = stat.st_blocks.saturating_mul(BLOCK);
@@ -455,13 +456,15 @@ impl File {
         range: ByteRange,
     ) -> Result<i64, Errno> {
         let _call = begin_call(&self.state);
-        let _writing = self.state.unflushed.write(range);
         self.state.count_change();
         let written = self.vectored(request, iov, skip, |fd, elements, count, data| {
             // SAFETY: as in `preadv`; the library copies the data before it returns.
             unsafe { glfs_pwritev_async(fd, elements, count, range.offset(), 0, COMPLETED, data) }
         });
-        self.completed(written).await
+        let result = self.completed(written).await;
+        self.state.held_back.add(range);
+        self.state.count_change();
+        result
     }
 
     /// Makes everything durable that was acknowledged.
@@ -472,7 +475,6 @@ impl File {
     pub async fn fsync(&self, request: &Request) -> Result<(), Errno> {
         self.check_lost()?;
         let _call = begin_call(&self.state);
-        let flush = self.state.unflushed.begin_flush();
         let covered = self.state.durability.completed();
         // DIVERGES: an fsync that overlaps an earlier one is repeated. Gluster skips the shards that the earlier fsync is syncing, even
         // if they were written since it began. When the second call begins, every fsync in flight began after the changes in `covered`.
@@ -484,7 +486,6 @@ impl File {
         self.check_lost()?;
         synced?;
         self.state.durability.mark_synced(covered);
-        self.state.unflushed.end_flush(flush);
         Ok(())
     }
 

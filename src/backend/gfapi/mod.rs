@@ -10,11 +10,11 @@ mod error;
 mod exit;
 mod file;
 mod frames;
+mod held_back;
 mod last_hole;
 mod reaper;
 mod registry;
 mod state;
-mod unflushed;
 mod volume;
 mod watch;
 
@@ -22,5 +22,4 @@ pub use connection::Connection;
 pub use durability::Change;
 pub use error::Error;
 pub use file::{File, Target};
-pub use unflushed::Span;
 pub use volume::{Server, VolumeSpec};

@@ -15,7 +15,7 @@ use std::sync::{mpsc, Arc, MutexGuard, Weak};
 
 use super::calls::Calls;
 use super::durability::Durability;
-use super::unflushed::{Span, Unflushed};
+use super::held_back::{HeldBack, Mark};
 use crate::errno::{Errno, ToErrno};
 use crate::host::{Mutex, Signal};
 
@@ -33,7 +33,7 @@ pub(super) trait Unblock: Send + Sync {
 pub(super) struct State {
     pub(super) calls: Calls,
     /// The writes that the client may still hold back.
-    pub(super) unflushed: Unflushed,
+    pub(super) held_back: HeldBack,
     /// How many calls have begun that change the file.
     changes: AtomicU64,
     /// The [`Connection::name`](super::Connection::name) of the file's connection.
@@ -118,7 +118,7 @@ impl State {
     pub(super) fn new(connection: usize, path: &CStr) -> Self {
         Self {
             calls: Calls::default(),
-            unflushed: Unflushed::new(),
+            held_back: HeldBack::new(),
             changes: AtomicU64::new(0),
             connection,
             path: path.to_owned(),
@@ -141,7 +141,8 @@ impl State {
         files.changes_of_closed = files.changes_of_closed.wrapping_add(self.changes.load(Ordering::Acquire));
     }
 
-    /// Counts a call that changes the file, before the call begins. A write must already be recorded in `unflushed`.
+    /// Counts a call that changes the file, before the call begins. A write is counted again once it is in
+    /// `held_back`.
     pub(super) fn count_change(&self) {
         self.changes.fetch_add(1, Ordering::Release);
     }
@@ -233,10 +234,18 @@ impl State {
             && (self.path == other.path || (number(self) != 0 && number(self) == number(other)))
     }
 
-    /// A span that covers the writes which the client may still hold back, from every node of the same image.
-    pub(super) fn unflushed_by_all(&self) -> Span {
-        let own = self.unflushed.span();
-        self.others(&files().open).fold(own, |span, other| span.join(other.unflushed.span()))
+    /// The first byte from `offset` on that the client may still hold back, for any node of the same image.
+    pub(super) fn first_held_back(&self, offset: i64) -> Option<i64> {
+        let files = files();
+        let states = iter::once(self).chain(self.others(&files.open));
+        states.filter_map(|state| state.held_back.first_from(offset)).min()
+    }
+
+    /// Records that the writes before `mark` have reached the bricks, for all nodes of the same image.
+    pub(super) fn clear_held_back(&self, mark: Mark) {
+        iter::once(self)
+            .chain(self.others(&files().open))
+            .for_each(|state| state.held_back.clear_before(mark));
     }
 
     /// The states of the other open files of the same image.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::error::Error;
 use super::state::Gluster;
-use crate::backend::gfapi::{File, Span, Target};
+use crate::backend::gfapi::{File, Target};
 use crate::errno::{Errno, ToErrno};
 use crate::host::{spawn_blocking, Request};
 use crate::range::ByteRange;
@@ -50,7 +50,7 @@ impl Gluster {
 
     /// Whether a range is data or zeroes.
     ///
-    /// Reports data without `want_zero`, where the library can't tell, and where the client may still hold back writes.
+    /// Reports data without `want_zero`, and where the library can't tell.
     ///
     /// # Errors
     /// `ENOMEDIUM` once acknowledged writes may be lost; `ENOMEM`. A failed search is no error: the range counts as data.
@@ -70,18 +70,15 @@ impl Gluster {
         let mut data_after_hole = self.data_after_hole.write(rq).await?;
         // A caller that walks through the image asks next about the end of the last hole, where data is known to begin.
         let known_data = *data_after_hole == range.offset();
-        // Read this before the search: a concurrent flush may write data back too late for the search to find it.
-        let unflushed = self.file.unflushed_by_all();
         let extent = spawn_blocking(rq, move || find_extent(&file, range.offset(), known_data)).await?;
         Ok(match extent {
             Extent::Unknown => data,
             Extent::Data(end) => aligned(end, range, self.alignment, false),
-            Extent::Hole(end) => {
-                if let Some(end) = end {
-                    *data_after_hole = end;
-                }
-                hole(end, range, self.alignment, unflushed)
+            Extent::Hole(Some(end)) => {
+                *data_after_hole = end;
+                aligned(end, range, self.alignment, true)
             }
+            Extent::Hole(None) => BlockStatus { bytes: range.bytes(), zero: true },
         })
     }
 }
@@ -120,23 +117,6 @@ fn find_extent(file: &File, offset: i64, known_data: bool) -> Extent {
     }
 }
 
-/// The status of a hole that reaches from the start of `range` to `end`, or to the end of the file.
-// DIVERGES: what was written since the last flush counts as data. A search misses writes that the client has acknowledged but still
-// holds back, and the C driver reports them as a hole.
-fn hole(end: Option<i64>, range: ByteRange, alignment: u32, unflushed: Span) -> BlockStatus {
-    let last = end.unwrap_or_else(|| range.end());
-    if unflushed.meets(range.offset(), last) {
-        if unflushed.start > range.offset() {
-            return aligned(unflushed.start, range, alignment, true);
-        }
-        return aligned(unflushed.end.min(last), range, alignment, false);
-    }
-    match end {
-        Some(end) => aligned(end, range, alignment, true),
-        None => BlockStatus { bytes: range.bytes(), zero: true },
-    }
-}
-
 /// The status of the extent from the start of `range` to `end`, in multiples of `alignment`. Data is rounded up, for example at the end
 /// of the file. Zeroes are rounded down, and count as data if they are shorter than `alignment`.
 fn aligned(end: i64, range: ByteRange, alignment: u32, zero: bool) -> BlockStatus {
@@ -157,26 +137,6 @@ mod tests {
 
     fn range(offset: i64, bytes: i64) -> ByteRange {
         ByteRange::new(offset, bytes).unwrap()
-    }
-
-    #[test]
-    fn hole_ends_where_something_may_have_been_written() {
-        let span = |start, end| Span { start, end };
-        let zero = |bytes| BlockStatus { bytes, zero: true };
-        let data = |bytes| BlockStatus { bytes, zero: false };
-        for (end, unflushed, expected) in [
-            (Some(12288), span(12288, 20480), zero(8192)),
-            (Some(12288), span(0, 4096), zero(8192)),
-            (Some(12288), span(8000, 20480), zero(3584)),
-            (Some(12288), span(4200, 20480), data(512)),
-            (Some(12288), span(4096, 20480), data(8192)),
-            (Some(12288), span(0, 5000), data(1024)),
-            (None, span(0, 20480), data(16384)),
-            (None, span(8192, 20480), zero(4096)),
-            (None, span(20480, 30000), zero(16384)),
-        ] {
-            assert_eq!(hole(end, range(4096, 16384), 512, unflushed), expected, "{end:?} {unflushed:?}");
-        }
     }
 
     #[test]

@@ -110,12 +110,27 @@ TEST(block_status_of_a_write_that_is_held_back_is_data)
     CHECK_INT(do_write(&bs, 4 * FAKE_PIECE, qiov), 0);
     CHECK_INT(do_write(&bs, 8 * FAKE_PIECE, qiov), 0);
     check_status(&bs, QBR_WANT_ZERO, 0, 65536, ZERO, 4 * FAKE_PIECE);
-    /* What lies between the two is taken for data, too. */
-    check_status(&bs, QBR_WANT_ZERO, 4 * FAKE_PIECE, 12 * FAKE_PIECE, DATA, 5 * FAKE_PIECE);
-    check_status(&bs, QBR_WANT_ZERO, 9 * FAKE_PIECE, 7 * FAKE_PIECE, ZERO, 7 * FAKE_PIECE);
-    CHECK_INT(do_flush(&bs), 0);
     check_status(&bs, QBR_WANT_ZERO, 4 * FAKE_PIECE, 12 * FAKE_PIECE, DATA, FAKE_PIECE);
     check_status(&bs, QBR_WANT_ZERO, 5 * FAKE_PIECE, 11 * FAKE_PIECE, ZERO, 3 * FAKE_PIECE);
+    check_status(&bs, QBR_WANT_ZERO, 9 * FAKE_PIECE, 7 * FAKE_PIECE, ZERO, 7 * FAKE_PIECE);
+    gluster.close(&bs);
+    qiov_free(qiov);
+}
+
+TEST(block_status_waits_for_held_back_writes_only_if_they_are_in_the_hole)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(FAKE_PIECE);
+
+    fake_write_behind(true);
+    open_with_hole_for(&bs, QBR_O_RDWR);
+    CHECK_INT(do_write(&bs, 0, qiov), 0);
+    CHECK_INT(do_write(&bs, 12 * FAKE_PIECE, qiov), 0);
+    fake_fail(FAKE_FSTAT, ENOSPC);
+    check_status(&bs, QBR_WANT_ZERO, FAKE_PIECE, FAKE_PIECE, ZERO, 3 * FAKE_PIECE);
+    /* The client can't send the writes, so no hole around them is certain. */
+    check_status(&bs, QBR_WANT_ZERO, 0, FAKE_PIECE, DATA, FAKE_PIECE);
+    check_status(&bs, QBR_WANT_ZERO, 8 * FAKE_PIECE, 8 * FAKE_PIECE, DATA, 8 * FAKE_PIECE);
     gluster.close(&bs);
     qiov_free(qiov);
 }
@@ -333,7 +348,6 @@ TEST(block_status_of_a_write_of_another_node_to_the_last_hole_is_data_though_the
     gluster.close(&reader);
 }
 
-/* The search before the flush doesn't find the write, and no other one begins after it. */
 TEST(block_status_of_a_write_that_was_held_back_is_data_though_the_file_has_moved)
 {
     BlockDriverState bs = { 0 };
@@ -341,7 +355,7 @@ TEST(block_status_of_a_write_that_was_held_back_is_data_though_the_file_has_move
 
     open_write_behind(&bs);
     CHECK_INT(do_write(&bs, 12 * FAKE_PIECE, qiov), 0);
-    check_status(&bs, QBR_WANT_ZERO, 8 * FAKE_PIECE, FAKE_PIECE, ZERO, FAKE_PIECE);
+    check_status(&bs, QBR_WANT_ZERO, 8 * FAKE_PIECE, FAKE_PIECE, ZERO, 4 * FAKE_PIECE);
     CHECK_INT(do_flush(&bs), 0);
     fake_image_move(IMAGE, 1);
     check_status(&bs, QBR_WANT_ZERO, 12 * FAKE_PIECE, FAKE_PIECE, DATA, FAKE_PIECE);

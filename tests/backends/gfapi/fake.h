@@ -127,7 +127,7 @@ void fake_image_disk(const char *path, void *bytes, int64_t size);
 unsigned fake_image_losses(const char *path, unsigned client);
 /* Opening for writing fails with @error; 0 allows it. */
 void fake_image_read_only(int error);
-/* From now on writes are acknowledged and held back: searches don't find them until the next fsync. */
+/* From now on writes are acknowledged and held back: searches don't find them until the next fsync or fstat. */
 void fake_write_behind(bool on);
 /* Sector size of the bricks: requests past their cache must be multiples of it. */
 void fake_sector(unsigned bytes);

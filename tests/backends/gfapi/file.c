@@ -255,6 +255,7 @@ int glfs_fstat(struct glfs_fd *fd, struct stat *buf)
         return -1;
     }
     fake_follow(fd->image);
+    fake_show(fd->image);
     memset(buf, 0, sizeof(*buf));
     buf->st_ino = (uintptr_t)fd->image;
     buf->st_size = fake_seek_in(fd->image, 0, SEEK_END);

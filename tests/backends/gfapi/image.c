@@ -93,7 +93,7 @@ static void mark(struct fake_image *image, off_t offset, off_t bytes, bool data)
 }
 
 /* Searches find what was held back. */
-static void show(struct fake_image *image)
+void fake_show(struct fake_image *image)
 {
     off_t piece;
 
@@ -106,7 +106,7 @@ static void show(struct fake_image *image)
 
 void fake_write_back(struct fake_image *image, const struct glfs *fs, bool is_lost)
 {
-    show(image);
+    fake_show(image);
     fake_disk_settle(image->disk, fs, image->bytes, is_lost);
 }
 
@@ -137,7 +137,7 @@ int fake_set_length(struct fake_image *image, off_t length)
     if (length > ROOM) {
         return -EFBIG;
     }
-    show(image);
+    fake_show(image);
     if (length < image->length) {
         clear(image, length, image->length - length);
         first = (length + FAKE_PIECE - 1) / FAKE_PIECE * FAKE_PIECE;
@@ -238,7 +238,7 @@ int fake_zero(struct glfs_fd *fd, off_t offset, off_t bytes)
     }
     if (bytes) {
         make_room(image, offset + bytes);
-        show(image);
+        fake_show(image);
         clear(image, offset, bytes);
         mark(image, offset, bytes, true);
         fake_disk_put(image->disk, image->bytes, offset, bytes);
@@ -255,7 +255,7 @@ int fake_punch(struct glfs_fd *fd, off_t offset, off_t bytes)
     off_t first = (offset + FAKE_PIECE - 1) / FAKE_PIECE * FAKE_PIECE;
 
     if (offset < end) {
-        show(fd->image);
+        fake_show(fd->image);
         clear(fd->image, offset, end - offset);
         fake_disk_put(fd->image->disk, fd->image->bytes, offset, end - offset);
         if (first + FAKE_PIECE <= end) {

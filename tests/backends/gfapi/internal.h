@@ -69,6 +69,7 @@ struct fake_image *fake_find(const char *path);
 struct fake_image *fake_make(const char *path);
 void fake_unlink(struct fake_image *image);
 /* A call that is no search may tell the client that the image has moved. */
+void fake_show(struct fake_image *image);
 void fake_follow(struct fake_image *image);
 off_t fake_allocated(struct fake_image *image);
 
