@@ -2,9 +2,12 @@
 """Space and time that a user pays with our driver, beside QEMU's own driver."""
 
 import os
+import time
+from pathlib import Path
 
-from lib.harness import check, check_equal, test
-from lib.nbd import Client
+from lib.cell import Tree
+from lib.harness import cases, check, check_equal, check_latency, test
+from lib.nbd import NO_HOLE, ZEROES, Client
 from lib.qmp import Daemon
 
 MIB = 1 << 20
@@ -36,3 +39,64 @@ def mirror_of_unflushed_writes_is_complete_and_thin(t):
     with open(copies[0], "rb") as copy:
         for place in places:
             check_equal(os.pread(copy.fileno(), 4096, place), b"w" * 4096)
+
+
+def descriptors_on_brick(t, volume):
+    image = os.stat(t.brick(volume=volume))
+    links = Path(f"/proc/{t.gluster.brick_pids(volume)[0]}/fd").iterdir()
+    return sum(link.exists() and os.path.samestat(link.stat(), image) for link in links)
+
+
+def time_zeroes(t, cell, volume):
+    """Zeroes every second piece of a disk, at depth 16 and a round trip of 30 ms; the seconds."""
+    piece, count = 65536, 128
+    t.img("create", "-q", "-f", "raw", t.url(volume=volume), str(2 * count * piece))
+    t.io(t.url(volume=volume), f"write -P 1 0 {2 * count * piece}")
+    far = cell.behind("env", f"LD_PRELOAD={Tree.get(t.stock.suite).library('latency')}", "LATENCY_US=30000")
+    with Daemon(far, t.work) as daemon:
+        daemon.add(t.node(volume=volume))
+        with Client(t.work, daemon.export()) as client:
+            client.read_all()
+            begun = time.monotonic()
+            for number in range(count + 16):
+                if number >= 16:
+                    check_equal(client.receive()[1], 0)
+                if number < count:
+                    client.submit(ZEROES, 2 * number * piece, piece, flags=NO_HOLE)
+            seconds = time.monotonic() - begun
+            client.flush()
+            check(client.read_all() == (bytes(piece) + b"\1" * piece) * count, "the bytes differ")
+            if volume == "shard":
+                check_equal(descriptors_on_brick(t, volume), 1)
+    return seconds
+
+
+def concurrent_writes_of_zeroes_overlap(t, volume):
+    t.gluster.volume(volume, volume)
+    ours, theirs = (time_zeroes(t, cell, volume) for cell in (t.cell, t.stock))
+    t.note(f"{ours:.3f} s; with the C driver {theirs:.3f} s")
+    check_latency(ours < 2 * theirs, f"{ours:.3f} s; with the C driver {theirs:.3f} s")
+
+
+cases("gluster_costs", [(f"concurrent writes of zeroes overlap on a {volume} volume",
+                         concurrent_writes_of_zeroes_overlap, volume)
+                        for volume in ("plain", "replica3", "shard", "disperse")], alone=True)
+
+
+@test()
+def concurrent_writes_of_zeroes_leave_a_new_file_of_the_same_name_alone(t):
+    for name in ("a.img", "new"):
+        t.img("create", "-q", "-f", "raw", t.url(name), "1M")
+        t.io(t.url(name), "write -P 1 0 1M")
+    with Daemon(t.cell, t.work) as daemon:
+        daemon.add(t.node())
+        with Client(t.work, daemon.export()) as client:
+            client.read(0, 512)
+            t.gfapi("rename", t.image(), t.image("old"))
+            t.gfapi("rename", t.image("new"), t.image())
+            for number in range(16):
+                client.submit(ZEROES, number << 16, 1 << 16, flags=NO_HOLE)
+            check_equal([client.receive()[1] for _ in range(16)], [0] * 16)
+            client.flush()
+    check(t.gluster_bytes("old") == bytes(MIB), "the disk is not zeroed")
+    check(t.gluster_bytes() == b"\1" * MIB, "the other file has changed")

@@ -22,10 +22,11 @@ use super::durability::Change;
 use super::error::Error;
 use super::held_back::Mark;
 use super::last_hole::{LastHole, Moment};
+use super::spares::{Descriptor, Spare, Spares};
 use super::state::{State, Unblock};
 use super::watch::{begin_call, spawn_helper};
 use crate::errno::Errno;
-use crate::host::{Completion, Mutex, Request, RwLock, Token};
+use crate::host::{spawn_blocking, Completion, Mutex, Request, RwLock, Token};
 use crate::iov::GuestIov;
 use crate::range::ByteRange;
 use crate::sys::gfapi::{
@@ -49,13 +50,16 @@ pub enum Target {
 /// An open file.
 ///
 /// # Invariants
-/// `fd` and `seeker` are valid until `close` or drop. Operations in flight hold their own reference to `fd` inside the library.
+/// `fd`, `seeker` and `spares` are valid until `close` or drop. Operations in flight hold their own reference to `fd` inside the library.
 #[derive(Debug)]
 pub struct File {
     fd: NonNull<glfs_fd>,
     /// A second descriptor of the file, used only for seeks. `glfs_lseek` returns the descriptor's position, which every read and write
     /// moves when it completes.
     seeker: Option<Mutex<NonNull<glfs_fd>>>,
+    spares: Spares,
+    /// The flags of `open(2)` for a spare descriptor.
+    flags: i32,
     /// A lower bound of the length, in bytes: the last length that the bricks reported, lowered by truncates since then.
     known_length: AtomicI64,
     /// Bytes that the file occupied on its bricks at the last [`File::length`], and when that call began.
@@ -86,6 +90,7 @@ impl File {
             connection.mark_changed()?;
         }
         let mut file = Self::new(connection.volume()?.open(path, flags)?, connection, path);
+        file.flags = flags;
         // SAFETY: `fd` is valid (type invariant).
         let seeker = unsafe { glfs_dup(file.fd.as_ptr()) };
         // INVARIANT: the descriptor is new, and only this file has it.
@@ -124,6 +129,8 @@ impl File {
         Self {
             fd,
             seeker: None,
+            spares: Spares::default(),
+            flags: libc::O_WRONLY,
             known_length: AtomicI64::new(0),
             allocated: Mutex::new(None),
             last_hole: Mutex::new(None),
@@ -316,12 +323,8 @@ impl File {
         const BLOCK: i64 = 512;
         let _call = begin_call(&self.state);
         let (began, mark) = (self.now(), Mark::now());
-        let mut stat = MaybeUninit::<libc::stat>::zeroed();
-        // SAFETY: `fd` is valid (type invariant), and `stat` is a writable struct stat.
-        let ret = unsafe { glfs_fstat(self.fd.as_ptr(), stat.as_mut_ptr()) };
-        Error::check("glfs_fstat", ret.into())?;
-        // SAFETY: zeroed is a valid struct stat, and the call filled it.
-        let stat = unsafe { stat.assume_init() };
+        // SAFETY: `fd` is valid (type invariant).
+        let stat = unsafe { fstat(self.fd) }?;
         self.known_length.store(stat.st_size, Ordering::Relaxed);
         self.state.number.store(stat.st_ino, Ordering::Relaxed);
         self.state.clear_held_back(mark);
@@ -412,16 +415,19 @@ impl File {
         closed.wait().clone()
     }
 
-    /// Closes both descriptors, even if one close fails. Returns the first error.
+    /// Closes all descriptors, even if one close fails. Returns the first error.
     ///
     /// # Safety
     /// The descriptors are not used again.
     unsafe fn close_descriptors(&self) -> Result<(), Error> {
         let seeker = self.seeker.as_ref().map(|seeker| *seeker.lock());
-        // SAFETY: the caller's promise.
-        let first = seeker.map_or(Ok(()), |seeker| unsafe { close(seeker) });
-        // SAFETY: as above.
-        first.and(unsafe { close(self.fd) })
+        let spares = self.spares.remove_all().into_iter().map(|spare| spare.0);
+        let mut result = Ok(());
+        for fd in spares.chain(seeker).chain([self.fd]) {
+            // SAFETY: the caller's promise.
+            result = result.and(unsafe { close(fd) });
+        }
+        result
     }
 
     /// Reads from `offset` on into `iov`, skipping the first `skip` bytes of `iov`. Returns the number of bytes read.
@@ -528,14 +534,52 @@ impl File {
         self.completed(discarded).await.map(drop)
     }
 
-    /// Writes zeroes to a range.
+    /// A descriptor for a zerofill that runs beside other zerofills. `None` if no more can be opened.
+    pub async fn spare(self: &Arc<Self>, request: &Request) -> Option<Spare<'_>> {
+        let mut spare = self.spares.take()?;
+        if spare.descriptor.is_none() {
+            let file = Arc::clone(self);
+            // INVARIANT: the descriptor is new, and goes to `spares` when `spare` is dropped.
+            spare.descriptor = Some(spawn_blocking(request, move || file.open_spare()).await.ok()??);
+        }
+        Some(spare)
+    }
+
+    /// Opens the file once more, if its path still leads to it. Blocks.
+    fn open_spare(&self) -> Option<Descriptor> {
+        let _call = begin_call(&self.state);
+        let volume = self.connection.volume().ok()?;
+        // With shards the bricks serialise the zerofills of a file themselves, so a duplicate will do. A
+        // second open would make a replicated volume lock the file anew for each change of its size.
+        if volume.has_shards() {
+            // SAFETY: `fd` is valid (type invariant).
+            return NonNull::new(unsafe { glfs_dup(self.fd.as_ptr()) }).map(Descriptor);
+        }
+        let fd = volume.open(&self.state.path, self.flags).ok()?;
+        // SAFETY: `fd` was opened above.
+        let number = unsafe { fstat(fd) }.map(|stat| stat.st_ino);
+        if number == Ok(self.state.number.load(Ordering::Relaxed)) {
+            return Some(Descriptor(fd));
+        }
+        // A close now could be the sync call that hears of lost writes, so it waits for the close of the file.
+        self.spares.reject(Descriptor(fd));
+        None
+    }
+
+    /// Writes zeroes to a range, through `spare` or else through the main descriptor.
     ///
     /// # Errors
     /// The server's; `ENOTSUP` where a brick can't.
-    pub async fn zerofill(&self, request: &Request, range: ByteRange) -> Result<(), Errno> {
+    pub async fn zerofill(
+        &self,
+        request: &Request,
+        spare: Option<&Spare<'_>>,
+        range: ByteRange,
+    ) -> Result<(), Errno> {
         let _call = self.begin_changing_call();
-        let zeroed = self.submit(request, |fd, data| {
-            // SAFETY: `fd` is valid (type invariant).
+        let zeroed = self.submit(request, |main, data| {
+            let fd = spare.and_then(|spare| spare.descriptor).map_or(main, |spare| spare.0.as_ptr());
+            // SAFETY: both descriptors are valid (type invariant).
             unsafe { glfs_zerofill_async(fd, range.offset(), range.bytes(), COMPLETED, data) }
         });
         self.completed(zeroed).await.map(drop)
@@ -605,6 +649,19 @@ impl Drop for File {
         // `set` can't fail: only this line sets the cell.
         drop(self.closed.set(closed));
     }
+}
+
+/// The attributes of an open file.
+///
+/// # Safety
+/// `fd` is valid.
+unsafe fn fstat(fd: NonNull<glfs_fd>) -> Result<libc::stat, Error> {
+    let mut stat = MaybeUninit::<libc::stat>::zeroed();
+    // SAFETY: the caller's promise, and `stat` is a writable struct stat.
+    let ret = unsafe { glfs_fstat(fd.as_ptr(), stat.as_mut_ptr()) };
+    Error::check("glfs_fstat", ret.into())?;
+    // SAFETY: zeroed is a valid struct stat, and the call filled it.
+    Ok(unsafe { stat.assume_init() })
 }
 
 /// Closes a descriptor.

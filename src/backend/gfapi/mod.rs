@@ -14,6 +14,7 @@ mod held_back;
 mod last_hole;
 mod reaper;
 mod registry;
+mod spares;
 mod state;
 mod volume;
 mod watch;

@@ -77,12 +77,18 @@ impl Gluster {
         if range.is_empty() {
             return Ok(());
         }
-        // DIVERGES: one request at a time, and none during a search for data or holes. If a brick's file system can't zero a range, the
-        // brick seeks on its descriptor and then writes. A concurrent write of zeroes or a search would move the position in between.
-        let guard = self.data_after_hole.write(rq).await?;
         let change = self.file.begin_change();
-        self.file.zerofill(rq, range).await?;
-        drop(guard);
+        // DIVERGES: one zerofill or search at a time on each descriptor. If a brick's file system can't zero
+        // a range, the brick seeks on its descriptor and then writes. A concurrent zerofill or search would
+        // move the position in between.
+        if let Some(_guard) = self.data_after_hole.try_write() {
+            self.file.zerofill(rq, None, range).await?;
+        } else if let Some(spare) = self.file.spare(rq).await {
+            self.file.zerofill(rq, Some(&spare), range).await?;
+        } else {
+            let _guard = self.data_after_hole.write(rq).await?;
+            self.file.zerofill(rq, None, range).await?;
+        }
         self.end_change(rq, &change, self.record_fua(fua)).await
     }
 

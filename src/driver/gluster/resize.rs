@@ -63,6 +63,11 @@ impl Gluster {
         // DIVERGES: the event loop goes on meanwhile; the C driver blocks it. This holds for every call that waits for a server while
         // the node is open.
         let (file, alignment) = (Arc::clone(&self.file), self.alignment);
+        // Full preallocation uses zerofills, which need the lock: see `write_zeroes`.
+        let _guard = match truncate.preallocation {
+            Preallocation::Full => Some(self.data_after_hole.write(rq).await?),
+            Preallocation::Off | Preallocation::Falloc => None,
+        };
         let change = self.file.begin_change();
         spawn_blocking(rq, move || {
             let old = file.length()?;

@@ -49,8 +49,8 @@ pub struct Gluster {
     pub(super) is_write_through: AtomicBool,
     /// The offset, in bytes, at which the last hole found ended and data began. Only a hint: it may be out of date.
     ///
-    /// The write lock also serialises block status queries and writes of zeroes, so a server that doesn't answer ties up only one
-    /// thread per node.
+    /// The write lock also serialises block status queries and the zerofills of the main descriptor. So a
+    /// server that doesn't answer ties up only one thread for a node's queries.
     pub(super) data_after_hole: RwLock<i64>,
     /// Whether a loss of acknowledged writes was reported.
     is_loss_reported: AtomicBool,

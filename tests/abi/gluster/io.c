@@ -246,33 +246,82 @@ TEST(write_zeroes_and_discard_leave_zeroes)
     gluster.close(&bs);
 }
 
-/* The fake library takes two requests for zeroes at the same time for a violation. */
-TEST(write_zeroes_waits_for_other_zeroes)
+/* Starts a write of zeroes to the first piece, whose zerofill waits for its release. */
+static struct request *hold_zerofill(BlockDriverState *bs)
+{
+    struct request *rq;
+
+    fake_mode(FAKE_WHEN_RELEASED);
+    rq = request_start(loop_default(), (struct request) { .op = OP_ZERO, .bs = bs, .bytes = 4096 });
+    fake_wait_for_held(1);
+    fake_mode(FAKE_ON_THREAD);
+    return rq;
+}
+
+/* The fake library takes two concurrent zerofills on one descriptor for a violation. */
+TEST(write_zeroes_beside_a_zerofill_does_not_wait)
 {
     BlockDriverState bs = { 0 };
-    struct request *requests[2];
-    unsigned i;
+    struct request *first;
 
     node_with_image(&bs, 16384);
-    fake_mode(FAKE_WHEN_RELEASED);
-    for (i = 0; i < 2; i++) {
-        requests[i] = request_start(loop_default(), (struct request) {
-            .op = OP_ZERO, .bs = &bs, .offset = i * 8192, .bytes = 4096 });
-        co_wait_parked(requests[i]->co, 1);
+    first = hold_zerofill(&bs);
+    CHECK_INT(request_run((struct request) { .op = OP_ZERO, .bs = &bs, .offset = 7680, .bytes = 5120 }), 0);
+    for (int at = 0; at < 16384; at++) {
+        CHECK_INT(fake_image_bytes(IMAGE, NULL)[at], at >= 7680 && at < 12800 ? 0 : fake_byte(at));
     }
-    for (i = 0; i < 2; i++) {
-        CHECK_INT(fake_wait_for_held(1), 1);
+    CHECK_INT(request_run((struct request) { .op = OP_ZERO, .bs = &bs, .offset = 8192, .bytes = 512 }), 0);
+    CHECK_INT(fake_open_files(), 2);
+    CHECK(fake_release(0));
+    CHECK_INT(request_finish(first), 0);
+    gluster.close(&bs);
+    fake_wait_for_no_file();
+}
+
+TEST(write_zeroes_waits_for_a_zerofill_if_it_gets_no_other_descriptor)
+{
+    /* The open fails; the file can't be identified. */
+    for (unsigned way = 0; way < 2; way++) {
+        BlockDriverState bs = { 0 };
+        struct request *first, *second;
+        unsigned zerofills = fake_count(FAKE_ZEROFILL_ASYNC);
+
+        node_with_image(&bs, 16384);
+        first = hold_zerofill(&bs);
+        fake_fail_some(way ? FAKE_FSTAT : FAKE_OPEN, 0, 1, EACCES);
+        second = request_start(loop_default(), (struct request) {
+            .op = OP_ZERO, .bs = &bs, .offset = 8192, .bytes = 4096 });
+        co_wait_parked(second->co, 1);
         CHECK(fake_release(0));
-        CHECK_INT(request_finish(requests[i]), 0);
+        CHECK_INT(request_finish(first), 0);
+        CHECK_INT(request_finish(second), 0);
+        CHECK_INT(fake_count(FAKE_ZEROFILL_ASYNC), zerofills + 2);
+        gluster.close(&bs);
     }
+}
+
+TEST(full_preallocation_waits_for_a_zerofill)
+{
+    BlockDriverState bs = { 0 };
+    struct request *zero, *resize;
+
+    node_with_image(&bs, 16384);
+    zero = hold_zerofill(&bs);
+    resize = request_start(loop_default(), (struct request) {
+        .op = OP_TRUNCATE, .bs = &bs, .offset = 32768, .prealloc = QBR_PREALLOC_FULL });
+    co_wait_parked(resize->co, 1);
+    CHECK_INT(gluster.getlength(&bs), 16384);
+    CHECK(fake_release(0));
+    CHECK_INT(request_finish(zero), 0);
+    CHECK_INT(request_finish(resize), 0);
     gluster.close(&bs);
 }
 
 /* And so it takes one during a search. */
-TEST(write_zeroes_waits_for_a_search)
+TEST(write_zeroes_during_a_search_does_not_wait)
 {
     BlockDriverState bs = { 0 };
-    struct request *status, *zero;
+    struct request *status;
     int64_t pnum = -1;
     unsigned asked;
 
@@ -282,11 +331,9 @@ TEST(write_zeroes_waits_for_a_search)
     status = request_start(loop_default(), (struct request) {
         .op = OP_STATUS, .bs = &bs, .mode = QBR_WANT_ZERO, .bytes = 4096, .pnum = &pnum });
     fake_wait_for(FAKE_LSEEK_ANSWER, asked + 1);
-    zero = request_start(loop_default(), (struct request) { .op = OP_ZERO, .bs = &bs, .bytes = 4096 });
-    co_wait_parked(zero->co, 1);
+    CHECK_INT(request_run((struct request) { .op = OP_ZERO, .bs = &bs, .bytes = 4096 }), 0);
     fake_open_gate(FAKE_LSEEK_ANSWER);
     CHECK_INT(request_finish(status), QBR_BLOCK_DATA | QBR_BLOCK_OFFSET_VALID);
-    CHECK_INT(request_finish(zero), 0);
     gluster.close(&bs);
 }
 
