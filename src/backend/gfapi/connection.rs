@@ -47,18 +47,7 @@ impl Connection {
     }
 
     fn acquire_as(spec: &VolumeSpec, is_private: bool) -> Result<Self, Error> {
-        let mut registry = registry();
-        let (volume, was_idle) = match registry.share(spec, is_private) {
-            Ok(share) => {
-                drop(registry);
-                share
-            }
-            Err(error) => {
-                // Too many clients wait to be ended, perhaps because a reaper could not be started earlier.
-                need_reaper(registry);
-                return Err(error);
-            }
-        };
+        let (volume, was_idle) = registry().share(spec, is_private);
         // If another node is connecting with the same specification, this call waits for that attempt.
         let connected = volume.get_or_try_init(|| {
             let volume = Volume::new(spec)?;
@@ -77,6 +66,7 @@ impl Connection {
             Ok(()) => Ok(Self { volume, was_idle }),
             Err(error) => {
                 leave(volume);
+                wait_for_backlog(registry());
                 Err(error)
             }
         }

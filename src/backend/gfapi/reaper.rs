@@ -74,10 +74,12 @@ pub(super) fn end(volume: Volume) {
 }
 
 /// Blocks while the reapers are more than [`MAX_IDLE`] connections behind, for about as long as one `glfs_fini` takes. The C driver waits
-/// that long in each close.
+/// that long in each close, and after each failure to connect.
 pub(super) fn wait_for_backlog(registry: MutexGuard<'static, Registry>) {
-    let is_behind =
-        |registry: &mut Registry| registry.entries.iter().filter(|entry| entry.users == 0).count() > MAX_IDLE;
+    let is_behind = |registry: &mut Registry| {
+        let idle = registry.entries.iter().filter(|entry| entry.users == 0).count();
+        idle.max(registry.ending.len()) > MAX_IDLE
+    };
     drop(CHANGED.wait_timeout_while(registry, LINGER, is_behind));
 }
 

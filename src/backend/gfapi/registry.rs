@@ -8,14 +8,8 @@ use std::time::Instant;
 
 use once_cell::sync::OnceCell;
 
-use super::error::Error;
 use super::volume::{Volume, VolumeSpec};
-use crate::errno::Errno;
 use crate::host::{Condvar, Mutex};
-
-/// With this many clients waiting to be ended, a new connection is refused with `EAGAIN`: a program that fails to connect again and
-/// again must not pile up clients.
-const MAX_ENDING: usize = 32;
 
 /// A connection and its user count.
 #[derive(Debug)]
@@ -66,20 +60,13 @@ pub(super) fn registry() -> MutexGuard<'static, Registry> {
 impl Registry {
     /// Counts a new user of a connection that matches `spec`, and adds an entry if there is none. With `is_private` the connection is
     /// an idle or a new one. Also returns whether the connection was idle.
-    pub(super) fn share(
-        &mut self,
-        spec: &VolumeSpec,
-        is_private: bool,
-    ) -> Result<(Arc<OnceCell<Volume>>, bool), Error> {
+    pub(super) fn share(&mut self, spec: &VolumeSpec, is_private: bool) -> (Arc<OnceCell<Volume>>, bool) {
         let is_free = |entry: &Entry| entry.users == 0 || !(is_private || entry.is_private);
         if let Some(entry) = self.entries.iter_mut().find(|entry| entry.spec == *spec && is_free(entry)) {
             let was_idle = entry.users == 0;
             entry.users = entry.users.saturating_add(1);
             entry.is_private = is_private;
-            return Ok((Arc::clone(&entry.volume), was_idle));
-        }
-        if self.ending.len() >= MAX_ENDING {
-            return Err(Error { op: "glfs_new", errno: Errno::from_code(libc::EAGAIN) });
+            return (Arc::clone(&entry.volume), was_idle);
         }
         let volume = Arc::new(OnceCell::new());
         self.entries.push(Entry {
@@ -89,6 +76,6 @@ impl Registry {
             is_private,
             idle_since: Instant::now(),
         });
-        Ok((volume, false))
+        (volume, false)
     }
 }

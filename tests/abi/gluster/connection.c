@@ -421,48 +421,22 @@ TEST(opens_that_replace_connections_wait_while_many_are_still_to_be_ended)
     gluster.close(&other);
 }
 
-TEST(failing_connects_while_fini_hangs_do_not_pile_up_clients)
+TEST(failing_connects_while_fini_hangs_wait_and_keep_nobody_from_connecting)
 {
     BlockDriverState bs = { .name = "node" };
-    unsigned i, threads, refused = 0;
+    double begun;
 
     fake_close_gate(FAKE_FINI);
     fake_fail(FAKE_INIT, ENOTCONN);
-    for (i = 0; i < 200; i++) {
-        int ret = node_open(&bs, IMAGE_URI, 0, NULL);
-
-        CHECK(ret == -ENOTCONN || ret == -EAGAIN);
-        refused += ret == -EAGAIN;
-    }
-    threads = process_threads();
-    CHECK(refused > 0);
-    CHECK(fake_volumes() <= 64);
-    CHECK(threads <= 20);
-    /* When the library comes back, so do connections. */
-    fake_open_gate(FAKE_FINI);
-    fake_wait_for_no_volume();
-    fake_pass(FAKE_INIT);
-    node_with_image(&bs, 512);
-    gluster.close(&bs);
-}
-
-TEST(connects_succeed_again_after_failed_ones_had_no_thread_to_end_them)
-{
-    BlockDriverState bs = { .name = "node" };
-    int ret;
-
-    threads_run_out(true);
-    fake_fail(FAKE_INIT, ENOTCONN);
     do {
-        ret = node_open(&bs, IMAGE_URI, 0, NULL);
-    } while (ret == -ENOTCONN);
-    CHECK_INT(ret, -EAGAIN);
-    threads_run_out(false);
-    CHECK_INT(node_open(&bs, IMAGE_URI, 0, NULL), -EAGAIN);
-    fake_wait_for_no_volume();
+        CHECK(fake_volumes() <= 32);
+        begun = test_now();
+        CHECK_INT(node_open(&bs, IMAGE_URI, 0, NULL), -ENOTCONN);
+    } while (test_now() - begun < 9);
     fake_pass(FAKE_INIT);
     node_with_image(&bs, 512);
     gluster.close(&bs);
+    fake_open_gate(FAKE_FINI);
 }
 
 TEST(a_connection_without_a_thread_to_end_it_stays_usable)
