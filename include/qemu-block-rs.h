@@ -260,7 +260,7 @@ int64_t qbr_gluster_getlength(BlockDriverState *bs);
 
 /*
  `.bdrv_co_get_allocated_file_size` (7.2: `.bdrv_get_allocated_file_size`). Bytes on disk, or -errno. In a coroutine or in the
- main loop; returns a cached value.
+ main loop; returns the last known value if the bricks are slow.
 
  # Safety
  Pointers as the block layer passes them.

@@ -231,7 +231,7 @@ pub unsafe extern "C" fn qbr_gluster_getlength(bs: *mut BlockDriverState) -> i64
 }
 
 /// `.bdrv_co_get_allocated_file_size` (7.2: `.bdrv_get_allocated_file_size`). Bytes on disk, or -errno. In a coroutine or in the
-/// main loop; returns a cached value.
+/// main loop; returns the last known value if the bricks are slow.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.

@@ -11,7 +11,7 @@ use std::mem::MaybeUninit;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use libc::{off_t, ssize_t};
 use once_cell::sync::OnceCell;
@@ -37,6 +37,9 @@ use crate::sys::gfapi::{
 
 /// The name of the seek call in errors.
 const LSEEK: &str = "glfs_lseek";
+
+/// How long a monitor query or a close waits for the attributes of a file.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What [`File::seek`] looks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -292,21 +295,31 @@ impl File {
         Moment { time: Instant::now(), changes: self.state.changes_by_all() }
     }
 
-    /// Bytes that the file occupied on its bricks at the last [`File::length`]; 0 before the first. Never waits for the network: if the
-    /// value is old, a thread refreshes it for later calls.
+    /// Bytes that the file occupies on its bricks; the last known value if the bricks don't answer in time.
     #[must_use]
     pub fn allocated(self: &Arc<Self>) -> i64 {
+        self.refresh();
+        self.allocated.lock().map_or(0, |(bytes, _)| bytes)
+    }
+
+    /// Records the version of a changed file before it is closed, for the next open on this connection. If
+    /// that fails, the next open takes a new connection.
+    pub fn record_version(self: &Arc<Self>) {
+        if self.state.has_changes() {
+            self.refresh();
+        }
+    }
+
+    /// Fetches the attributes on another thread, unless they are recent. Waits at most [`REFRESH_TIMEOUT`],
+    /// and not at all while an earlier refresh is in flight.
+    fn refresh(self: &Arc<Self>) {
         let last = *self.allocated.lock();
         if !last.is_some_and(|(_, began)| began.is_recent(self.now())) {
-            // After an error the old value stays, and the next call tries again.
-            spawn_helper(
-                &self.state,
-                &Arc::downgrade(self),
-                |state| &state.is_refreshed,
-                |file| drop(file.stat()),
-            );
+            // After an error the old values stay, and the next call tries again.
+            let stat = |file: &Self| drop(file.stat());
+            let done = spawn_helper(&self.state, &Arc::downgrade(self), |state| &state.is_refreshed, stat);
+            done.recv_timeout(REFRESH_TIMEOUT).unwrap_or_default();
         }
-        last.map_or(0, |(bytes, _)| bytes)
     }
 
     /// The length in bytes, for an open, an activation or a resize. Also refreshes [`File::allocated`].
@@ -629,10 +642,6 @@ impl Unblock for File {
 
 impl Drop for File {
     fn drop(&mut self) {
-        if self.state.has_changes() {
-            // For `check_unchanged`. After an error the next open just takes a new connection.
-            drop(self.stat());
-        }
         // A close is a sync call (see `state.rs`): its error may report lost writes.
         let id = Arc::as_ptr(&self.state).addr();
         State::begin_sync(&self.state, id);

@@ -9,7 +9,7 @@
 //! call. It never makes the client drop a write: the bricks may return, or get space, at any time.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{mpsc, Arc, Weak};
 use std::time::Duration;
 
 use super::calls::Call;
@@ -75,15 +75,16 @@ fn is_any_in_flight() -> bool {
 }
 
 /// Runs `work` for a file on a new thread, because `work` may hang too. Does nothing if the flag `is_running` shows that an earlier
-/// thread has not finished.
+/// thread has not finished. The returned channel disconnects when no work of this call is left.
 pub(super) fn spawn_helper<F: Send + Sync + ?Sized + 'static>(
     state: &Arc<State>,
     file: &Weak<F>,
     is_running: fn(&State) -> &AtomicBool,
     work: fn(&F),
-) {
+) -> mpsc::Receiver<()> {
+    let (working, done) = mpsc::channel();
     if is_running(state).swap(true, Ordering::Relaxed) {
-        return;
+        return done;
     }
     let (helped, file) = (Arc::clone(state), Weak::clone(file));
     let started = spawn_thread("qbr-gluster-help", move || {
@@ -91,8 +92,10 @@ pub(super) fn spawn_helper<F: Send + Sync + ?Sized + 'static>(
             work(&*file);
         }
         is_running(&helped).store(false, Ordering::Relaxed);
+        drop(working);
     });
     if started.is_err() {
         is_running(state).store(false, Ordering::Relaxed);
     }
+    done
 }

@@ -83,6 +83,7 @@ fn create_now(create: &Create) -> Result<(), Error> {
         .length()
         .map_err(Error::from)
         .and_then(|length| resize(&file, length, create.length, create.preallocation));
+    file.record_version();
     let result = result.and(file.close().map_err(|source| failed(create, source)));
     // DIVERGES: what could not be made as requested is removed, so a failed create leaves no empty file.
     if result.is_err() && is_new {

@@ -112,6 +112,7 @@ impl Gluster {
     /// closes the file later: nothing can be lost, and its call may take long while a brick is down.
     fn end(self, name: impl FnOnce() -> String, consequence: &str) -> Option<Errno> {
         let Self { file, options, is_loss_reported, stats, .. } = self;
+        file.record_version();
         let lost = file.lost();
         // DIVERGES: an error of closing counts as a loss, because it means that writes which the client held back have failed. The C
         // driver ignores the error.

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Length, size on disk, block status and activation. No query of the monitor waits for a server.
+//! Length, size on disk, block status and activation. No query of the monitor waits long for a server.
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ impl Gluster {
         Ok(spawn_blocking(rq, move || file.invalidate()).await??)
     }
 
-    /// Bytes that the file was last known to occupy on its bricks. An old value is refreshed in the background.
+    /// Bytes that the file occupies on its bricks; the last known value if the bricks don't answer in time.
     // DIVERGES: the C driver waits for the server without a time limit, which blocks query-block and the monitor.
     #[must_use]
     pub fn allocated(&self) -> i64 {

@@ -498,16 +498,34 @@ static void write_a_piece(BlockDriverState *bs)
     qiov_free(qiov);
 }
 
-TEST(allocated_size_comes_from_memory_and_is_refreshed_behind_the_query)
+TEST(allocated_size_after_a_write_is_current)
+{
+    BlockDriverState bs = { 0 };
+    int64_t start, allocated;
+
+    /* On a busy machine the answer may come too late. */
+    do {
+        open_with_hole_for(&bs, QBR_O_RDWR);
+        fake_image_fill(IMAGE, 0, FAKE_PIECE);
+        write_a_piece(&bs);
+        start = now_ms();
+        allocated = gluster.get_allocated_file_size(&bs);
+        gluster.close(&bs);
+    } while (now_ms() - start >= 500);
+    CHECK_INT(allocated, 5 * FAKE_PIECE);
+    fake_wait_for_no_file();
+}
+
+TEST(close_of_a_flushed_file_does_not_wait_for_a_silent_server)
 {
     BlockDriverState bs = { 0 };
 
     open_with_hole_for(&bs, QBR_O_RDWR);
-    fake_image_fill(IMAGE, 0, FAKE_PIECE);
     write_a_piece(&bs);
-    CHECK_INT(gluster.get_allocated_file_size(&bs), 4 * FAKE_PIECE);
-    wait_allocated(&bs, 5 * FAKE_PIECE);
+    CHECK_INT(do_flush(&bs), 0);
+    fake_close_gate(FAKE_FSTAT);
     gluster.close(&bs);
+    fake_open_gate(FAKE_FSTAT);
     fake_wait_for_no_file();
 }
 
