@@ -187,12 +187,14 @@ def power_cut(t, kind, request):
             check(error, f"a {request} succeeds without bricks")
             t.gluster.restart_bricks(name)
             wait_for(is_connected, 60, "a new connection")
-            check(fails(client.flush), "the flush succeeds, and the write is lost")
-            check(fails(client.read, 0, 4096), "the node reads the old data")
-            losses = [line for line in daemon.output().splitlines() if "may be lost" in line]
-            check(losses, daemon.output())
+            wait_for(lambda: not fails(client.read, 0, 4096), 60, "a successful read")
+            # The client of a dispersed volume fails the fsync itself if it could not record the last write.
+            check(not fails(client.flush) or kind == "disperse", daemon.output())
+            losses = [line for line in daemon.output().splitlines() if "have lost power" in line]
+            check(len(losses) == 1, daemon.output())
             t.note(losses[0])
 
 
-cases("gluster_outage", [(f"no flush succeeds after a power cut of a {kind} volume that a {request} has noticed", power_cut, kind, request)
+cases("gluster_outage", [(f"disk continues with a warning after a {request} failed in a power cut of a {kind} volume",
+                          power_cut, kind, request)
                          for kind in ("plain", "shard", "replica3", "disperse") for request in ("write", "read")], alone=True)

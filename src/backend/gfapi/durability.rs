@@ -34,15 +34,22 @@ struct Counts {
     acknowledged: Sequence,
     /// The last change that was complete when a successful fsync began.
     synced: Sequence,
-    /// How many failures there were while all acknowledged changes were durable.
+    /// How many failures the file has survived.
     failures: u64,
     /// The error of the last such failure.
     last_failure: Option<Errno>,
+    /// The value of `synced` when a lost connection last met changes that were not durable.
+    interrupted: Option<Sequence>,
 }
 
 impl Counts {
     fn check(&self, change: &Change) -> Result<(), Errno> {
         self.last_failure.filter(|_| self.failures != change.failures).map_or(Ok(()), Err)
+    }
+
+    fn fail(&mut self, errno: Errno) {
+        self.failures = self.failures.saturating_add(1);
+        self.last_failure = Some(errno);
     }
 
     fn complete(&mut self) -> Sequence {
@@ -115,17 +122,24 @@ impl Durability {
         self.counts.lock().is_at_risk()
     }
 
-    /// Records that an fsync or a close of the same image has failed, or a call has found its connection lost, through whichever
-    /// descriptor of the client.
+    /// Records that an fsync or a close of the same image has failed, through any descriptor of the client.
     // DIVERGES: a failed fsync ends a node only if acknowledged changes were not durable yet. The C driver ends the node in any case.
     pub(super) fn fail(&self, errno: Errno) {
         let mut counts = self.counts.lock();
         if counts.is_at_risk() {
             self.lose(errno);
         } else {
-            counts.failures = counts.failures.saturating_add(1);
-            counts.last_failure = Some(errno);
+            counts.fail(errno);
         }
+    }
+
+    /// Records that a call of the same image has found its connection lost. The changes in flight fail.
+    /// Returns true if acknowledged changes are not durable, once between two successful fsyncs.
+    pub(super) fn interrupt(&self, errno: Errno) -> bool {
+        let mut counts = self.counts.lock();
+        counts.fail(errno);
+        let synced = Some(counts.synced);
+        counts.is_at_risk() && std::mem::replace(&mut counts.interrupted, synced) != synced
     }
 
     /// The error because of which acknowledged changes may be lost, if any.

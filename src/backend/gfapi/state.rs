@@ -17,7 +17,7 @@ use super::calls::Calls;
 use super::durability::Durability;
 use super::held_back::{HeldBack, Mark};
 use crate::errno::{Errno, ToErrno};
-use crate::host::{Mutex, Signal};
+use crate::host::{qemu, Mutex, Signal};
 
 /// The errors of a call whose bricks are unreachable, or have reconnected without the file being open there again.
 const DISCONNECTED: [i32; 2] = [libc::ENOTCONN, libc::EBADFD];
@@ -186,15 +186,28 @@ impl State {
         drop(done);
     }
 
-    /// Passes the result of a request's other calls on. A lost connection counts as a failed fsync: the bricks may have lost power, and the next
-    /// fsync would succeed all the same.
-    // DIVERGES: a call that fails for a lost connection counts as a failed fsync. With the C driver the next flush succeeds.
+    /// Passes the result of a request's other calls on. After a lost connection the bricks may have lost
+    /// power, and the next fsync would succeed all the same.
+    // DIVERGES: a lost connection fails the changes in flight, and is logged if acknowledged changes are not
+    // durable. The C driver continues silently.
     pub(super) fn noticed<T, E: ToErrno>(&self, result: Result<T, E>) -> Result<T, E> {
         result.inspect_err(|error| {
-            if DISCONNECTED.contains(&error.errno().code()) {
-                self.fail_all(&files(), error.errno());
+            let errno = error.errno();
+            if DISCONNECTED.contains(&errno.code()) && self.interrupt_all(errno) {
+                qemu::report_warning(&format!(
+                    "gluster: a request to '{}' failed: {errno}. If the bricks have lost power, data written \
+                     since the last successful flush may be lost",
+                    self.path.to_string_lossy()
+                ));
             }
         })
+    }
+
+    /// Calls [`Durability::interrupt`] for all open files of the image. Returns true if any call does.
+    fn interrupt_all(&self, errno: Errno) -> bool {
+        let files = files();
+        let states = iter::once(self).chain(self.others(&files.open));
+        states.filter(|state| state.durability.interrupt(errno)).count() > 0
     }
 
     /// Records for all open files of the image that changes which were not durable may be gone.

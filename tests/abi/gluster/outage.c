@@ -104,7 +104,7 @@ TEST(a_failed_flush_ends_a_node_after_any_kind_of_unflushed_change)
 }
 
 /* The bricks may have lost power, and the next fsync would succeed. */
-TEST(a_request_that_finds_the_connection_lost_counts_as_a_failed_fsync)
+TEST(a_request_that_finds_the_connection_lost_fails_alone_and_warns_of_unflushed_writes)
 {
     static const struct {
         enum op op;
@@ -125,11 +125,12 @@ TEST(a_request_that_finds_the_connection_lost_counts_as_a_failed_fsync)
             fake_fail_some(requests[i].call, 0, 1, ENOTCONN);
         }
         CHECK_INT(request_run(change(&other, requests[i].op)), -ENOTCONN);
+        fake_next_error(FAKE_PREADV, ENOTCONN);
+        CHECK_INT(request_run(change(&writer, OP_READ)), -ENOTCONN);
+        CHECK_CONTAINS(warning_take(), "may be lost");
         check_goes_on(&other);
-        check_has_ended(&writer);
-        CHECK_CONTAINS(last_error_reported(), "may be lost");
-        CHECK(exit_status_is_failed);
-        messages_forget();
+        check_goes_on(&writer);
+        CHECK(!exit_status_is_failed);
     }
 }
 
