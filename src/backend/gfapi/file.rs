@@ -23,7 +23,7 @@ use super::error::Error;
 use super::held_back::Mark;
 use super::last_hole::{LastHole, Moment};
 use super::spares::{Descriptor, Spare, Spares};
-use super::state::{State, Unblock};
+use super::state::{State, Unblock, DISCONNECTED};
 use super::watch::{begin_call, spawn_helper};
 use crate::errno::Errno;
 use crate::host::{spawn_blocking, Completion, Mutex, Request, RwLock, Token};
@@ -351,14 +351,14 @@ impl File {
     /// Forgets what is known of the file's content, as another client may have written to it. Blocks on the network.
     ///
     /// # Errors
-    /// The server's, unless the file was renamed or removed.
+    /// A lost connection. Other errors concern the path, which may have changed since the open.
     // DIVERGES: an activation looks the file up. Only a lookup tells the client that a brick has missed another client's writes, and the
     // C driver continues to read from that brick.
     pub fn invalidate(&self) -> Result<(), Error> {
         *self.last_hole.lock() = None;
         let _call = begin_call(&self.state);
         match self.connection.volume()?.look_up(&self.state.path) {
-            Err(error) if error.errno == Errno::ENOENT => Ok(()),
+            Err(error) if !DISCONNECTED.contains(&error.errno.code()) => Ok(()),
             result => result,
         }
     }

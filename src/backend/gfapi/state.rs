@@ -20,7 +20,7 @@ use crate::errno::{Errno, ToErrno};
 use crate::host::{qemu, Mutex, Signal};
 
 /// The errors of a call whose bricks are unreachable, or have reconnected without the file being open there again.
-const DISCONNECTED: [i32; 2] = [libc::ENOTCONN, libc::EBADFD];
+pub(super) const DISCONNECTED: [i32; 2] = [libc::ENOTCONN, libc::EBADFD];
 
 /// The watchdog's way to unblock calls that hang.
 pub(super) trait Unblock: Send + Sync {

@@ -676,6 +676,9 @@ TEST(activation_fails_if_the_bricks_cannot_be_asked_but_not_for_a_renamed_image)
     fake_fail(FAKE_STAT, ENOENT);
     request_run(activation);
     CHECK(!error);
+    fake_fail(FAKE_STAT, EACCES);
+    request_run(activation);
+    CHECK(!error);
     fake_fail(FAKE_STAT, ENOTCONN);
     request_run(activation);
     CHECK(error);
