@@ -82,6 +82,7 @@ static BlockDriver qbr_gluster_unix = {
 static void qbr_gluster_init(void)
 {
     if (qbr_host_accepts_archive("gluster")) {
+        qbr_register_gluster_rdma(&qbr_gluster_tcp);
         bdrv_register(&qbr_gluster_unix);
         bdrv_register(&qbr_gluster_tcp);
         bdrv_register(&qbr_gluster);

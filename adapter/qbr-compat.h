@@ -63,6 +63,18 @@
 #define QBR_BDRV_IS_INSERTED bdrv_is_inserted
 #endif
 
+/* Before 9.1, gluster+rdma is an alias of gluster+tcp. */
+static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
+{
+    static BlockDriver rdma;
+
+    if (!QBR_QEMU_AT_LEAST(9, 1)) {
+        rdma = *tcp;
+        rdma.protocol_name = "gluster+rdma";
+        bdrv_register(&rdma);
+    }
+}
+
 /* Whether the length may change below a filter is inherited since 10.0. */
 #if QBR_QEMU_AT_LEAST(10, 0)
 #define QBR_HAS_VARIABLE_LENGTH

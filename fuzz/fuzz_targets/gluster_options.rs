@@ -87,7 +87,6 @@ fuzz_target!(|pairs: Vec<(Key, Value)>| {
     match Options::parse(&mut map) {
         Ok(options) => {
             assert!(!options.servers.is_empty());
-            assert!(!options.volume.is_empty() && !options.path.is_empty());
             assert!((0..=9).contains(&options.debug));
         }
         Err(error) => assert!(!error.to_string().is_empty()),

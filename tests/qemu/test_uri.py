@@ -55,6 +55,8 @@ cases("uri", [
     ("image in a folder", opens_in_folder),
     ("unix in the documented form", opens, "gluster+unix:///plain/{id}-a.img?socket={socket}"),
     ("unix without slashes", opens, "gluster+unix:/plain/{id}-a.img?socket={socket}"),
+    ("last of two sockets", opens, "gluster+unix:/plain/{id}-a.img?socket=/x&socket={socket}"),
+    ("dot segments lead to another volume", opens, "gluster://{hp}/shard/../plain/{id}-a.img"),
     ("no host asks the local host", asks, "gluster:/vol/a", "localhost", "24007"),
     ("no slash asks the local host", asks, "gluster:vol/a", "localhost", "24007"),
     ("empty host asks the local host", asks, "gluster:///vol/a", "localhost", "24007"),
@@ -79,18 +81,16 @@ cases("uri", [
 
 
 @test()
-def rdma_is_refused(t):
-    refused(t, "gluster+rdma://h/vol/a", "gluster+rdma", same_as_stock=False)
+def rdma_is_an_alias_in_the_versions_of_qemu_that_have_it(t):
+    if t.cell.version >= (9, 1):
+        refused(t, "gluster+rdma://h/vol/a", "gluster+rdma")
+    elif t.cell.suite:
+        opens(t, "gluster+rdma://{hp}/plain/{id}-a.img")
 
 
 @test()
 def unix_with_an_empty_socket_is_refused(t):
     refused(t, "gluster+unix:/vol/a?socket=", same_as_stock=False)
-
-
-@test()
-def unix_with_two_sockets_is_refused(t):
-    refused(t, "gluster+unix:/vol/a?socket=/x&socket=/y", same_as_stock=False)
 
 
 @test()

@@ -190,10 +190,14 @@ fn parse_server(source: &mut OptionMap, prefix: &str) -> Result<Server, OptionsE
             }
             let host = mandatory(source, key("host"))?;
             let port = mandatory(source, key("port"))?;
-            let port = uri::parse_port(port.to_bytes()).ok_or_else(|| OptionsError::Value {
-                key: key("port"),
-                expected: "a number up to 65535",
-                value: lossy(port.to_bytes()),
+            // The C driver reads the port as `strtoull` does.
+            let digits = port.to_bytes().trim_ascii_start();
+            let port = uri::parse_port(digits.strip_prefix(b"+").unwrap_or(digits)).ok_or_else(|| {
+                OptionsError::Value {
+                    key: key("port"),
+                    expected: "a number up to 65535",
+                    value: lossy(port.to_bytes()),
+                }
             })?;
             Ok(Server::Inet { host, port })
         }
@@ -203,7 +207,7 @@ fn parse_server(source: &mut OptionMap, prefix: &str) -> Result<Server, OptionsE
                 (Some(path), None) | (None, Some(path)) => path,
                 (None, None) => return Err(OptionsError::Missing(key("path"))),
             };
-            Ok(Server::Unix { path: not_empty(&key("path"), path)? })
+            Ok(Server::Unix { path: c_value(&key("path"), path)? })
         }
         other => {
             Err(OptionsError::Value { key: key("type"), expected: "'inet' or 'unix'", value: lossy(other) })
@@ -211,25 +215,12 @@ fn parse_server(source: &mut OptionMap, prefix: &str) -> Result<Server, OptionsE
     }
 }
 
-/// A value that must be there and must not be empty.
+/// A value that must be there.
 fn mandatory(source: &mut OptionMap, key: String) -> Result<CString, OptionsError> {
     match source.take(&key) {
-        Some(value) => not_empty(&key, value),
+        Some(value) => c_value(&key, value),
         None => Err(OptionsError::Missing(key)),
     }
-}
-
-/// A value that must not be empty: an empty one can only lead to an obscure failure later.
-// DIVERGES: the C driver hands empty names to the library.
-fn not_empty(key: &str, value: Vec<u8>) -> Result<CString, OptionsError> {
-    if value.is_empty() {
-        return Err(OptionsError::Value {
-            key: key.to_owned(),
-            expected: "something that is not empty",
-            value: String::new(),
-        });
-    }
-    c_value(key, value)
 }
 
 /// Converts a value to a C string.
@@ -376,16 +367,9 @@ mod tests {
     }
 
     #[test]
-    fn parse_of_empty_names_is_refused() {
-        for (text, name) in [
-            ("volume=,path=p,server.0.type=unix,server.0.path=/s", "volume"),
-            ("volume=v,path=,server.0.type=unix,server.0.path=/s", "path"),
-            ("volume=v,path=p,server.0.type=inet,server.0.host=,server.0.port=1", "server.0.host"),
-            ("volume=v,path=p,server.0.type=unix,server.0.path=", "server.0.path"),
-        ] {
-            let error = parse(text).unwrap_err();
-            assert!(matches!(error, OptionsError::Value { ref key, .. } if key == name), "{text}");
-        }
+    fn parse_takes_an_empty_host_and_a_signed_port() {
+        let text = format!("{ONE},server.1.type=inet,server.1.host=,server.1.port= +7");
+        assert_eq!(parse(&text).unwrap().servers, [inet("h", 24007), inet("", 7)]);
     }
 
     #[test]

@@ -55,7 +55,7 @@ pub enum UriError {
     /// A TCP URI has a query.
     #[error("parameters are allowed with gluster+unix only")]
     Query,
-    /// gluster+unix needs `?socket=`, and nothing else, exactly once.
+    /// gluster+unix needs `?socket=`, and nothing else.
     #[error("gluster+unix takes exactly one parameter, socket=PATH")]
     Socket,
     /// gluster+unix with a host.
@@ -71,9 +71,9 @@ impl Uri {
     pub fn parse(text: &[u8]) -> Result<Self, UriError> {
         let (scheme, rest) = split_once(text, b':').ok_or(UriError::Scheme)?;
         let unix = match scheme {
-            b"gluster" | b"gluster+tcp" => false,
+            // The adapter registers gluster+rdma only in the versions of QEMU that have this alias.
+            b"gluster" | b"gluster+tcp" | b"gluster+rdma" => false,
             b"gluster+unix" => true,
-            // DIVERGES: gluster+rdma, in QEMU 7.2 another name of gluster+tcp, is unknown in every version.
             _ => return Err(UriError::Scheme),
         };
         // The fragment is ignored, and so is user information.
@@ -137,7 +137,7 @@ fn decode(text: &[u8]) -> Result<Vec<u8>, UriError> {
 
 /// Splits a path into the volume (the first component) and the rest, without leading slashes.
 fn volume_and_path(path: &[u8]) -> Result<(Vec<u8>, Vec<u8>), UriError> {
-    let path = strip_slashes(path);
+    let path = strip_slashes(last_volume(path));
     if path.is_empty() {
         return Err(UriError::NoVolume);
     }
@@ -147,6 +147,24 @@ fn volume_and_path(path: &[u8]) -> Result<(Vec<u8>, Vec<u8>), UriError> {
         return Err(UriError::NoPath);
     }
     Ok((volume.to_vec(), path.to_vec()))
+}
+
+/// The end of `path` from the volume on, after dot segments have left other volumes. A relative backing file
+/// may be on another volume: `/one/../other/base`. libgfapi resolves the dot segments within a volume.
+fn last_volume(path: &[u8]) -> &[u8] {
+    let (mut found, mut rest, mut depth) = (path, path, 0_usize);
+    while let Some((segment, next)) = split_once(rest, b'/') {
+        depth = match segment {
+            b"" | b"." => depth,
+            b".." => depth.saturating_sub(1),
+            _ => depth.saturating_add(1),
+        };
+        rest = next;
+        if depth == 0 {
+            found = rest;
+        }
+    }
+    found
 }
 
 /// A path without the slashes in front.
@@ -194,14 +212,13 @@ pub fn parse_port(text: &[u8]) -> Option<u16> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// The value of `socket`, which must be the only parameter of the query.
+/// The value of `socket`, which must be the only parameter of the query. The last value counts.
 fn socket(query: Option<&[u8]>) -> Result<Vec<u8>, UriError> {
     let mut socket = None;
     for parameter in query.unwrap_or_default().split(|&b| b == b'&').filter(|p| !p.is_empty()) {
         let (key, value) = split_once(parameter, b'=').ok_or(UriError::Socket)?;
         let value = decode(value)?;
-        // DIVERGES: a second socket is refused, as with QEMU 7.2; QEMU 10 silently takes the last one.
-        if decode(key)? != b"socket" || value.is_empty() || socket.is_some() {
+        if decode(key)? != b"socket" || value.is_empty() {
             return Err(UriError::Socket);
         }
         socket = Some(value);
@@ -267,6 +284,18 @@ mod tests {
     }
 
     #[test]
+    fn parse_follows_dot_segments_to_another_volume() {
+        assert_eq!(parse("gluster://h/one/dir/../../vol/a"), inet("h", 24007, "vol", "a"));
+        assert_eq!(parse("gluster://h/./vol/dir/../a"), inet("h", 24007, "vol", "dir/../a"));
+    }
+
+    #[test]
+    fn parse_takes_rdma_for_tcp_and_the_last_of_two_sockets() {
+        assert_eq!(parse("gluster+rdma://h/vol/a"), inet("h", 24007, "vol", "a"));
+        assert_eq!(parse("gluster+unix:///vol/a?socket=/x&socket=/y"), unix("/y", "vol", "a"));
+    }
+
+    #[test]
     fn parse_keeps_a_trailing_slash() {
         assert_eq!(parse("gluster://h/vol/x/"), inet("h", 24007, "vol", "x/"));
     }
@@ -329,7 +358,7 @@ mod tests {
 
     #[test]
     fn parse_of_other_schemes_is_refused() {
-        for text in ["GLUSTER://h/vol/a", "gluster+rdma://h/vol/a", "file:/vol/a", "", "gluster"] {
+        for text in ["GLUSTER://h/vol/a", "gluster+udp://h/vol/a", "file:/vol/a", "", "gluster"] {
             assert_eq!(parse(text), Err(UriError::Scheme), "{text}");
         }
     }
@@ -350,8 +379,8 @@ mod tests {
     }
 
     #[test]
-    fn parse_unix_with_anything_but_one_socket_is_refused() {
-        for query in ["", "?", "?socket=", "?socket", "?foo=/x", "?socket=/x&a=b", "?socket=/x&socket=/y"] {
+    fn parse_unix_with_anything_but_a_socket_is_refused() {
+        for query in ["", "?", "?socket=", "?socket", "?foo=/x", "?socket=/x&a=b"] {
             let text = format!("gluster+unix:///vol/a{query}");
             assert_eq!(parse(&text), Err(UriError::Socket), "{text}");
         }
@@ -375,7 +404,7 @@ mod tests {
 
         #[test]
         fn parse_finds_an_encoded_path_again(path in proptest::collection::vec(1u8..=255, 1..40)) {
-            prop_assume!(path[0] != b'/');
+            prop_assume!(path[0] != b'/' && !path.windows(3).any(|part| part == b"../"));
             let encoded: String = path.iter().map(|b| format!("%{b:02x}")).collect();
             let uri = parse(&format!("gluster://h:7/v/{encoded}")).unwrap();
             prop_assert_eq!(uri.path, path);
