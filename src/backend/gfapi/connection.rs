@@ -14,7 +14,7 @@ use super::error::Error;
 use super::exit::wait_at_exit;
 use super::reaper::{end, need_reaper, wait_for_backlog};
 use super::registry::registry;
-use super::volume::{settle_deadline, Volume, VolumeSpec};
+use super::volume::{Volume, VolumeSpec};
 use crate::errno::Errno;
 
 /// A counted reference to a live connection.
@@ -82,10 +82,10 @@ impl Connection {
     }
 
     /// Waits until the client has finished the background work for changes of closed files (see `exit.rs`). Only for a private
-    /// connection. Gives up after a minute: a call that still hangs by then can't affect the next user of a file.
+    /// connection. Gives up after a time limit: a call that still hangs by then can't affect the next user of a file.
     pub fn settle(&self) {
         if let Some(volume) = self.volume.get() {
-            volume.settle(settle_deadline());
+            volume.settle(Instant::now());
         }
     }
 

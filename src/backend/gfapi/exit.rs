@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::registry::{registry, CHANGED};
-use super::volume::{settle_deadline, SETTLE_TIMEOUT};
+use super::volume::DISPERSED_TIMEOUT;
 use crate::host::{at_exit, qemu, ExitHandler, Registration};
 
 /// Registers the exit handler. Called after `glfs_init`: this handler must run before the library's own handlers take the library down.
@@ -36,17 +36,17 @@ impl ExitHandler for Clients {
     }
 }
 
-/// Waits until every client has finished its background work, or until the deadline.
+/// Waits until every client has finished its background work, or until the time limit.
 fn wait() {
-    let deadline = settle_deadline();
+    let begun = Instant::now();
     registry().is_exiting = true;
     let volumes: Vec<_> = registry().entries.iter().map(|entry| Arc::clone(&entry.volume)).collect();
     let mut is_done = true;
     for volume in &volumes {
-        is_done &= volume.get().is_none_or(|volume| volume.settle(deadline));
+        is_done &= volume.get().is_none_or(|volume| volume.settle(begun));
     }
     // Also wait for the clients that a reaper has already taken out of the registry.
-    let left = deadline.saturating_duration_since(Instant::now());
+    let left = DISPERSED_TIMEOUT.saturating_sub(begun.elapsed());
     let (registry, _) = CHANGED
         .wait_timeout_while(registry(), left, |registry| registry.settling > 0 || registry.in_fini > 0);
     is_done &= registry.settling == 0;
@@ -55,7 +55,7 @@ fn wait() {
         qemu::report_error(&format!(
             "gluster: the client has not finished within {} s: a brick doesn't answer, or files are being healed or deleted. The last \
              changes of images that were closed may be missing, or need healing",
-            SETTLE_TIMEOUT.as_secs()
+            begun.elapsed().as_secs()
         ));
     }
 }

@@ -19,6 +19,11 @@ pub(super) fn in_flight(text: &str) -> u64 {
     count.saturating_sub(u64::try_from(deferred).unwrap_or(0))
 }
 
+/// Whether `text` lists a call on a dispersed volume.
+pub(super) fn has_dispersed(text: &str) -> bool {
+    text.contains("-disperse-")
+}
+
 /// Whether open-behind holds the call, and has not passed it to another translator.
 fn is_deferred(call: &str) -> bool {
     let mut translators =

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use once_cell::sync::OnceCell;
 
 use super::registry::{registry, Registry, CHANGED};
-use super::volume::{settle_deadline, Volume};
+use super::volume::Volume;
 use crate::host::{run_at_idle_priority, spawn_thread};
 
 /// How long an idle connection waits for its next user.
@@ -115,7 +115,7 @@ fn reap() {
                 // Other connections, including those that become due later, must not wait for this reaper.
                 need_reaper_for_the_rest(guard);
                 // `glfs_fini` would wait for the client's background work too, but the exit handler should wait only for this part.
-                volume.settle(settle_deadline());
+                volume.settle(Instant::now());
                 let mut guard = registry();
                 guard.settling = guard.settling.saturating_sub(1);
                 CHANGED.notify_all();

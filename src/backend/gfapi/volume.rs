@@ -69,15 +69,12 @@ const NO_CACHES: [(&CStr, &CStr, &CStr); 5] = [
     (c"*-quick-read", c"max-file-size", c"0"),
 ];
 
-/// The longest wait for a client to finish its background work. The client gives up a brick that is silent for 42 seconds
-/// (`network.ping-timeout`), and then finishes without that brick.
-pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest wait for a client to finish its background work. `glfs_fini` waits as long.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The deadline that is [`SETTLE_TIMEOUT`] from now.
-pub(super) fn settle_deadline() -> Instant {
-    let now = Instant::now();
-    now.checked_add(SETTLE_TIMEOUT).unwrap_or(now)
-}
+/// The same for work on a dispersed volume, which `glfs_fini` waits for without a limit: the size of a file
+/// depends on it. The client gives up a brick that is silent for 42 seconds (`network.ping-timeout`).
+pub(super) const DISPERSED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The library's name of a log level (`glusterfs/logging.h`). A level that the option `log-level` can't name gets the nearest name.
 fn level_name(level: i32) -> &'static CStr {
@@ -220,12 +217,19 @@ impl Volume {
         self.is_changed.store(true, Ordering::Relaxed);
     }
 
-    /// Waits until the client has finished the background work for changes of closed files. Returns false if `deadline` passes first.
-    pub(super) fn settle(&self, deadline: Instant) -> bool {
+    /// Waits until the client has finished the background work for changes of closed files. Returns false if
+    /// the time limit, which counts from `begun`, passes first.
+    pub(super) fn settle(&self, begun: Instant) -> bool {
         const MAX_PAUSE: Duration = Duration::from_millis(16);
         let mut pause = Duration::from_millis(1);
-        while self.is_changed.load(Ordering::Relaxed) && self.calls() != Ok(0) {
-            if Instant::now() >= deadline {
+        while self.is_changed.load(Ordering::Relaxed) {
+            let calls = self.calls().unwrap_or_default();
+            // The list includes the read that fetched it.
+            if frames::in_flight(&calls) <= 1 {
+                break;
+            }
+            let timeout = if frames::has_dispersed(&calls) { DISPERSED_TIMEOUT } else { SETTLE_TIMEOUT };
+            if begun.elapsed() >= timeout {
                 return false;
             }
             #[expect(clippy::disallowed_methods, reason = "the client tells nobody when it has done")]
@@ -235,14 +239,13 @@ impl Volume {
         true
     }
 
-    /// The number of calls that the client has in flight, including its internal calls. Does not contact a brick.
-    fn calls(&self) -> Result<u64, Error> {
+    /// The list of calls that the client has in flight, including its internal calls. Does not contact a brick.
+    fn calls(&self) -> Result<String, Error> {
         let fd = self.open(frames::FILE, libc::O_RDONLY)?;
         let text = read_all(fd);
         // SAFETY: `fd` was opened above, and is not used again.
         unsafe { glfs_close(fd.as_ptr()) };
-        // The list includes the read that fetched it.
-        Ok(frames::in_flight(&String::from_utf8_lossy(&text?)).saturating_sub(1))
+        Ok(String::from_utf8_lossy(&text?).into_owned())
     }
 
     /// Ends the client. Takes 5 to 10 seconds, so only a reaper should call it.
