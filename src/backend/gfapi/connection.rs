@@ -13,7 +13,7 @@ use once_cell::sync::OnceCell;
 use super::error::Error;
 use super::exit::wait_at_exit;
 use super::reaper::{end, need_reaper, wait_for_backlog};
-use super::registry::registry;
+use super::registry::{registry, Entry};
 use super::volume::{Volume, VolumeSpec};
 use crate::errno::Errno;
 
@@ -35,19 +35,7 @@ impl Connection {
     /// # Errors
     /// What libgfapi gives for a server that can't be reached (`ENOTCONN`, `ETIMEDOUT`, ...) or a volume that is not there.
     pub fn acquire(spec: &VolumeSpec) -> Result<Self, Error> {
-        Self::acquire_as(spec, false)
-    }
-
-    /// As [`Connection::acquire`], but the caller has the connection exclusively until it drops it. [`Connection::settle`] needs this.
-    ///
-    /// # Errors
-    /// As for [`Connection::acquire`].
-    pub fn acquire_private(spec: &VolumeSpec) -> Result<Self, Error> {
-        Self::acquire_as(spec, true)
-    }
-
-    fn acquire_as(spec: &VolumeSpec, is_private: bool) -> Result<Self, Error> {
-        let (volume, was_idle) = registry().share(spec, is_private);
+        let (volume, was_idle) = registry().share(spec);
         // If another node is connecting with the same specification, this call waits for that attempt.
         let connected = volume.get_or_try_init(|| {
             let volume = Volume::new(spec)?;
@@ -81,10 +69,12 @@ impl Connection {
         self.volume()?.unlink(path)
     }
 
-    /// Waits until the client has finished the background work for changes of closed files (see `exit.rs`). Only for a private
-    /// connection. Gives up after a time limit: a call that still hangs by then can't affect the next user of a file.
+    /// Waits until the client has finished the background work for changes of closed files (see `exit.rs`).
+    /// Does nothing if the connection has other users, whose requests may never pause.
     pub fn settle(&self) {
-        if let Some(volume) = self.volume.get() {
+        let is_alone = |entry: &Entry| Arc::ptr_eq(&entry.volume, &self.volume) && entry.users == 1;
+        let is_alone = registry().entries.iter().any(is_alone);
+        if let Some(volume) = self.volume.get().filter(|_| is_alone) {
             volume.settle(Instant::now());
         }
     }

@@ -18,8 +18,6 @@ pub(super) struct Entry {
     pub(super) volume: Arc<OnceCell<Volume>>,
     /// The number of nodes and files that use the connection.
     pub(super) users: usize,
-    /// Whether one user and its files have the connection exclusively.
-    pub(super) is_private: bool,
     /// When the last user left.
     pub(super) idle_since: Instant,
 }
@@ -58,14 +56,12 @@ pub(super) fn registry() -> MutexGuard<'static, Registry> {
 }
 
 impl Registry {
-    /// Counts a new user of a connection that matches `spec`, and adds an entry if there is none. With `is_private` the connection is
-    /// an idle or a new one. Also returns whether the connection was idle.
-    pub(super) fn share(&mut self, spec: &VolumeSpec, is_private: bool) -> (Arc<OnceCell<Volume>>, bool) {
-        let is_free = |entry: &Entry| entry.users == 0 || !(is_private || entry.is_private);
-        if let Some(entry) = self.entries.iter_mut().find(|entry| entry.spec == *spec && is_free(entry)) {
+    /// Counts a new user of a connection that matches `spec`, and adds an entry if there is none. Also returns
+    /// whether the connection was idle.
+    pub(super) fn share(&mut self, spec: &VolumeSpec) -> (Arc<OnceCell<Volume>>, bool) {
+        if let Some(entry) = self.entries.iter_mut().find(|entry| entry.spec == *spec) {
             let was_idle = entry.users == 0;
             entry.users = entry.users.saturating_add(1);
-            entry.is_private = is_private;
             return (Arc::clone(&entry.volume), was_idle);
         }
         let volume = Arc::new(OnceCell::new());
@@ -73,7 +69,6 @@ impl Registry {
             spec: spec.clone(),
             volume: Arc::clone(&volume),
             users: 1,
-            is_private,
             idle_since: Instant::now(),
         });
         (volume, false)

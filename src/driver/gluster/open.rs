@@ -9,7 +9,7 @@ use super::error::Error;
 use super::options::Options;
 use super::resize::{is_whole, SECTOR};
 use super::state::{Access, Gluster};
-use crate::backend::gfapi::{self, Connection, File, VolumeSpec};
+use crate::backend::gfapi::{Connection, File, VolumeSpec};
 use crate::errno::{Errno, ToErrno};
 use crate::host::stats::Stats;
 use crate::options::OptionMap;
@@ -38,7 +38,7 @@ pub fn open(
         }
         result => Ok((result?, access)),
     };
-    let (_connection, (file, access)) = through_connection(&options, Connection::acquire, open)?;
+    let (_connection, (file, access)) = through_connection(&options, open)?;
     node(file, options, access, stats)
 }
 
@@ -69,13 +69,10 @@ fn check_sectors(old: u32, new: u32, length: i64, writable: bool) -> Result<(), 
     Ok(())
 }
 
-/// [`Connection::acquire`] or [`Connection::acquire_private`].
-type Acquire = fn(&VolumeSpec) -> Result<Connection, gfapi::Error>;
-
 /// Gets a connection to the volume that `options` names.
-fn connect(options: &Options, acquire: Acquire) -> Result<Connection, Error> {
+fn connect(options: &Options) -> Result<Connection, Error> {
     let spec = spec(options);
-    acquire(&spec).map_err(|source| {
+    Connection::acquire(&spec).map_err(|source| {
         let servers: Vec<String> = spec.servers.iter().map(|server| format!("{server}")).collect();
         let missing = if source.errno == Errno::ENOENT {
             ". If libgfapi's translators are not installed (Debian: glusterfs-common), it says the same"
@@ -105,14 +102,13 @@ fn spec(options: &Options) -> VolumeSpec {
 /// connection.
 pub(super) fn through_connection<T>(
     options: &Options,
-    acquire: Acquire,
     work: impl Fn(&Connection) -> Result<T, Error>,
 ) -> Result<(Connection, T), Error> {
-    let connection = connect(options, acquire)?;
+    let connection = connect(options)?;
     match work(&connection) {
         Err(error) if connection.was_idle() && is_stale(error.errno()) => {
             connection.retire();
-            let connection = connect(options, acquire)?;
+            let connection = connect(options)?;
             work(&connection).map(|value| (connection, value))
         }
         result => result.map(|value| (connection, value)),

@@ -253,38 +253,15 @@ TEST(create_ends_when_the_client_has_done_what_follows_from_it)
     options_free(opts);
 }
 
-/* Guests that go on writing would keep the client busy for ever. */
-TEST(create_beside_an_open_image_has_a_connection_of_its_own)
+/* Guests that continue to write would keep the client busy for ever. */
+TEST(create_beside_an_open_image_shares_its_connection_and_does_not_wait_for_it)
 {
-    struct options *opts = options_new("size=#512");
-    BlockDriverState open = { 0 }, bs = { 0 };
-
-    node_with_image(&open, 512);
-    CHECK_INT(request_finish(start_create(opts, "gluster://host/vol/new.img")), 0);
-    CHECK_INT(fake_count(FAKE_NEW), 2);
-    /* The next one takes that over, and a node the one that is in use. */
-    CHECK_INT(request_finish(start_create(opts, "gluster://host/vol/newer.img")), 0);
-    node_open_ok(&bs, "filename=gluster://host/vol/new.img", 0);
-    CHECK_INT(fake_count(FAKE_NEW), 2);
-    gluster.close(&open);
-    gluster.close(&bs);
-    options_free(opts);
-}
-
-TEST(a_node_that_is_opened_during_a_create_has_a_connection_of_its_own)
-{
-    struct options *opts = options_new("size=#512");
     BlockDriverState bs = { 0 };
-    struct request *rq;
 
-    fake_image(IMAGE, 512);
-    fake_close_gate(FAKE_CREAT);
-    rq = start_create(opts, "gluster://host/vol/new.img");
-    fake_wait_for(FAKE_CREAT, 1);
-    node_open_ok(&bs, IMAGE_URI, 0);
-    CHECK_INT(fake_count(FAKE_NEW), 2);
-    fake_open_gate(FAKE_CREAT);
-    CHECK_INT(request_finish(rq), 0);
+    node_with_image(&bs, 512);
+    fake_fail(FAKE_INIT, ENOTCONN);
+    CHECK_INT(create_opts("gluster://host/vol/new.img", "size=#512", NULL), 0);
+    CHECK_INT(fake_count(FAKE_NEW), 1);
+    CHECK_INT(fake_count(FAKE_FRAMES), 0);
     gluster.close(&bs);
-    options_free(opts);
 }
