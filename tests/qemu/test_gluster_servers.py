@@ -1,7 +1,12 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """While a VM uses a volume, its other images can be opened and created whichever servers are down."""
 
-from lib.harness import check_equal, test
+import json
+import socket
+import time
+
+from lib.gluster import Gluster
+from lib.harness import cases, check, check_equal, test
 from lib.nbd import Client
 from lib.qmp import Daemon
 
@@ -27,3 +32,51 @@ def image_is_created_while_the_only_server_is_down(t):
                     check_equal(client.read_all(), bytes(MIB))
         finally:
             t.gluster.start_glusterd()
+
+
+def backing_file_on_dead_server(t, is_silent):
+    t.img("create", "-q", "-f", "raw", t.url("base"), "1M")
+    t.io(t.url("base"), "write -P 7 0 1M")
+    with socket.socket() as dead:
+        dead.bind(("127.0.0.1", 0))
+        if is_silent:
+            dead.listen()
+        backing = f"gluster://127.0.0.1:{dead.getsockname()[1]}/plain/{t.image('base')}"
+        t.img("create", "-q", "-f", "qcow2", "-u", "-F", "raw", "-b", backing, t.url(), "1M")
+        for cell, name in ((t.cell, "ours"), (t.stock, "the C driver")):
+            with Daemon(cell, t.work) as daemon:
+                begun = time.monotonic()
+                daemon.add({"driver": "qcow2", "node-name": "disk", "file": t.node()})
+                t.note(f"{name}: {time.monotonic() - begun:.2f} s")
+                with Client(t.work, daemon.export("disk"), "disk") as client:
+                    check(client.read_all() == b"\7" * MIB, "the bytes differ")
+                if cell is t.cell:
+                    check("using the open connection" in daemon.output(), daemon.output())
+                    check_equal(daemon.quit(), 0)
+
+
+cases("gluster_servers", [("overlay opens whose header names a dead server", backing_file_on_dead_server, False)],
+      core=True)
+cases("gluster_servers", [("overlay opens whose header names a silent server", backing_file_on_dead_server, True)])
+
+
+@test(alone=True)
+def volumes_of_two_clusters_with_the_same_name_are_kept_apart(t):
+    """The C driver would empty the disk of the running VM."""
+    t.img("create", "-q", "-f", "raw", t.url(), "1M")
+    other = Gluster(t.gluster.name + "-other", t.gluster.suite)
+    try:
+        other.start()
+        other.volume("plain", "plain")
+        target = location(t, "a.img", server=[other.server()])
+        with Daemon(t.cell, t.work) as daemon:
+            daemon.add(t.node())
+            other.stop_glusterd()
+            check(daemon.create(target, 2 * MIB), "an image was created without its cluster")
+            other.start_glusterd()
+            check_equal(daemon.create(target, 2 * MIB), None)
+        for gluster, size in ((t.gluster, MIB), (other, 2 * MIB)):
+            found = json.loads(t.img("info", "--output=json", gluster.url("plain", t.image())).out)
+            check_equal(found["virtual-size"], size)
+    finally:
+        other.destroy()

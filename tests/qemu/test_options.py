@@ -126,22 +126,6 @@ def second_server_is_used_when_the_first_is_dead(t):
     t.note(f"it took {done.seconds:.2f} s; standard error: {done.err.strip()[:200]!r}")
 
 
-@test(core=True)
-def nodes_with_other_servers_do_not_share_a_connection(t):
-    t.img("create", "-q", "-f", "raw", t.url(), "1M")
-    bogus = {"type": "inet", "host": "127.0.0.1", "port": "1"}
-    with Daemon(t.cell, t.work) as daemon:
-        daemon.add(t.node(node="one"))
-        try:
-            daemon.add({**t.node(node="two"), "server": [bogus], "read-only": True})
-        except QmpError as error:
-            check("plain" in str(error), error)
-        else:
-            check(False, "a server that does not exist opened the image")
-        daemon.add(t.node(node="three", **{"read-only": True}))
-        check(len(daemon.command("query-named-block-nodes")) == 2, "nodes")
-
-
 @test()
 def nodes_of_the_same_volume_share_one_connection(t):
     t.img("create", "-q", "-f", "raw", t.url(), "1M")

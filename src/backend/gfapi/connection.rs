@@ -4,9 +4,11 @@
 //! Connections shared between nodes. A connection stays idle after its last user, and the next node with the same specification reuses
 //! it.
 
-use std::ffi::CStr;
-use std::sync::Arc;
-use std::time::Instant;
+use std::ffi::{CStr, OsStr};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::{mpsc, Arc};
+use std::time::{Duration, Instant};
 
 use once_cell::sync::OnceCell;
 
@@ -14,8 +16,13 @@ use super::error::Error;
 use super::exit::wait_at_exit;
 use super::reaper::{end, need_reaper, wait_for_backlog};
 use super::registry::{registry, Entry};
-use super::volume::{Volume, VolumeSpec};
+use super::state::open_files;
+use super::volume::{Server, Volume, VolumeSpec};
 use crate::errno::Errno;
+use crate::host::{qemu, spawn_thread};
+
+/// How long an open waits for its own servers, if other servers already provide a volume of the same name.
+const OTHER_SERVERS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A counted reference to a live connection.
 ///
@@ -28,13 +35,67 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Returns a live connection that matches `spec`, or makes a new one.
-    ///
-    /// Blocks on the network for a new connection.
+    /// Returns a connection to the volume of `spec`. `to_change` is the path of a file that the caller will
+    /// write to, if any. Blocks on the network for a new connection.
     ///
     /// # Errors
     /// What libgfapi gives for a server that can't be reached (`ENOTCONN`, `ETIMEDOUT`, ...) or a volume that is not there.
-    pub fn acquire(spec: &VolumeSpec) -> Result<Self, Error> {
+    // DIVERGES: other servers are asked before a connection is shared. The C driver goes by the name of the
+    // volume alone, so it confuses volumes of two clusters that have the same name.
+    pub fn acquire(spec: &VolumeSpec, to_change: Option<&CStr>) -> Result<Self, Error> {
+        let names_one_of = |servers: &[Server]| spec.servers.iter().any(|server| servers.contains(server));
+        if let Some(same) = Self::in_use(spec, |entry| names_one_of(&entry.spec.servers)) {
+            return Ok(same);
+        }
+        // A second writer of an open path suggests a copy on another cluster, as in a mirror or a quorum.
+        if to_change.is_some_and(|path| is_open(spec, path)) {
+            return Self::connect(spec);
+        }
+        let other = match Self::in_use(spec, |entry| names_one_of(&entry.stands_in_for)) {
+            Some(other) => other,
+            None => {
+                let Some(other) = Self::in_use(spec, |_| true) else { return Self::connect(spec) };
+                if let Some(own) = Self::connect_in_time(spec) {
+                    return Ok(own);
+                }
+                other.update(|entry| entry.stands_in_for.extend_from_slice(&spec.servers));
+                other
+            }
+        };
+        qemu::report_warning(&format!(
+            "gluster: no connection to volume '{}' through {}; using the open connection to a volume of that \
+             name",
+            spec.volume.to_string_lossy(),
+            spec.server_list(),
+        ));
+        Ok(other)
+    }
+
+    /// A reference to a connection that `is_suitable`, of those in use whose volume has the name in `spec`.
+    fn in_use(spec: &VolumeSpec, is_suitable: impl Fn(&Entry) -> bool) -> Option<Self> {
+        let mut registry = registry();
+        let entry =
+            registry.entries.iter_mut().find(|entry| entry.has_volume_of(spec) && is_suitable(entry))?;
+        entry.users = entry.users.saturating_add(1);
+        // INVARIANT: the reference was counted above, and `has_volume_of` has checked the cell.
+        let connection = Self { volume: Arc::clone(&entry.volume), was_idle: false };
+        drop(registry);
+        Some(connection)
+    }
+
+    /// As [`Connection::connect`], but gives up after [`OTHER_SERVERS_TIMEOUT`]. A connection that is
+    /// established later becomes idle.
+    fn connect_in_time(spec: &VolumeSpec) -> Option<Self> {
+        let (send, connected) = mpsc::channel();
+        let own = spec.clone();
+        if spawn_thread("qbr-gluster-init", move || drop(send.send(Self::connect(&own)))).is_err() {
+            return Self::connect(spec).ok();
+        }
+        connected.recv_timeout(OTHER_SERVERS_TIMEOUT).ok()?.ok()
+    }
+
+    /// Returns a connection that matches `spec` exactly, or makes a new one.
+    fn connect(spec: &VolumeSpec) -> Result<Self, Error> {
         let (volume, was_idle) = registry().share(spec);
         // If another node is connecting with the same specification, this call waits for that attempt.
         let connected = volume.get_or_try_init(|| {
@@ -93,27 +154,26 @@ impl Connection {
     /// Stops the reuse of this connection: the next `acquire` makes a new one. Blocks while many connections wait for their end, as each
     /// has several threads.
     pub fn retire(&self) {
-        let mut registry = registry();
-        if let Some(entry) =
-            registry.entries.iter_mut().find(|entry| Arc::ptr_eq(&entry.volume, &self.volume))
-        {
-            // A specification without servers matches no node. A reaper removes the entry once it has no users.
-            entry.spec.servers.clear();
-        }
-        wait_for_backlog(registry);
+        // A specification without servers matches no node. A reaper removes the entry once it has no users.
+        self.update(|entry| entry.spec.servers.clear());
+        wait_for_backlog(registry());
     }
 
     /// Another counted reference to this connection.
     pub(super) fn share(&self) -> Self {
-        let mut registry = registry();
-        if let Some(entry) =
-            registry.entries.iter_mut().find(|entry| Arc::ptr_eq(&entry.volume, &self.volume))
-        {
-            entry.users = entry.users.saturating_add(1);
-        }
-        drop(registry);
+        self.update(|entry| entry.users = entry.users.saturating_add(1));
         // INVARIANT: the reference was counted above, and the cell of `self` is initialised.
         Self { volume: Arc::clone(&self.volume), was_idle: false }
+    }
+
+    /// Changes this connection's entry in the registry.
+    fn update(&self, change: impl FnOnce(&mut Entry)) {
+        let mut registry = registry();
+        let entries = &mut registry.entries;
+        if let Some(entry) = entries.iter_mut().find(|entry| Arc::ptr_eq(&entry.volume, &self.volume)) {
+            change(entry);
+        }
+        drop(registry);
     }
 
     /// Records that a file may be changed through the connection, so that the process waits at exit for the client's background work.
@@ -131,6 +191,16 @@ impl Drop for Connection {
     fn drop(&mut self) {
         leave(std::mem::take(&mut self.volume));
     }
+}
+
+/// Whether `path` is open on any volume that has the name in `spec`.
+fn is_open(spec: &VolumeSpec, path: &CStr) -> bool {
+    let parts = |path: &CStr| Path::new("/").join(OsStr::from_bytes(path.to_bytes()));
+    let files = open_files();
+    registry().entries.iter().filter(|entry| entry.has_volume_of(spec)).any(|entry| {
+        let name = Arc::as_ptr(&entry.volume).addr();
+        files.iter().any(|(state, _)| state.connection == name && parts(&state.path) == parts(path))
+    })
 }
 
 /// Releases one reference to a connection.

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use once_cell::sync::OnceCell;
 
-use super::volume::{Volume, VolumeSpec};
+use super::volume::{Server, Volume, VolumeSpec};
 use crate::host::{Condvar, Mutex};
 
 /// A connection and its user count.
@@ -18,8 +18,18 @@ pub(super) struct Entry {
     pub(super) volume: Arc<OnceCell<Volume>>,
     /// The number of nodes and files that use the connection.
     pub(super) users: usize,
+    /// Servers that did not answer, and whose nodes use this connection instead.
+    pub(super) stands_in_for: Vec<Server>,
     /// When the last user left.
     pub(super) idle_since: Instant,
+}
+
+impl Entry {
+    /// Whether the connection is established and in use, and its volume has the name in `spec`.
+    pub(super) fn has_volume_of(&self, spec: &VolumeSpec) -> bool {
+        let is_live = self.users > 0 && self.volume.get().is_some() && !self.spec.servers.is_empty();
+        is_live && self.spec.volume == spec.volume
+    }
 }
 
 /// All connections of the process.
@@ -69,6 +79,7 @@ impl Registry {
             spec: spec.clone(),
             volume: Arc::clone(&volume),
             users: 1,
+            stands_in_for: Vec::new(),
             idle_since: Instant::now(),
         });
         (volume, false)

@@ -37,7 +37,7 @@ pub(super) struct State {
     /// How many calls have begun that change the file.
     changes: AtomicU64,
     /// The [`Connection::name`](super::Connection::name) of the file's connection.
-    connection: usize,
+    pub(super) connection: usize,
     /// The path by which the file was opened.
     pub(super) path: CString,
     /// The inode number; 0 until the first `File::length`.

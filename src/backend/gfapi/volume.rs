@@ -46,7 +46,6 @@ impl std::fmt::Display for Server {
 }
 
 /// Everything that makes one connection differ from another.
-// DIVERGES: the C driver goes by the name of the volume alone, and ignores the servers and log options of all nodes but the first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeSpec {
     /// Name of the volume.
@@ -57,6 +56,14 @@ pub struct VolumeSpec {
     pub logfile: CString,
     /// The library's log level, 0 to 9.
     pub debug: i32,
+}
+
+impl VolumeSpec {
+    /// The servers, for a message.
+    #[must_use]
+    pub fn server_list(&self) -> String {
+        self.servers.iter().map(Server::to_string).collect::<Vec<_>>().join("; ")
+    }
 }
 
 /// The options that switch off the client's caches of attributes, missing names and data: translator, option and value.

@@ -77,7 +77,7 @@ pub async fn create(rq: &Request, create: Create) -> Result<(), Error> {
 /// Creates the image. Blocks.
 fn create_now(create: &Create) -> Result<(), Error> {
     let create_file = |connection: &Connection| create_file(connection, create);
-    let (connection, (file, is_new)) = through_connection(&create.options, create_file)?;
+    let (connection, (file, is_new)) = through_connection(&create.options, true, create_file)?;
     let result = file
         .length()
         .map_err(Error::from)

@@ -38,7 +38,7 @@ pub fn open(
         }
         result => Ok((result?, access)),
     };
-    let (_connection, (file, access)) = through_connection(&options, open)?;
+    let (_connection, (file, access)) = through_connection(&options, access.writable, open)?;
     node(file, options, access, stats)
 }
 
@@ -70,10 +70,9 @@ fn check_sectors(old: u32, new: u32, length: i64, writable: bool) -> Result<(), 
 }
 
 /// Gets a connection to the volume that `options` names.
-fn connect(options: &Options) -> Result<Connection, Error> {
+fn connect(options: &Options, writable: bool) -> Result<Connection, Error> {
     let spec = spec(options);
-    Connection::acquire(&spec).map_err(|source| {
-        let servers: Vec<String> = spec.servers.iter().map(|server| format!("{server}")).collect();
+    Connection::acquire(&spec, writable.then_some(&options.path)).map_err(|source| {
         let missing = if source.errno == Errno::ENOENT {
             ". If libgfapi's translators are not installed (Debian: glusterfs-common), it says the same"
         } else {
@@ -82,13 +81,13 @@ fn connect(options: &Options) -> Result<Connection, Error> {
         Error::Connect {
             volume: options.volume.to_string_lossy().into_owned(),
             path: options.path.to_string_lossy().into_owned(),
-            hint: format!("Servers asked: {}{missing}", servers.join("; ")),
+            hint: format!("Servers asked: {}{missing}", spec.server_list()),
             source,
         }
     })
 }
 
-/// The options that two nodes must have in common to share a connection.
+/// The options that concern the connection.
 fn spec(options: &Options) -> VolumeSpec {
     VolumeSpec {
         volume: options.volume.clone(),
@@ -102,13 +101,14 @@ fn spec(options: &Options) -> VolumeSpec {
 /// connection.
 pub(super) fn through_connection<T>(
     options: &Options,
+    writable: bool,
     work: impl Fn(&Connection) -> Result<T, Error>,
 ) -> Result<(Connection, T), Error> {
-    let connection = connect(options)?;
+    let connection = connect(options, writable)?;
     match work(&connection) {
         Err(error) if connection.was_idle() && is_stale(error.errno()) => {
             connection.retire();
-            let connection = connect(options)?;
+            let connection = connect(options, writable)?;
             work(&connection).map(|value| (connection, value))
         }
         result => result.map(|value| (connection, value)),

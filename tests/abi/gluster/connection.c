@@ -15,7 +15,7 @@
 
 #define NODES 4
 
-TEST(nodes_with_the_same_servers_volume_and_log_share_a_connection)
+TEST(nodes_with_a_common_server_and_the_same_volume_share_a_connection)
 {
     BlockDriverState bs[NODES] = { 0 };
     unsigned i;
@@ -25,28 +25,22 @@ TEST(nodes_with_the_same_servers_volume_and_log_share_a_connection)
     node_open_ok(&bs[0], IMAGE_URI, 0);
     node_open_ok(&bs[1], IMAGE_URI, QBR_O_RDWR);
     node_open_ok(&bs[2], "filename=gluster://host/vol/b.img", 0);
-    /* The same in other words. */
     node_open_ok(&bs[3],
-                 "volume=vol,path=b.img,server.0.type=inet,server.0.host=host,server.0.port=24007,debug=4,logfile=-", 0);
+                 "volume=vol,path=b.img,server.0.type=unix,server.0.path=/s,"
+                 "server.1.type=inet,server.1.host=host,server.1.port=24007,debug=5,logfile=/tmp/log", 0);
     CHECK_INT(fake_count(FAKE_NEW), 1);
     for (i = 0; i < NODES; i++) {
         gluster.close(&bs[i]);
     }
 }
 
-TEST(nodes_that_differ_in_servers_volume_or_log_have_connections_of_their_own)
+TEST(nodes_that_differ_in_servers_or_volume_have_connections_of_their_own)
 {
     static const char *const others[] = {
         "filename=gluster://host/other/" IMAGE,
         "filename=gluster://elsewhere/vol/" IMAGE,
         "filename=gluster://host:1/vol/" IMAGE,
         "filename=gluster+unix:///vol/" IMAGE "?socket=/s",
-        IMAGE_URI ",debug=#5",
-        IMAGE_URI ",logfile=/tmp/log",
-        "volume=vol,path=" IMAGE ",server.0.type=inet,server.0.host=host,server.0.port=24007,"
-        "server.1.type=unix,server.1.path=/s",
-        "volume=vol,path=" IMAGE ",server.1.type=inet,server.1.host=host,server.1.port=24007,"
-        "server.0.type=unix,server.0.path=/s",
     };
     enum { COUNT = sizeof(others) / sizeof(others[0]) };
     BlockDriverState first = { 0 }, bs[COUNT] = { 0 };
@@ -62,6 +56,53 @@ TEST(nodes_that_differ_in_servers_volume_or_log_have_connections_of_their_own)
         gluster.close(&bs[i]);
     }
     CHECK_INT(fake_volumes(), COUNT + 1);
+}
+
+TEST(a_connection_in_use_stands_in_for_servers_that_fail)
+{
+    BlockDriverState first = { 0 }, bs = { 0 };
+
+    node_with_image(&first, 512);
+    fake_fail(FAKE_INIT, ENOTCONN);
+    for (unsigned i = 0; i < 2; i++) {
+        node_open_ok(&bs, "filename=gluster://dead/vol/" IMAGE, 0);
+        CHECK_CONTAINS(warning_take(), "host dead");
+        gluster.close(&bs);
+    }
+    CHECK_INT(fake_count(FAKE_INIT), 2);
+    CHECK_INT(node_open(&bs, "filename=gluster://dead/other/" IMAGE, 0, NULL), -ENOTCONN);
+    gluster.close(&first);
+}
+
+TEST(a_connection_in_use_stands_in_for_servers_that_are_silent)
+{
+    BlockDriverState first = { 0 }, bs = { 0 };
+
+    node_with_image(&first, 512);
+    fake_image("b.img", 512);
+    fake_close_gate(FAKE_INIT);
+    node_open_ok(&bs, "filename=gluster://silent/vol/b.img", QBR_O_RDWR);
+    CHECK_CONTAINS(warning_take(), "host silent");
+    fake_open_gate(FAKE_INIT);
+    gluster.close(&bs);
+    gluster.close(&first);
+}
+
+/* The target of a mirror, on another cluster that is down. */
+TEST(no_connection_stands_in_for_a_writer_of_a_path_that_is_open)
+{
+    struct options *opts = options_new("size=#0");
+    struct request rq = { .op = OP_CREATE_OPTS, .filename = "gluster://dead/vol/" IMAGE, .options = opts };
+    BlockDriverState first = { 0 }, bs = { 0 };
+
+    node_with_image(&first, 512);
+    fake_fail(FAKE_INIT, ENOTCONN);
+    CHECK_INT(request_run(rq), -ENOTCONN);
+    CHECK_INT(node_open(&bs, "volume=vol,path=/" IMAGE ",server.0.type=unix,server.0.path=/s", QBR_O_RDWR, NULL),
+              -ENOTCONN);
+    CHECK_INT(gluster.getlength(&first), 512);
+    gluster.close(&first);
+    options_free(opts);
 }
 
 TEST(an_idle_connection_is_used_again)
