@@ -169,6 +169,11 @@ int qbr_host_reopen_flags(BDRVReopenState *state)
     return state->flags;
 }
 
+QDict *qbr_host_reopen_options(BDRVReopenState *state)
+{
+    return state->options;
+}
+
 const char *qbr_host_bs_name(BlockDriverState *bs)
 {
     return bs->node_name;

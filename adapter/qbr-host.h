@@ -85,6 +85,8 @@ QBR_HOST_API void **qbr_host_reopen_state(BDRVReopenState *state);
 QBR_HOST_API BlockDriverState *qbr_host_reopen_bs(BDRVReopenState *state);
 /* The BDRV_O_* flags a reopen asks for. */
 QBR_HOST_API int qbr_host_reopen_flags(BDRVReopenState *state);
+/* The options of a reopen. Those that the driver leaves in the dictionary must not have changed. */
+QBR_HOST_API QDict *qbr_host_reopen_options(BDRVReopenState *state);
 /* The name to call a node by in messages; never NULL, valid until the next block graph change. */
 QBR_HOST_API const char *qbr_host_bs_name(BlockDriverState *bs);
 

@@ -182,7 +182,7 @@ int qbr_gluster_open(BlockDriverState *bs,
                      Error **errp);
 
 /*
- `.bdrv_reopen_prepare`. Opens the node's file anew with the flags of the reopen; options can't be changed.
+ `.bdrv_reopen_prepare`. Opens the node's file anew with the flags of the reopen. Ignores new servers.
  Main loop; blocks on the network. 0, or -errno with @errp set and nothing to undo.
 
  # Safety

@@ -15,7 +15,7 @@ use crate::abi::{
 };
 use crate::driver::gluster::{self, Access, Error as GlusterError, Gluster, Preallocation, Truncate};
 use crate::host::options::{from_create_options, take_from_qdict, CreateOpts};
-use crate::host::qemu::Bs;
+use crate::host::qemu::{Bs, Reopen};
 use crate::host::stats::{RequestKind, Stats};
 use crate::host::Flags;
 use crate::iov::GuestIov;
@@ -81,7 +81,7 @@ pub unsafe extern "C" fn qbr_gluster_open(
     unsafe { guard::open::<Gluster, GlusterError>(c"qbr_gluster_open", bs, options, errp, body) }
 }
 
-/// `.bdrv_reopen_prepare`. Opens the node's file anew with the flags of the reopen; options can't be changed.
+/// `.bdrv_reopen_prepare`. Opens the node's file anew with the flags of the reopen. Ignores new servers.
 /// Main loop; blocks on the network. 0, or -errno with @errp set and nothing to undo.
 ///
 /// # Safety
@@ -92,7 +92,15 @@ pub unsafe extern "C" fn qbr_gluster_reopen_prepare(
     _queue: *mut crate::abi::BlockReopenQueue,
     errp: *mut *mut Error,
 ) -> c_int {
-    let open = |old: &Gluster, flags| gluster::reopen(old, access(flags));
+    let open = |old: &Gluster, flags| {
+        // SAFETY: the block layer passes a valid reopen.
+        if let Some(options) = unsafe { Reopen::from_raw(arg::not_null(state)?) }.options() {
+            // As in the C driver, other servers are accepted, and the node keeps its connection.
+            // SAFETY: the block layer lends the dictionary to this call, in the main loop.
+            drop(unsafe { take_from_qdict(options, &[c"server."]) });
+        }
+        gluster::reopen(old, access(flags))
+    };
     // SAFETY: the block layer passes a valid reopen, and its errp.
     unsafe { reopen::prepare(c"qbr_gluster_reopen_prepare", state, errp, open) }
 }

@@ -42,6 +42,7 @@ absent! {
     qbr_host_reopen_state(state: *mut BDRVReopenState) -> *mut *mut c_void;
     qbr_host_reopen_bs(state: *mut BDRVReopenState) -> *mut BlockDriverState;
     qbr_host_reopen_flags(state: *mut BDRVReopenState) -> c_int;
+    qbr_host_reopen_options(state: *mut BDRVReopenState) -> *mut QDict;
     qbr_host_bs_name(bs: *mut BlockDriverState) -> *const c_char;
     qbr_host_bs_length(bs: *mut BlockDriverState) -> i64;
     qbr_host_bs_alignment(bs: *mut BlockDriverState) -> u32;

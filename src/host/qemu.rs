@@ -228,6 +228,13 @@ impl Reopen {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_reopen_flags(self.0.as_ptr()) }
     }
+
+    /// The options of the reopen. Those that the driver leaves in the dictionary must not have changed.
+    #[must_use]
+    pub fn options(self) -> Option<NonNull<raw::QDict>> {
+        // SAFETY: the reopen is valid (type invariant).
+        NonNull::new(unsafe { raw::qbr_host_reopen_options(self.0.as_ptr()) })
+    }
 }
 
 /// Prints a line and ends the process with status 1.

@@ -107,13 +107,14 @@ def failed_reopens_leak_nothing_and_a_later_one_succeeds(t):
 
 
 @test()
-def other_server_in_a_reopen_is_refused(t):
+def reopen_ignores_other_servers_and_refuses_another_path(t):
     t.img("create", "-q", "-f", "raw", t.url(), "1M")
     with Daemon(t.cell, t.work) as daemon:
         daemon.add(t.node(**{"read-only": True}))
+        reopen(daemon, {**t.node(**{"read-only": True}), "server": [{**t.gluster.server(), "port": "1"}]})
         try:
-            reopen(daemon, {**t.node(**{"read-only": True}), "server": [{"type": "inet", "host": "127.0.0.1", "port": "1"}]})
+            reopen(daemon, t.node("other.img", **{"read-only": True}))
         except QmpError as error:
-            check("server" in str(error), error)
+            check("path" in str(error), error)
         else:
-            check(False, "the server was changed")
+            check(False, "the path was changed")

@@ -46,7 +46,7 @@ pub fn open(
 ///
 /// # Errors
 /// The server's; `ENOMEDIUM` once acknowledged writes may be lost.
-// DIVERGES: options can't be changed by a reopen, so the reopen needs no second connection, and leaks none when it fails.
+// DIVERGES: a reopen can't change the path. The C driver would put another file under the running guest.
 pub fn reopen(old: &Gluster, access: Access) -> Result<Gluster, Error> {
     old.check_usable()?;
     let file = open_file(old.file.connection(), &old.options, access)?;

@@ -102,6 +102,7 @@ struct BDRVReopenState {
     BlockDriverState *bs;
     int flags;
     void *state;
+    QDict *options;
 };
 
 /* --- Options (options.c) -------------------------------------------------------------------------------------------------- */
