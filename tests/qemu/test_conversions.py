@@ -44,11 +44,14 @@ def marks(t, volume, image):
     return found
 
 
-def convert(t, volume, form, number):
+def convert(t, volume, form, number, is_shared):
     """One conversion. What is wrong with it, or None; whether it was killed; and the seconds that it took."""
     rng, path, image = random.Random(number), source(t, number), t.image(f"{form}{number}")
     url = t.gluster.url(volume, image)
-    command = ("convert", "-f", "raw", "-O", form, path, url)
+    origin = t.gluster.url(volume, t.image(f"source{number}")) if is_shared else path
+    if is_shared:
+        t.img("convert", "-f", "raw", "-O", "raw", path, origin)
+    command = ("convert", "-f", "raw", "-O", form, origin, url)
     is_killed = rng.random() < 0.25
     if is_killed:
         # It leaves what it may. The next command overwrites that.
@@ -71,7 +74,8 @@ def convert(t, volume, form, number):
     return f"marks for healing: {left}" if left else None, is_killed, done.seconds
 
 
-def run(t, kind, form, sharded=False):
+def run(t, kind, form, sharded=False, is_shared=False):
+    """With `is_shared` the source is on the same volume, so the create shares its connection."""
     volume = f"whole-{kind}" + ("-shards" if sharded else "")
     t.gluster.volume(volume, kind)
     if sharded:
@@ -80,7 +84,7 @@ def run(t, kind, form, sharded=False):
     busy = [spawn([sys.executable, "-c", "while True: pass"]) for _ in range(2 * os.cpu_count())]
     try:
         with ThreadPoolExecutor(4) as pool:
-            results = list(pool.map(lambda number: convert(t, volume, form, number), range(COUNT)))
+            results = list(pool.map(lambda number: convert(t, volume, form, number, is_shared), range(COUNT)))
     finally:
         for child in busy:
             child.kill()
@@ -96,5 +100,9 @@ cases("conversions", [
     (f"{form} images are whole when the command ends: {name} volume", run, kind, form, sharded)
     for name, kind, sharded in (("dispersed", "disperse", False), ("replicated", "replica3", False), ("arbiter", "arbiter", False),
                                 ("sharded", "shard", False), ("dispersed sharded", "disperse", True), ("replicated sharded", "replica3", True))
+    for form in ("qcow2", "raw")
+], alone=True)
+cases("conversions", [
+    (f"{form} copies within a dispersed sharded volume are whole", run, "disperse", form, True, True)
     for form in ("qcow2", "raw")
 ], alone=True)
