@@ -152,8 +152,8 @@ impl Volume {
         // SAFETY: as above.
         let ret = unsafe { glfs_set_logging(fs, spec.logfile.as_ptr(), spec.debug) };
         Error::check("glfs_set_logging", ret.into())?;
-        // DIVERGES: `debug` holds. Without this option the volume's own level (INFO by default) would override `debug` from glfs_init()
-        // on, and fill standard error with messages of success. The translator that applies the level has the name of the volume.
+        // DIVERGES: `debug` holds. Without this option the translator that has the name of the volume would
+        // log its messages of success, and a level that is set for the volume would override `debug`.
         self.set_option(&spec.volume, c"log-level", level_name(spec.debug))?;
         // DIVERGES: requests skip the client's io-threads, which would hand each request to another thread of the library. A submission
         // never waits, and the hand-over costs more processor time than the work that it would spread.
