@@ -179,6 +179,14 @@ pub enum Error {
         /// The other client.
         user: String,
     },
+    /// A rollback would replace the data under the live owner of the lock.
+    #[error("image '{image}' is in use by {holder}, and can't be rolled back")]
+    RollbackInUse {
+        /// The image.
+        image: String,
+        /// The client that holds the lock.
+        holder: String,
+    },
     /// The owner of the lock is dead, and can't be blocklisted.
     #[error("image '{image}' is still locked by {holder}, which is gone and can't be blocklisted: {errno}; the capability 'profile rbd' for monitors allows that")]
     Blocklist {
@@ -247,7 +255,7 @@ impl ToErrno for Error {
             | Self::Errno(errno) => *errno,
             Self::ParentLoop | Self::TooManyParents(_) => Errno::from_code(libc::ELOOP),
             Self::NoSnapshot { .. } => Errno::ENOENT,
-            Self::InUse { .. } => Errno::EROFS,
+            Self::InUse { .. } | Self::RollbackInUse { .. } => Errno::EROFS,
             Self::LockHeld { .. } => Errno::EBUSY,
             Self::FlattenWithoutKey => Errno::from_code(libc::EPERM),
             Self::Replaced { .. } => Errno::from_code(libc::ESTALE),

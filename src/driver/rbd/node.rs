@@ -333,7 +333,7 @@ impl Rbd {
     /// Rolls the image back to the content and the size of a snapshot. Main loop; blocks on the network.
     ///
     /// # Errors
-    /// `ENOENT`; as [`Rbd::write`], and then some objects may have been rolled back and others not.
+    /// `ENOENT`; `EROFS` if a live client owns the lock; as [`Rbd::write`], and then some objects may have been rolled back and others not.
     pub async fn snapshot_goto(&self, rq: &Request, name: &[u8]) -> Result<(), Error> {
         let rolled_back = self.image.execute(rq, &Operation::Rollback(SnapshotName::user(name)), None).await;
         rolled_back.map(drop).map_err(|error| snapshot_error("go to", name, error))
@@ -395,6 +395,7 @@ fn snapshot_error(what: &'static str, name: &[u8], error: Error) -> Error {
         | Error::LockHeld { .. }
         | Error::LockRefused { .. }
         | Error::InUse { .. }
+        | Error::RollbackInUse { .. }
         | Error::Restart(Restart::LockLost)
         | Error::Blocklist { .. }
         | Error::Blocklisted(_) => error,

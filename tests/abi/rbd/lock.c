@@ -161,7 +161,7 @@ TEST(rbd_two_nodes_take_turns_with_the_lock)
     take_warnings_of_turns();
 }
 
-TEST(rbd_goto_asks_another_client_for_the_lock)
+TEST(rbd_rollback_is_refused_beside_a_live_owner)
 {
     BlockDriverState one = { 0 }, two = { 0 };
     uint64_t holder;
@@ -171,11 +171,25 @@ TEST(rbd_goto_asks_another_client_for_the_lock)
     CHECK_INT(write_one(&one), 0);
     holder = ceph_lock_holder(IMAGE);
     rbd_open_ok(&two, IMAGE_OPTIONS, QBR_O_RDWR);
-    CHECK_INT(rbd.snapshot_goto(&two, "old"), 0);
-    CHECK(ceph_lock_holder(IMAGE) && ceph_lock_holder(IMAGE) != holder);
-    check_hole(&two, 0, 512);
+    CHECK_INT(rbd.snapshot_goto(&two, "old"), -EROFS);
+    CHECK_CONTAINS(last_error_reported(), "is in use by client.");
+    CHECK_INT(ceph_lock_holder(IMAGE), holder);
+    check_image(&two, 0, 512, 0);
     rbd.close(&two);
     rbd_close(&one);
+}
+
+TEST(rbd_rollback_breaks_the_lock_of_a_dead_owner)
+{
+    BlockDriverState bs = { 0 };
+
+    locked_image();
+    ceph_snapshot(IMAGE, "old");
+    ceph_lock_as(IMAGE, CEPH_STRANGER, COOKIE, TAG);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(rbd.snapshot_goto(&bs, "old"), 0);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 1);
+    rbd_close(&bs);
 }
 
 TEST(rbd_two_nodes_with_many_writes_at_once_take_turns_with_the_lock)

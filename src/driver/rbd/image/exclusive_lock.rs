@@ -108,7 +108,7 @@ impl ExclusiveLock {
             let guard = match purpose {
                 // A discard has compared the header already.
                 Purpose::Discard | Purpose::Replay => Some(self.state.context().block_writes(rq).await?),
-                Purpose::Write => self.refresh.block_unless_unchanged(rq).await?,
+                Purpose::Write | Purpose::Rollback => self.refresh.block_unless_unchanged(rq).await?,
             };
             if let Some(mut guard) = guard {
                 if !is_needed() {
@@ -265,6 +265,11 @@ impl ExclusiveLock {
             true => Err(Restart::ReplayDue.into()),
             false => Ok(()),
         };
+        if purpose == Purpose::Rollback && !self.owner().lock.state().allows_writes() {
+            // Before a replay, which would request the lock.
+            self.acquire(rq, context, Attempts::ROLLBACK).await.inspect_err(|error| self.report(error))?;
+            self.owner().lock.set_wanted(true);
+        }
         // The replay acquires the lock itself, unless the journal says that the image is not primary.
         check_replayed()?;
         if self.owner().lock.state().allows_writes() {

@@ -45,11 +45,21 @@ pub(crate) enum Next {
     Wait(Duration),
 }
 
+/// Why the lock is acquired.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Motive {
+    /// A request waits for the lock.
+    Request,
+    /// No request waits for the lock: this client wants to keep it.
+    Claim,
+    /// A rollback, which would destroy the disk of a live owner.
+    Rollback,
+}
+
 /// What the attempts of one acquisition have in common.
 #[derive(Debug)]
 pub(crate) struct Attempts {
-    /// No request waits for the lock: this client wants to keep it.
-    is_claim: bool,
+    motive: Motive,
     refused_since: Option<Instant>,
     /// An owner has promised to release the lock.
     is_promised: bool,
@@ -57,9 +67,12 @@ pub(crate) struct Attempts {
 
 impl Attempts {
     /// For a request of the guest.
-    pub(crate) const REQUEST: Self = Self { is_claim: false, refused_since: None, is_promised: false };
+    pub(crate) const REQUEST: Self =
+        Self { motive: Motive::Request, refused_since: None, is_promised: false };
     /// For one writer. The first refusal is final.
-    pub(crate) const CLAIM: Self = Self { is_claim: true, ..Self::REQUEST };
+    pub(crate) const CLAIM: Self = Self { motive: Motive::Claim, ..Self::REQUEST };
+    /// For a rollback. A live owner is not asked for the lock.
+    pub(crate) const ROLLBACK: Self = Self { motive: Motive::Rollback, ..Self::REQUEST };
 }
 
 impl Owner {
@@ -94,7 +107,7 @@ impl Owner {
     /// One attempt to acquire the lock: locks it if it is free, requests it from a live owner, or breaks the lock of a dead owner.
     ///
     /// # Errors
-    /// `EBUSY` for a lock that a user has set, `EROFS` if the owner refuses for longer than `attempts` allows or a newcomer is refused,
+    /// `EBUSY` for a lock that a user has set, `EROFS` if the owner refuses for longer than `attempts` allows, a newcomer is refused, or a rollback finds a live owner,
     /// `EACCES` without the permission to blocklist a dead owner, `ECANCELED` if a claim has ended; the cluster's.
     pub(crate) async fn try_acquire(
         &self,
@@ -104,7 +117,7 @@ impl Owner {
         attempts: &mut Attempts,
     ) -> Result<Next, Error> {
         self.check_not_refused()?;
-        if attempts.is_claim && !self.keeps_lock() {
+        if attempts.motive == Motive::Claim && !self.keeps_lock() {
             return Err(Errno::ECANCELED.into());
         }
         if self.is_newcomer() && !self.call_roll(rq).await? {
@@ -131,14 +144,24 @@ impl Owner {
             return Ok(Next::Acquired);
         }
         let client = self.header.client(watch);
-        self.header.stats.event(format_args!("the lock is requested from {}", describe(owner)));
-        let answers = self.header.notify(rq, &Message::RequestLock(client), REQUEST_TIMEOUT).await;
+        // The reply to any notification lists the live clients.
+        let message = if attempts.motive == Motive::Rollback {
+            Message::RollCall
+        } else {
+            self.header.stats.event(format_args!("the lock is requested from {}", describe(owner)));
+            Message::RequestLock(client)
+        };
+        let answers = self.header.notify(rq, &message, REQUEST_TIMEOUT).await;
         let reply = Reply::decode(answers.bytes())?;
         if !reply.was_watching(client) {
             // The reply lists every watcher, and must list this client, too. So the notification has reached nobody.
             return Ok(Next::Wait(RETRY));
         }
-        if let Some(answer) = reply.owner_answer() {
+        if attempts.motive == Motive::Rollback {
+            if reply.was_watching(owner_id) {
+                return Err(Error::RollbackInUse { image: self.header.text(), holder: describe(owner) });
+            }
+        } else if let Some(answer) = reply.owner_answer() {
             let code = decode_response(answer)?.unwrap_or(0);
             if code == 0 {
                 if !mem::replace(&mut attempts.is_promised, true) && self.turns.count(owner_id.instance) {
@@ -150,7 +173,7 @@ impl Owner {
                 // The owner releases the lock later. `rbd group snap create` first makes the snapshots of all images of the group.
                 return Ok(Next::Wait(RETRY));
             }
-            if !attempts.is_claim
+            if attempts.motive == Motive::Request
                 && attempts.refused_since.get_or_insert_with(Instant::now).elapsed() < REFUSAL_TIMEOUT
             {
                 return Ok(Next::Wait(RETRY));

@@ -121,7 +121,9 @@ impl Copyup {
         // The copyup counts as in flight before the sender looks at the map.
         let _in_flight = context.map.as_ref().map(|map| map.begin_one(object));
         let _range_guard = match miss.purpose {
-            Purpose::Write | Purpose::Replay => Some(self.locks.lock(rq, one(object)).await?),
+            Purpose::Write | Purpose::Replay | Purpose::Rollback => {
+                Some(self.locks.lock(rq, one(object)).await?)
+            }
             // The holder of the lock may be waiting for space. Then both requests copy the object, as two clients would.
             Purpose::Discard => self.locks.try_lock(one(object)),
         };

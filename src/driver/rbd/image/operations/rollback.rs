@@ -22,7 +22,6 @@ use crate::host::{run_parallel, Mutex};
 
 /// Gives the image the size and the objects of the snapshot with that name.
 // DIVERGES: the target of a migration is not rolled back before the migration is executed.
-// DIVERGES: going to a snapshot asks for the lock; the C driver fails while another client has it.
 pub(super) async fn run(
     task: Task<'_>,
     context: &mut WriteContext,

@@ -33,7 +33,9 @@ pub(super) async fn run(task: Task<'_>, operation: &Operation) -> Result<Option<
                 mirror::write_image_state(task, id).await?;
             }
         }
-        Operation::Rollback(name) => rollback::run(task, &mut *task.exclusive().await?, name).await?,
+        Operation::Rollback(name) => {
+            rollback::run(task, &mut *task.exclusive_for_rollback().await?, name).await?
+        }
         Operation::Migrate => migrate::run(task).await?,
         Operation::RebuildObjectMap => rebuild::run(task).await?,
         Operation::Sparsify(block) => {

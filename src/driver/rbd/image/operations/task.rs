@@ -100,6 +100,15 @@ impl<'a> Task<'a> {
         self.check(self.lock.exclusive_if(self.rq, self.progress.purpose(), || self.may_go_on()).await?)
     }
 
+    /// As [`Task::exclusive`], for QEMU's rollback.
+    ///
+    /// # Errors
+    /// Also `EROFS` if another live client owns the lock.
+    pub(super) async fn exclusive_for_rollback(self) -> Result<ExclusiveGuard<'a>, Error> {
+        let purpose = if self.progress.replay.is_some() { Purpose::Replay } else { Purpose::Rollback };
+        self.check(self.lock.exclusive_if(self.rq, purpose, || self.may_go_on()).await?)
+    }
+
     fn may_go_on(self) -> bool {
         let owner = self.state.owner();
         self.progress.replay.is_none_or(|ownership| self.lock.is_held_since(ownership))

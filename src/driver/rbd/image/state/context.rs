@@ -189,6 +189,8 @@ pub(crate) enum Purpose {
     Discard,
     /// The request replays the journal, which all others wait for.
     Replay,
+    /// The request rolls the image back, so it takes the lock from no live owner.
+    Rollback,
 }
 
 /// The write context behind its two locks.
@@ -209,7 +211,7 @@ impl ContextLock {
     /// `ENOMEM`.
     pub(crate) async fn shared(&self, rq: &Request, purpose: Purpose) -> Result<SharedGuard<'_>, Errno> {
         let writes = match purpose {
-            Purpose::Write | Purpose::Replay => Some(self.writes.read(rq).await?),
+            Purpose::Write | Purpose::Replay | Purpose::Rollback => Some(self.writes.read(rq).await?),
             Purpose::Discard => None,
         };
         Ok(SharedGuard { context: self.context.read(rq).await?, writes })
