@@ -152,7 +152,7 @@ def images_that_open(pool):
         pool.rbd("mirror", "image", "enable", pool.spec(name), mode)
     pool.make("name\n\x1b[2J, with: all=kinds\\")
     more = {"parent": (), "clone": (), "clone with snapshots": ["copyup"], "copy on read": (), "parent cache": ["parent-cache"],
-            "journal": (), "limited": (), "unlimited": (), "cached": ["setting"], "tuned": ["setting"], "user lock": ["user-lock"],
+            "journal": (), "limited": (), "unlimited": (), "cached": ["setting"], "tuned": ["setting"], "user lock": (),
             "luks1": ["encryption"], "luks2": ["encryption"], "target": ["migration"], "mirrored": ["mirror-snapshots"],
             "mirrored by journal": (), "one writer": ["map-options"], "one writer and a user lock": ["map-options", "one-writer"],
             "name\n\x1b[2J, with: all=kinds\\": ()}

@@ -318,23 +318,6 @@ cases("rbd_lock", [(f"{name} reads no old data after {what}", take_over_by_force
 
 
 @test()
-def lock_of_a_user_keeps_ours_from_writing(t):
-    with Scene(t) as scene:
-        ours = scene.ours()
-        scene.rbd("lock", "add", scene.spec, "by-hand")
-        owner = scene.owner()
-        ours.write()
-        code = ours.wait_failure(20)
-        t.note(f"NBD error {code}: {ours.daemon.output().strip()}")
-        check(owner[0] in ours.daemon.output() and "rbd lock" in ours.daemon.output(), ours.daemon.output())
-        check(scene.owner() == owner and ours.acked() == 0, "the user's lock is not respected")
-        ours.client.read(0, BLOCK)
-        scene.rbd("lock", "rm", scene.spec, owner[1], owner[0])
-        ours.writes.clear()
-        ours.write().wait_writes(5)
-
-
-@test()
 def lock_of_a_user_is_refused_while_ours_has_it(t):
     with Scene(t) as scene:
         ours = scene.ours()

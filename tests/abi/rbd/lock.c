@@ -413,27 +413,27 @@ TEST(rbd_inactivation_does_not_wait_for_writes_in_flight)
     qiov_free(qiov);
 }
 
-TEST(rbd_lock_of_a_user_is_never_touched)
+TEST(rbd_write_waits_until_the_lock_of_a_user_is_removed)
 {
+    static const char *const locks[][2] = { { "my cookie", "" }, { COOKIE, "other" }, { "auto x", TAG } };
     BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(512, 0);
 
     locked_node(&bs);
-    ceph_lock_as(IMAGE, CEPH_STRANGER, "my cookie", "");
-    CHECK_INT(write_one(&bs), -EBUSY);
-    CHECK_INT(errors_reported(), 1);
-    CHECK_CONTAINS(last_error_reported(), HOLDER);
-    CHECK_INT(ceph_lock_holder(IMAGE), CEPH_STRANGER);
+    for (unsigned i = 0; i < sizeof(locks) / sizeof(locks[0]); i++) {
+        struct rbd_request *write;
+
+        ceph_lock_as(IMAGE, CEPH_STRANGER, locks[i][0], locks[i][1]);
+        write = rbd_start_write(&bs, 0, qiov);
+        CHECK_CONTAINS(warning_wait(), HOLDER);
+        CHECK_INT(ceph_lock_holder(IMAGE), CEPH_STRANGER);
+        ceph_lock_as(IMAGE, 0, "", "");
+        CHECK_INT(rbd_finish(write), 0);
+        CHECK_INT(rbd.inactivate(&bs), 0);
+    }
     CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
-    /* Nor one with the right cookie and another tag, or the other way round. */
-    ceph_lock_as(IMAGE, CEPH_STRANGER, COOKIE, "other");
-    CHECK_INT(write_one(&bs), -EBUSY);
-    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto x", TAG);
-    CHECK_INT(write_one(&bs), -EBUSY);
-    CHECK_INT(ceph_lock_holder(IMAGE), CEPH_STRANGER);
-    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
-    ceph_lock_as(IMAGE, 0, "", "");
-    CHECK_INT(write_one(&bs), 0);
     rbd_close(&bs);
+    qiov_free(qiov);
 }
 
 TEST(rbd_delete_of_a_snapshot_says_who_has_the_lock)
@@ -490,6 +490,10 @@ TEST(rbd_owner_that_refuses_makes_writes_fail)
     ceph_stranger(ceph_header(IMAGE), HANDLE, no, sizeof(no));
     CHECK_INT(write_one(&bs), -EROFS);
     CHECK_CONTAINS(last_error_reported(), HOLDER);
+    /* Further writes don't wait for the same owner again. */
+    ceph_log_clear();
+    CHECK_INT(write_one(&bs), -EROFS);
+    CHECK_INT(ceph_log_count("notify"), 1);
     CHECK_INT(ceph_lock_holder(IMAGE), CEPH_STRANGER);
     CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
     ceph_stranger(NULL, 0, NULL, 0);

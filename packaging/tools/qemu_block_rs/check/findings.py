@@ -90,9 +90,6 @@ DIFFERENCES = (
                BLOCKLIST_ADVICE, "critical"),
     difference("no-blocklist", lambda case: case.takes_lock() and not case.may_blocklist and is_on(case.image, "rbd_blocklist_on_break_lock"),
                "the user may not blocklist, so after a crash the VM can't write, with either driver", BLOCKLIST_ADVICE, "warning"),
-    difference("user-lock", lambda case: case.takes_lock() and case.image.has_user_lock and not case.claims_lock(),
-               "a lock of 'rbd lock add' makes writes fail with EBUSY; with QEMU's driver they wait",
-               "Run 'rbd lock remove' if nobody uses the image.", "warning"),
     difference("parent-cache", lambda case: case.image.is_clone and is_on(case.image, "rbd_parent_cache_enabled")
                and "parent_cache" not in value(case.image, "rbd_plugins"),
                "rbd_parent_cache_enabled alone turns the parent cache on; librbd also needs rbd_plugins",

@@ -30,8 +30,8 @@ const NOTIFY_TIMEOUT: u64 = 1000;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait before an owner that hasn't answered is asked again.
 const RETRY: Duration = Duration::from_secs(1);
-/// How long the request is repeated while the owner refuses to release the lock (`EROFS`). An owner may also refuse during a short
-/// maintenance operation, and a guest's write must not fail because of that.
+/// How long the request is repeated after an owner's first refusal to release the lock (`EROFS`).
+// DIVERGES: a short refusal fails no write. A mistaken `rbd rm` refuses while it looks for watchers.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The next step after an attempt to acquire the lock.
@@ -60,7 +60,8 @@ enum Motive {
 #[derive(Debug)]
 pub(crate) struct Attempts {
     motive: Motive,
-    refused_since: Option<Instant>,
+    /// The log has named the holder of a user's lock.
+    has_named_holder: bool,
     /// An owner has promised to release the lock.
     is_promised: bool,
 }
@@ -68,7 +69,7 @@ pub(crate) struct Attempts {
 impl Attempts {
     /// For a request of the guest.
     pub(crate) const REQUEST: Self =
-        Self { motive: Motive::Request, refused_since: None, is_promised: false };
+        Self { motive: Motive::Request, has_named_holder: false, is_promised: false };
     /// For one writer. The first refusal is final.
     pub(crate) const CLAIM: Self = Self { motive: Motive::Claim, ..Self::REQUEST };
     /// For a rollback. A live owner is not asked for the lock.
@@ -82,6 +83,9 @@ impl Owner {
         if after != before {
             self.header.stats.event(format_args!("the exclusive lock is {}", after.name()));
             self.header.stats.set_state(format_args!("lock {}", after.name()));
+        }
+        if after == State::Locked {
+            *self.refused.lock() = None;
         }
         if after.is_stale() && !before.is_stale() {
             if before == State::Releasing {
@@ -107,7 +111,7 @@ impl Owner {
     /// One attempt to acquire the lock: locks it if it is free, requests it from a live owner, or breaks the lock of a dead owner.
     ///
     /// # Errors
-    /// `EBUSY` for a lock that a user has set, `EROFS` if the owner refuses for longer than `attempts` allows, a newcomer is refused, or a rollback finds a live owner,
+    /// `EBUSY` for a lock that a user has set, unless a request waits, `EROFS` if the owner refuses for longer than `attempts` allows, a newcomer is refused, or a rollback finds a live owner,
     /// `EACCES` without the permission to blocklist a dead owner, `ECANCELED` if a claim has ended; the cluster's.
     pub(crate) async fn try_acquire(
         &self,
@@ -131,9 +135,15 @@ impl Owner {
         }
         let Some((owner, owners_watch)) = info.auto_owner() else {
             *cookie = None;
-            // DIVERGES: a lock that a user has set is an error; the C driver waits until it is gone.
-            let holder = info.lockers.first().map_or_else(|| "nobody".to_owned(), describe);
-            return Err(Error::LockHeld { image: self.header.text(), holder });
+            let error = self.held_by_user(&info);
+            if attempts.motive != Motive::Request {
+                return Err(error);
+            }
+            if !mem::replace(&mut attempts.has_named_holder, true) {
+                self.header.stats.warning(&format!("rbd: writes wait, as {error}"));
+            }
+            // Nobody notifies the removal of a user's lock.
+            return Ok(Next::Wait(RETRY));
         };
         let owner_id =
             ClientId { instance: u64::try_from(owner.entity.number).unwrap_or(0), handle: owners_watch };
@@ -173,9 +183,7 @@ impl Owner {
                 // The owner releases the lock later. `rbd group snap create` first makes the snapshots of all images of the group.
                 return Ok(Next::Wait(RETRY));
             }
-            if attempts.motive == Motive::Request
-                && attempts.refused_since.get_or_insert_with(Instant::now).elapsed() < REFUSAL_TIMEOUT
-            {
+            if attempts.motive == Motive::Request && self.refused_for(owner_id) < REFUSAL_TIMEOUT {
                 return Ok(Next::Wait(RETRY));
             }
             return Err(self.refuse(Refusal::Kept(describe(owner))));
@@ -194,6 +202,19 @@ impl Owner {
             });
         }
         self.break_lock(rq, owner, &info).await
+    }
+
+    /// The error for a lock that a user has set.
+    pub(super) fn held_by_user(&self, info: &Info) -> Error {
+        let holder = info.lockers.first().map_or_else(|| "nobody".to_owned(), describe);
+        Error::LockHeld { image: self.header.text(), holder }
+    }
+
+    /// Records that an owner refuses to release the lock. Returns the time since its first refusal.
+    fn refused_for(&self, owner: ClientId) -> Duration {
+        let mut refused = self.refused.lock();
+        refused.take_if(|(other, _)| *other != owner);
+        refused.get_or_insert_with(|| (owner, Instant::now())).1.elapsed()
     }
 
     // DIVERGES: a lock that goes back and forth gives a warning.

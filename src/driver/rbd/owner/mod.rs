@@ -16,6 +16,7 @@ mod turns;
 pub(super) mod watch;
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use lock::{Cookie, ManagedLock};
 use precedence::Precedence;
@@ -25,6 +26,7 @@ use watch::ImageWatcher;
 
 use super::cluster::header::Header;
 use super::config::Settings;
+use super::format::notify::ClientId;
 use super::jobs::JobQueue;
 use crate::host::{Mutex, RwLock};
 
@@ -40,6 +42,8 @@ pub(super) struct Owner {
     pub(super) jobs: JobQueue,
     /// The client that owned the lock at the last attempt to acquire it, for messages.
     other_owner: Mutex<Option<String>>,
+    /// The owner that refuses to release the lock, and since when.
+    refused: Mutex<Option<(ClientId, Instant)>>,
     precedence: Mutex<Precedence>,
     turns: Turns,
     pub(super) requests: Arc<Requests>,
@@ -56,6 +60,7 @@ impl Owner {
             watcher: ImageWatcher::default(),
             jobs: JobQueue::default(),
             other_owner: Mutex::default(),
+            refused: Mutex::default(),
             precedence: Mutex::default(),
             turns: Turns::default(),
             requests: Arc::default(),
