@@ -713,16 +713,26 @@ TEST(rbd_lock_is_acquired_after_a_long_time_without_a_watch)
     qiov_free(qiov);
 }
 
-TEST(rbd_snapshot_gives_up_on_an_owner_that_promises_the_lock_and_keeps_it)
+TEST(rbd_snapshot_gives_up_on_a_node_of_this_process_that_keeps_the_lock)
 {
-    BlockDriverState bs = { 0 };
+    BlockDriverState owner = { .name = "owner" }, bs = { 0 };
+    QEMUIOVector *qiov = qiov_bytes(512, 0);
+    struct rbd_request *write;
 
-    locked_node(&bs);
-    ceph_lock_as(IMAGE, CEPH_STRANGER, COOKIE, TAG);
-    ceph_stranger(ceph_header(IMAGE), HANDLE, yes, sizeof(yes));
+    ceph_configure("osd_op_complaint_time", "1000");
+    locked_node(&owner);
+    ceph_hold_object(ceph_data(IMAGE, 0));
+    write = rbd_start_write(&owner, 0, qiov);
+    ceph_wait_for_held(1);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     CHECK_INT(rbd_snapshot(&bs, "one"), -EBUSY);
     CHECK_INT(ceph_image_snapshots(IMAGE), 0);
+    ceph_hold_object("");
+    ceph_release_all();
+    CHECK_INT(rbd_finish(write), 0);
+    rbd.close(&owner);
     rbd_close(&bs);
+    qiov_free(qiov);
 }
 
 TEST(rbd_lock_that_was_lost_with_the_watch_is_taken_again_before_the_next_write)
@@ -1346,5 +1356,62 @@ TEST(rbd_lock_with_the_cookie_of_a_lost_watch_is_never_free_in_between)
     CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
     CHECK_INT(ceph_log_count("break_lock"), 0);
     CHECK_INT(ceph_count(CEPH_BLOCKLIST), 0);
+    rbd_close(&bs);
+}
+
+/* --- Operations beside another owner ----------------------------------------------------------------------------------------- */
+
+/* A node has asked the other client, who has begun, to create a snapshot. Sends that client's result. */
+static void *complete_snapshot(void *result)
+{
+    static const unsigned char start[] = { 8, 0, 0, 0, 3, 0, 0, 0, 'o', 'n', 'e', 1, 1, 4, 0, 0, 0, 0, 0, 0, 0 };
+    unsigned char message[38] = { 7, 1, 32, 0, 0, 0, 5, 0, 0, 0 };
+
+    CHECK(ceph_sent(start, sizeof(start), message + 10, 24, 1, 60000));
+    if (!*(int32_t *)result) {
+        ceph_snapshot(IMAGE, "one");
+    }
+    memcpy(message + 34, result, 4);
+    ceph_tell(ceph_header(IMAGE), message, sizeof(message));
+    return NULL;
+}
+
+static void check_snapshot_is_forwarded(int32_t result, const char *expected)
+{
+    BlockDriverState bs = { 0 };
+    pthread_t owner;
+    char names[16];
+
+    locked_node(&bs);
+    ceph_lock_as(IMAGE, CEPH_STRANGER, COOKIE, TAG);
+    ceph_stranger(ceph_header(IMAGE), HANDLE, yes, sizeof(yes));
+    CHECK(!pthread_create(&owner, NULL, complete_snapshot, &result));
+    CHECK_INT(rbd_snapshot(&bs, "one"), result);
+    pthread_join(owner, NULL);
+    rbd_list(&bs, names, sizeof(names));
+    CHECK_TEXT(names, expected);
+    CHECK_INT(ceph_lock_holder(IMAGE), CEPH_STRANGER);
+    ceph_stranger(NULL, 0, NULL, 0);
+    rbd_close(&bs);
+}
+
+TEST(rbd_snapshot_is_made_by_the_owner_who_keeps_the_lock)
+{
+    check_snapshot_is_forwarded(0, "one");
+}
+
+TEST(rbd_snapshot_fails_with_the_error_of_the_owner)
+{
+    check_snapshot_is_forwarded(-EDQUOT, "");
+}
+
+TEST(rbd_snapshot_breaks_the_lock_of_a_dead_owner)
+{
+    BlockDriverState bs = { 0 };
+
+    locked_node(&bs);
+    ceph_lock_as(IMAGE, CEPH_STRANGER, COOKIE, TAG);
+    CHECK_INT(rbd_snapshot(&bs, "one"), 0);
+    CHECK_INT(ceph_count(CEPH_BLOCKLIST), 1);
     rbd_close(&bs);
 }

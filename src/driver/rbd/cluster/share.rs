@@ -68,12 +68,19 @@ static SHARED: Mutex<Vec<Entry>> = Mutex::new(Vec::new());
 #[derive(Debug)]
 struct Claim {
     cluster: Weak<Cluster>,
+    /// The instance id of `cluster`.
+    instance: u64,
     /// Pool, namespace and name of the header object.
     header: (i64, CString, CString),
     image: Weak<()>,
 }
 
 static CLAIMS: Mutex<Vec<Claim>> = Mutex::new(Vec::new());
+
+/// Whether the client with this instance id has an image open in this process.
+pub(crate) fn is_of_this_process(instance: u64) -> bool {
+    CLAIMS.lock().iter().any(|claim| claim.instance == instance && claim.image.strong_count() > 0)
+}
 
 /// The connection of one open image.
 #[derive(Debug)]
@@ -156,6 +163,7 @@ impl Connection {
         if is_free {
             claims.push(Claim {
                 cluster: Arc::downgrade(&self.cluster),
+                instance: self.cluster.instance_id(),
                 header,
                 image: Arc::downgrade(&self.image),
             });

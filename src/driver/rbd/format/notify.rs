@@ -208,6 +208,23 @@ impl Message {
     }
 }
 
+/// Encodes the request that the owner of the lock runs an operation. `None` for an operation that this client never forwards.
+#[must_use]
+pub fn encode_operation(request: RequestId, operation: &Operation) -> Option<Vec<u8>> {
+    let snapshot = |number, SnapshotName { kind, name }: &SnapshotName| {
+        encode_request(kind.encode(Encoder::new().u32(number).bytes(name)), request)
+    };
+    let members = match operation {
+        Operation::Resize { size, allow_shrink } => {
+            encode_request(Encoder::new().u32(7).u64(*size), request).bool(*allow_shrink)
+        }
+        Operation::SnapCreate(name, Quiesce::Required) => snapshot(8, name).u64(0),
+        Operation::SnapRemove(name) => snapshot(9, name),
+        _ => return None,
+    };
+    Some(Encoder::new().versioned(VERSION, 1, |e| e.raw(&members.finish())).finish())
+}
+
 /// Encodes the payload of an acknowledgement; `result` is 0 or a negative errno.
 #[must_use]
 pub fn encode_response(result: i32) -> Vec<u8> {
@@ -275,6 +292,19 @@ mod tests {
 
     fn request(instance: u64, handle: u64) -> RequestId {
         RequestId { client: client(instance, handle), number: 1 }
+    }
+
+    #[test]
+    fn forwarded_operation_is_decoded_as_it_was_encoded() {
+        let request = RequestId { client: ClientId { instance: 1, handle: 2 }, number: 3 };
+        for operation in [
+            Operation::Resize { size: 4096, allow_shrink: true },
+            Operation::SnapCreate(SnapshotName::user(b"s"), Quiesce::Required),
+            Operation::SnapRemove(SnapshotName::user(b"s")),
+        ] {
+            let encoded = encode_operation(request, &operation).unwrap();
+            assert_eq!(Notification::decode(&encoded).unwrap(), Notification::Request(request, operation));
+        }
     }
 
     #[test]

@@ -19,7 +19,7 @@ use crate::driver::rbd::config::Config;
 use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::format::encryption::{Probe, PROBE_SIZE};
 use crate::driver::rbd::format::notify::RequestId;
-use crate::driver::rbd::format::operation::Operation;
+use crate::driver::rbd::format::operation::{Operation, SnapshotName};
 use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::jobs::Job;
 use crate::driver::rbd::refusal::Access;
@@ -419,6 +419,9 @@ impl Image {
         // A snapshot may exist already when the lock is lost, so only a resize starts again then.
         let is_repeatable = matches!(operation, Operation::Resize { .. } | Operation::Grow(_));
         let attempt = async || {
+            if requester.is_none() && Box::pin(self.forward(rq, operation)).await? {
+                return Ok(Ok(None));
+            }
             let task = Task { rq, state, chain, objects, refresh, lock, progress: &Progress::new(requester) };
             match self.operations.execute(task, operation).await {
                 Err(Error::Restart(Restart::LockLost)) if requester.is_some() => {
@@ -452,6 +455,40 @@ impl Image {
             _ => {}
         }
         result
+    }
+
+    /// Has another client that owns the lock run an operation, and refreshes. False if this client has to run the operation.
+    async fn forward(&self, rq: &Request, operation: &Operation) -> Result<bool, Error> {
+        // The owner knows nothing of cached writes.
+        if self.state.access() == Access::Read || !self.cache.is_clean() {
+            return Ok(false);
+        }
+        let owner = self.state.owner();
+        let is_done = match *operation {
+            // An owner without the key would count the LUKS header as data, and cut the disk short.
+            Operation::Resize { .. } if self.state.data().crypto.is_some() => false,
+            Operation::Resize { size, .. } => {
+                owner.forward(rq, operation).await.map_err(|error| match error {
+                    Error::Errno(errno) => Error::Resize { size, errno },
+                    other => other,
+                })?
+            }
+            Operation::TrashRemove(id) => {
+                let snapshots = self.state.snapshots();
+                let mut infos = snapshots.iter().map(|snapshot| &snapshot.info);
+                let Some(info) = infos.find(|info| info.id == id && info.is_orphan()) else {
+                    return Ok(false);
+                };
+                let name = SnapshotName { kind: info.kind.clone(), name: info.name.clone() };
+                owner.forward(rq, &Operation::SnapRemove(name)).await?
+            }
+            _ => owner.forward(rq, operation).await?,
+        };
+        if is_done {
+            self.refresh.invalidate();
+            self.refresh.block_and_refresh(rq).await?;
+        }
+        Ok(is_done)
     }
 
     /// How the image is encrypted, also if this driver doesn't decrypt it.

@@ -5,6 +5,7 @@
 //! updates.
 
 pub(super) mod acquire;
+mod forward;
 pub(super) mod lock;
 pub(super) mod object_map;
 pub(super) mod precedence;
@@ -15,6 +16,7 @@ pub(super) mod snapshot_maps;
 mod turns;
 pub(super) mod watch;
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -26,7 +28,7 @@ use watch::ImageWatcher;
 
 use super::cluster::header::Header;
 use super::config::Settings;
-use super::format::notify::ClientId;
+use super::format::notify::{ClientId, RequestId};
 use super::jobs::JobQueue;
 use crate::host::{Mutex, RwLock};
 
@@ -46,6 +48,8 @@ pub(super) struct Owner {
     refused: Mutex<Option<(ClientId, Instant)>>,
     precedence: Mutex<Precedence>,
     turns: Turns,
+    /// The requests that this client has forwarded, each with its result once the owner has notified it.
+    forwarded: Mutex<HashMap<RequestId, Option<i32>>>,
     pub(super) requests: Arc<Requests>,
 }
 
@@ -63,6 +67,7 @@ impl Owner {
             refused: Mutex::default(),
             precedence: Mutex::default(),
             turns: Turns::default(),
+            forwarded: Mutex::default(),
             requests: Arc::default(),
         }
     }

@@ -117,7 +117,8 @@ impl Watcher for Notifications {
                     answer(ack, result);
                 }
             }
-            Message::AsyncProgress { .. } | Message::AsyncComplete { .. } => {}
+            Message::AsyncComplete { request, result } => owner.complete_forwarded(request, result),
+            Message::AsyncProgress { .. } => {}
         }
     }
 

@@ -1,0 +1,97 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Asking the owner of the lock to run an operation. Source: RBD format document, section 11.5.
+//!
+//! A VM keeps its lock that way, and the lock is what protects its disk from a rollback.
+
+use std::time::Duration;
+
+use super::lock::State;
+use super::Owner;
+use crate::driver::rbd::cluster::share;
+use crate::driver::rbd::error::Error;
+use crate::driver::rbd::format::notify::{decode_response, encode_operation, ClientId, Reply, RequestId};
+use crate::driver::rbd::format::operation::Operation;
+use crate::driver::rbd::jobs::RETRY;
+use crate::errno::Errno;
+use crate::host::Request;
+
+/// How long the other clients have to acknowledge a request, in milliseconds.
+const TIMEOUT: u64 = 5000;
+/// The pause before a running request is sent again, which finds out whether the owner has died.
+const REPEAT: Duration = Duration::from_secs(10);
+
+impl Owner {
+    /// Has the owner of the lock run an operation, and waits as long as the owner lives. Returns false if this client has to run the
+    /// operation itself.
+    ///
+    /// # Errors
+    /// The owner's result; `EBUSY` for a lock that a user has set; the librados error.
+    pub(crate) async fn forward(&self, rq: &Request, operation: &Operation) -> Result<bool, Error> {
+        let request = self.new_request();
+        let Some(message) = encode_operation(request, operation) else { return Ok(false) };
+        self.forwarded.lock().insert(request, None);
+        let result = self.send_until_complete(rq, request, &message).await;
+        self.forwarded.lock().remove(&request);
+        result
+    }
+
+    /// Records the result that an owner has notified. Any thread; does not block.
+    pub(crate) fn complete_forwarded(&self, request: RequestId, result: i32) {
+        let is_own = self.forwarded.lock().get_mut(&request).map(|slot| *slot = Some(result)).is_some();
+        if is_own {
+            self.watcher.count_lock_notification();
+        }
+    }
+
+    async fn send_until_complete(
+        &self,
+        rq: &Request,
+        request: RequestId,
+        message: &[u8],
+    ) -> Result<bool, Error> {
+        loop {
+            let seen = self.watcher.lock_notifications();
+            let owner = self.owner_to_ask(rq).await?;
+            let result = self.forwarded.lock().get_mut(&request).and_then(Option::take);
+            let (result, pause) = match (result, owner) {
+                (Some(0), _) => return Ok(true),
+                (Some(result), _) => (Some(result), RETRY),
+                (None, None) => return Ok(false),
+                (None, Some(owner)) => {
+                    let answers =
+                        self.header.pool.notify(rq, &self.header.object, message.to_vec(), TIMEOUT).await;
+                    let reply = Reply::decode(answers.bytes())?;
+                    match reply.owner_answer().map(decode_response).transpose()?.flatten() {
+                        // The operation has begun.
+                        Some(0) => (None, REPEAT),
+                        None if !reply.was_watching(owner) => return Ok(false),
+                        answer => (answer, RETRY),
+                    }
+                }
+            };
+            match result.map(|result| Errno::from_code(result.saturating_neg())) {
+                Some(errno) if errno == Errno::ENOTSUP => return Ok(false),
+                Some(errno) if ![libc::ERESTART, libc::ETIMEDOUT].contains(&errno.code()) => {
+                    return Err(errno.into())
+                }
+                _ => self.watcher.wait_for_lock_notification(rq, seen, pause).await?,
+            }
+        }
+    }
+
+    /// The owner of the lock, if it is another process, and this client can receive its result.
+    async fn owner_to_ask(&self, rq: &Request) -> Result<Option<ClientId>, Error> {
+        if self.lock.state() != State::Unlocked || self.watcher.working_handle().is_none() {
+            return Ok(None);
+        }
+        let info = self.header.lock_info(rq).await?;
+        let Some((owner, handle)) = info.auto_owner() else {
+            return if info.lockers.is_empty() { Ok(None) } else { Err(self.held_by_user(&info)) };
+        };
+        let instance = u64::try_from(owner.entity.number).unwrap_or(0);
+        // A node of this process may need the main loop, which the caller blocks.
+        Ok((!share::is_of_this_process(instance)).then_some(ClientId { instance, handle }))
+    }
+}
