@@ -244,17 +244,6 @@ def open_against_a_dead_monitor_ends_after_client_mount_timeout(t):
     check(1 <= ours.seconds < 8, ours)
 
 
-@test()
-def wrong_key_ends_soon_also_if_a_monitor_is_away(t):
-    (host, port), *_ = plain(t).monitors
-    with socket.socket() as dead:
-        dead.bind(("127.0.0.1", 0))
-        monitors = f"{host}\\:{port}\\;127.0.0.1\\:{dead.getsockname()[1]}"
-        done = t.cell.run("qemu-img", "info", f"rbd:rbd/a:id=admin:key={plain(t).key('vm')}:mon_host={monitors}", cwd=t.work)
-    check(done.status == 1 and "Permission denied" in done.err and "'client.admin'" in done.err, done)
-    check(done.seconds < 30, done)
-
-
 # --- users, caches, reopening ---------------------------------------------------------------------------------------
 
 @test(core=True)

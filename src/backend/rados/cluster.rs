@@ -141,7 +141,10 @@ impl Cluster {
     pub fn connect(&self) -> Result<(), Errno> {
         // SAFETY: the cluster is valid (type invariant).
         let ret = unsafe { rados_connect(self.raw.as_ptr()) };
-        Errno::check(ret.into())?;
+        // The library returns 1, "in progress", if its timeout expires during the authentication. The client is not connected then.
+        if Errno::check(ret.into())? != 0 {
+            return Err(Errno::from_code(libc::ETIMEDOUT));
+        }
         // The settings that the monitors provide are known only after connecting.
         if LIMITS.iter().any(|limit| self.get(limit).is_some_and(|value| value.as_c_str() != c"0")) {
             let queue = SubmitQueue::start()?;

@@ -6,8 +6,6 @@
 
 /* The driver's own defaults: that no submission waits, and how much a connection receives at once. */
 #define TUNED "default objecter_inflight_ops=0\ndefault objecter_inflight_op_bytes=0\ndefault ms_tcp_prefetch_max_size=16384\n"
-/* How long several monitors are asked at the same time. */
-#define FIRST "default client_mount_timeout=3\n"
 
 TEST(rbd_open_makes_the_settings_in_their_order)
 {
@@ -17,7 +15,7 @@ TEST(rbd_open_makes_the_settings_in_their_order)
     rbd_open_ok(&bs,
                 IMAGE_OPTIONS ",conf=/x.conf,user=vm,server.0.host=h,server.0.port=6789,server.1.host=::1,server.1.port=3300,"
                               "auth-client-required.0=cephx,auth-client-required.1=none", 0);
-    CHECK_TEXT(ceph_client_log(), "create vm\nconf /x.conf\n" TUNED "set mon_host=h:6789;[::1]:3300\nset auth_client_required=cephx;none\n" FIRST);
+    CHECK_TEXT(ceph_client_log(), "create vm\nconf /x.conf\n" TUNED "set mon_host=h:6789;[::1]:3300\nset auth_client_required=cephx;none\n");
     CHECK_INT(bs.flags_set, 1);
     CHECK_INT(bs.flags.zero, QBR_REQ_FUA | QBR_REQ_MAY_UNMAP | QBR_REQ_NO_FALLBACK);
     CHECK_INT(bs.flags.truncate, QBR_REQ_ZERO_WRITE);
@@ -32,7 +30,7 @@ TEST(rbd_open_without_a_configuration_file_goes_on)
     ceph_image(IMAGE, OBJECT, ORDER, 0);
     ceph_fail(CEPH_CONF_READ, ENOENT);
     rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
-    CHECK_TEXT(ceph_client_log(), "create (default)\nconf (default)\n" TUNED FIRST);
+    CHECK_TEXT(ceph_client_log(), "create (default)\nconf (default)\n" TUNED);
     rbd_close(&bs);
     rbd_open_fails(IMAGE_OPTIONS ",conf=/no.conf", 0, ENOENT, "/no.conf");
 }
@@ -44,20 +42,17 @@ static void check_settings_are_kept(void (*set)(const char *key, const char *val
         { "ms_tcp_prefetch_max_size", "65536" }, { "client_mount_timeout", "20" }, { "mon_client_hunt_parallel", "2" },
     };
     BlockDriverState bs = { 0 };
-    unsigned i, timeouts;
+    unsigned i;
 
     ceph_image(IMAGE, OBJECT, ORDER, 0);
     for (i = 0; i < sizeof(settings) / sizeof(settings[0]); i++) {
         set(settings[i][0], settings[i][1]);
     }
-    for (timeouts = 0; timeouts < 2; timeouts++) {
-        ceph_fail_some(CEPH_CONNECT, 0, timeouts, ETIMEDOUT);
-        rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
-        for (i = 0; i < sizeof(settings) / sizeof(settings[0]); i++) {
-            CHECK_TEXT(ceph_client_setting(settings[i][0]), settings[i][1]);
-        }
-        rbd_close(&bs);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
+    for (i = 0; i < sizeof(settings) / sizeof(settings[0]); i++) {
+        CHECK_TEXT(ceph_client_setting(settings[i][0]), settings[i][1]);
     }
+    rbd_close(&bs);
 }
 
 TEST(rbd_open_keeps_what_was_configured)
@@ -130,37 +125,14 @@ TEST(rbd_open_changes_settings_that_nobody_configured_whatever_they_are)
     ceph_image(IMAGE, OBJECT, ORDER, 0);
     ceph_setting("ms_tcp_prefetch_max_size", "8192");
     rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
-    CHECK_TEXT(ceph_client_log(), "create (default)\nconf (default)\n" TUNED FIRST);
+    CHECK_TEXT(ceph_client_log(), "create (default)\nconf (default)\n" TUNED);
     rbd_close(&bs);
 }
 
-/* A wrong key is told soon then, also if one of several monitors is away. */
-TEST(rbd_open_that_no_monitor_answers_soon_asks_one_after_the_other)
-{
-    static const char *const timeouts[][2] = {
-        { "300", "default mon_client_hunt_parallel=1\ndefault client_mount_timeout=297\n" },
-        { "4.000000", "default mon_client_hunt_parallel=1\ndefault client_mount_timeout=1\n" },
-        /* For ever. */
-        { "0", "default mon_client_hunt_parallel=1\n" },
-    };
-    BlockDriverState bs = { 0 };
-    unsigned i;
-
-    ceph_image(IMAGE, OBJECT, ORDER, 0);
-    for (i = 0; i < sizeof(timeouts) / sizeof(timeouts[0]); i++) {
-        ceph_setting("client_mount_timeout", timeouts[i][0]);
-        ceph_fail_some(CEPH_CONNECT, 0, 1, ETIMEDOUT);
-        rbd_open_ok(&bs, IMAGE_OPTIONS ",user=vm", 0);
-        CHECK_CONTAINS(ceph_client_log(), timeouts[i][1]);
-        rbd_close(&bs);
-    }
-}
-
-TEST(rbd_open_with_little_time_asks_the_monitors_once)
+TEST(rbd_connect_that_returns_a_positive_number_has_timed_out)
 {
     ceph_image(IMAGE, OBJECT, ORDER, 0);
-    ceph_setting("client_mount_timeout", "3");
-    ceph_fail(CEPH_CONNECT, ETIMEDOUT);
+    ceph_fail(CEPH_CONNECT, -1);
     rbd_open_fails(IMAGE_OPTIONS, 0, ETIMEDOUT, "error connecting");
     CHECK_INT(ceph_count(CEPH_CONNECT), 1);
 }
@@ -190,7 +162,7 @@ TEST(rbd_parse_filename_gives_options_that_open)
     CHECK_TEXT(options_get(options, "user"), "vm");
     CHECK_INT(rbd.open(&bs, as_qdict(options), 0, &error), 0);
     CHECK_INT(options_left(options), 0);
-    CHECK_TEXT(ceph_client_log(), "create vm\nconf /x.conf\n" TUNED "set client_mount_timeout=5\n" FIRST "set client_mount_timeout=3\n");
+    CHECK_TEXT(ceph_client_log(), "create vm\nconf /x.conf\n" TUNED "set client_mount_timeout=5\n");
     rbd_close(&bs);
     options_free(options);
 }

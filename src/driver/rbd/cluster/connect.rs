@@ -26,13 +26,6 @@ impl std::fmt::Debug for Key {
     }
 }
 
-/// The setting for how long connecting may take, in seconds.
-const TIMEOUT: &CStr = c"client_mount_timeout";
-/// The setting for how many monitors are asked at the same time.
-const MONITORS: &CStr = c"mon_client_hunt_parallel";
-/// The timeout in seconds of the first attempt, which asks several monitors at once. A healthy cluster answers sooner.
-const FIRST_TIMEOUT: f64 = 3.0;
-
 /// The setting by which librados after Ceph 18 sends all reads of a client to replicas.
 const READ_POLICY: &CStr = c"rados_replica_read_policy";
 
@@ -41,7 +34,8 @@ const READ_POLICY: &CStr = c"rados_replica_read_policy";
 /// # Errors
 /// The library refuses a setting, or no monitor accepts this client.
 pub(crate) fn connect(options: &Options, key: Option<&CString>) -> Result<Cluster, Error> {
-    let cluster = reach_monitors(options, key)?;
+    let cluster = configure(options, key)?;
+    cluster.connect().map_err(|errno| Error::Connect { user: user_name(options.user.as_deref()), errno })?;
     // Reads of headers, and the wait for writes that have timed out, rely on the order that only the primary OSD keeps.
     let Some(policy) = cluster.get(READ_POLICY) else { return Ok(cluster) };
     // Set the policy even if it is the default now: the monitors may change it later.
@@ -54,60 +48,6 @@ pub(crate) fn connect(options: &Options, key: Option<&CString>) -> Result<Cluste
         ));
     }
     Ok(cluster)
-}
-
-/// Makes a client, and connects it.
-///
-/// librados asks several monitors at the same time, and fails only if all of them refuse. If one monitor is down, a wrong key would cause
-/// an error only after [`TIMEOUT`], 5 minutes. The same happens if an address stands for two endpoints, one for each protocol version, and
-/// only one endpoint answers. So after [`FIRST_TIMEOUT`] the monitors are asked one after the other, and the first answer decides.
-// DIVERGES: a wrong key is told within seconds; the C driver waits for the monitors that are away.
-fn reach_monitors(options: &Options, key: Option<&CString>) -> Result<Cluster, Error> {
-    let failed = |errno| Error::Connect { user: user_name(options.user.as_deref()), errno };
-    let cluster = configure(options, key)?;
-    // 0 means no timeout.
-    let timeout = seconds(&cluster).filter(|timeout| *timeout == 0.0 || *timeout > FIRST_TIMEOUT);
-    let Some(timeout) = timeout else { return cluster.connect().map(|()| cluster).map_err(failed) };
-    match connect_with(&cluster, &[(TIMEOUT, whole_seconds(FIRST_TIMEOUT))]) {
-        Err(errno) if errno.code() == libc::ETIMEDOUT => {}
-        done => return done.map(|()| cluster).map_err(failed),
-    }
-    drop(cluster);
-    let cluster = configure(options, key)?;
-    let rest = if timeout > 0.0 { timeout - FIRST_TIMEOUT } else { timeout };
-    let settings = [(MONITORS, c"1".to_owned()), (TIMEOUT, whole_seconds(rest))];
-    connect_with(&cluster, &settings).map(|()| cluster).map_err(failed)
-}
-
-/// Connects with temporary settings, and then restores the old values. Errors of settings are ignored: librados only refuses a setting that
-/// it doesn't know.
-fn connect_with(cluster: &Cluster, settings: &[(&CStr, CString)]) -> Result<(), Errno> {
-    let mut changed = Vec::new();
-    for (name, value) in settings {
-        let Some(before) = cluster.get(name).filter(|before| before != value) else { continue };
-        // librados can't undo `set`, which would override the monitors' value for good. So `set` is only used for a setting that is
-        // configured on this host, where the monitors' value is overridden anyway.
-        ignore(cluster.set_default(name, value));
-        let is_configured = cluster.get(name).as_ref() == Some(&before);
-        let set = if is_configured { Cluster::set } else { Cluster::set_default };
-        if is_configured {
-            ignore(set(cluster, name, value));
-        }
-        changed.push((set, name, before));
-    }
-    cluster.connect()?;
-    changed.into_iter().for_each(|(set, name, before)| ignore(set(cluster, name, &before)));
-    Ok(())
-}
-
-/// The connect timeout in seconds.
-fn seconds(cluster: &Cluster) -> Option<f64> {
-    cluster.get(TIMEOUT)?.to_str().ok()?.parse().ok()
-}
-
-/// Formats a duration as the value of a setting, rounded up to whole seconds.
-fn whole_seconds(seconds: f64) -> CString {
-    CString::new(format!("{:.0}", seconds.ceil())).unwrap_or_default()
 }
 
 /// A client with the settings of the configuration file, then those of the options in their order.
