@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""QEMU ends without closing its disks: for an error, or for a signal that it does not handle yet. It does not crash, and leaves no lock."""
+"""QEMU ends without closing its disks, and does not crash. An exit for an error leaves no lock; a signal may."""
 
 import json
 import signal
@@ -7,7 +7,7 @@ import subprocess
 
 from lib.exits import check_exits
 from lib.harness import cases, check, check_equal, test, wait_for
-from lib.rbd import BITS, MIB, make, node, plain, some_bytes, spec, url
+from lib.rbd import BITS, MIB, c_cell, make, node, plain, some_bytes, spec, url
 from lib.rbd_lock import DEFAULT
 from test_rbd_accidents import SETTING, SIZE, make_disk
 
@@ -26,31 +26,37 @@ def exits_leave_no_lock(t, kind, options):
     else:
         make(t, "a", SIZE, wanted=(*DEFAULT, "journaling") if kind == "journaled" else DEFAULT)
     ceph.rbd("config", "image", "set", spec(t), SETTING, options)
-    check_exits(t, node(t), after_each=lambda: check_equal(locks(t), []))
+
+    def check_lock(status):
+        for lock in locks(t):
+            check(status == -signal.SIGTERM, f"an exit with status {status} has left {lock}")
+            ceph.rbd("lock", "rm", spec(t), lock["id"], lock["locker"])
+
+    check_exits(t, node(t), after_each=check_lock)
 
 
 cases("rbd_exits", [(f"exits during the start leave no lock, {kind}, {options}", exits_leave_no_lock, kind, options)
                     for kind in ("plain", "cloned", "journaled") for options in ("rw", "exclusive")])
 
 
-def signal_leaves_no_lock_and_no_watch(t, options, *commands):
-    make_disk(t, options)
-    with t.cell.start("qemu-io", "-f", "raw", *(f"--cmd={command}" for command in commands), url(t), cwd=t.work, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as process:
-        wait_for(lambda: locks(t), 60, "the lock")
-        process.terminate()
-        check_equal(process.wait(60), -signal.SIGTERM)
-    check_equal((locks(t), plain(t).rbd_json("status", spec(t))["watchers"]), ([], []))
-
-
 @test(core=True)
-def signal_that_the_program_does_not_handle_leaves_no_lock_and_no_watch(t):
-    signal_leaves_no_lock_and_no_watch(t, "exclusive")
+def driver_handles_no_signal(t):
+    make_disk(t)
 
+    def handled(cell):
+        words = ("-f", "raw", "-c", "write 0 4k", "-c", "sleep 120000", url(t))
+        with cell.start("qemu-io", *words, cwd=t.work, stdout=subprocess.DEVNULL) as process:
+            try:
+                (lock,) = wait_for(lambda: locks(t), 60, "the lock")
+                with open(f"/proc/{process.pid}/status", encoding="ascii") as status:
+                    mask = next(int(line.split()[1], 16) for line in status if line.startswith("SigCgt:"))
+            finally:
+                process.kill()
+        plain(t).rbd("lock", "rm", spec(t), lock["id"], lock["locker"])
+        return [number for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM) if mask >> number - 1 & 1]
 
-@test()
-def signal_leaves_no_lock_that_reads_have_acquired(t):
-    """The open of a qcow2 image makes such reads, before QEMU handles signals."""
-    signal_leaves_no_lock_and_no_watch(t, None, *["read 0 4k"] * 32, "sleep 120000")
+    t.needs_native_qemu("the emulator handles all signals")
+    check_equal(handled(t.cell), handled(c_cell(t)))
 
 
 @test(core=True)

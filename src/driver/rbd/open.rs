@@ -168,7 +168,7 @@ fn open_through(
     let image = image.start().map_err(|errno| open_error(options, "starting its threads", errno))?;
     image.set_remove_orphan(remove_orphans);
     let begun = begin(&image, options, access);
-    image.prepare_exit();
+    Image::prepare_exit();
     match begun {
         Ok(probe) => {
             image.prepare_migration();

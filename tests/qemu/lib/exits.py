@@ -60,9 +60,9 @@ def _exit_once(t, node, way, moment, variables):
     return status
 
 
-def check_exits(t, node, count=EXITS, variables=None, after_each=lambda: None):
+def check_exits(t, node, count=EXITS, variables=None, after_each=lambda status: None):
     """Makes QEMU exit `count` times during its start, and checks each exit status. `node` has the arguments of blockdev-add for the disk.
-    `after_each` checks what an exit has left behind."""
+    `after_each` gets the exit status, and checks what the exit has left behind."""
     halting_firmware(t.path("exits-bios"))
     if not os.path.exists(t.path("rom")):
         os.mkfifo(t.path("rom"))
@@ -71,7 +71,8 @@ def check_exits(t, node, count=EXITS, variables=None, after_each=lambda: None):
     moments, statuses = random.Random(os.environ.get("QBR_SEED", "1")), collections.Counter()
     for number in range(count):
         way = TURNS[number % len(TURNS)]
-        statuses[way, _exit_once(t, node, way, moments.uniform(0, 1.25 * whole.seconds), variables)] += 1
-        after_each()
+        status = _exit_once(t, node, way, moments.uniform(0, 1.25 * whole.seconds), variables)
+        statuses[way, status] += 1
+        after_each(status)
     t.note(f"a start and a quit take {whole.seconds:.2f} s; " + "; ".join(f"{way}, status {status}: {times}"
                                                                         for (way, status), times in sorted(statuses.items())))

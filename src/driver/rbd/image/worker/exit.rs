@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use super::wait::TIMEOUT;
 use crate::driver::rbd::owner::Owner;
-use crate::host::{at_exit, before_termination, qemu, ExitHandler, Mutex, Registration};
+use crate::host::{at_exit, qemu, ExitHandler, Mutex, Registration};
 
 /// How long the exit waits for the images that are being closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,8 +29,6 @@ struct Running {
 
 /// `None` once the process has begun to end.
 static RUNNING: Mutex<Option<Vec<Running>>> = Mutex::new(Some(Vec::new()));
-/// Held while the images are stopped: an exit and a signal may come together.
-static STOPPING: Mutex<()> = Mutex::new(());
 
 /// Has the end of the process stop an image, and wait until the result is dropped.
 pub(super) fn add(owner: &Arc<Owner>) -> Sender<()> {
@@ -44,13 +42,9 @@ pub(super) fn add(owner: &Arc<Owner>) -> Sender<()> {
     running
 }
 
-/// Registers the exit handler. Exit handlers run in reverse order, so the library has to be up. With `may_own_lock` the signals that
-/// end the process stop the images, too: QEMU handles them only when its start is complete. Main loop.
-pub(super) fn prepare(may_own_lock: bool) {
+/// Registers the exit handler. Exit handlers run in reverse order, so the library has to be up.
+pub(super) fn prepare() {
     at_exit::<Images>();
-    if may_own_lock {
-        before_termination(|| stop_all(TIMEOUT));
-    }
 }
 
 /// Records that an image is being closed. False if the image is being stopped instead.
@@ -69,15 +63,15 @@ pub(super) fn has_begun() -> bool {
 
 // DIVERGES: the exit waits a minute at most for a cluster that does not answer.
 // DIVERGES: an exit without a close releases the lock.
-fn stop_all(close_timeout: Duration) {
-    let (_stopping, begun) = (STOPPING.lock(), Instant::now());
+fn stop_all() {
+    let begun = Instant::now();
     let images = mem::take(&mut *RUNNING.lock()).unwrap_or_default();
     for owner in images.iter().filter_map(|image| image.open.as_ref()?.upgrade()) {
         owner.lock.set_wanted(false);
         owner.jobs.stop();
     }
     for Running { name, open, ended } in images {
-        let timeout = if open.is_some() { TIMEOUT } else { close_timeout };
+        let timeout = if open.is_some() { TIMEOUT } else { CLOSE_TIMEOUT };
         if ended.recv_timeout(timeout.saturating_sub(begun.elapsed())) == Err(RecvTimeoutError::Timeout) {
             qemu::report_warning(&format!(
                 "rbd image '{name}' is not closed after {} s; the next client may have to break its lock",
@@ -97,6 +91,6 @@ impl ExitHandler for Images {
 
     fn run() {
         qemu::close_nodes_for_exit();
-        stop_all(CLOSE_TIMEOUT);
+        stop_all();
     }
 }

@@ -15,7 +15,6 @@
 //! | `qbr-rbd-request` | a request of another client | the requester does the work; if that needs the key, it gets `EAGAIN` |
 //! | `qbr-rbd-lookup` | asks a monitor for the OSDs of slow objects. No request and no close waits for it | the OSDs are not named |
 //! | `qbr-rbd-job` | a background job: copy-on-read, timestamps, the journal's commit and trim, the pool's settings, the removal of a parent's snapshot from the trash; the probe of the header at an activation | copy-on-read and timestamps wait; the worker runs the other jobs, and refreshes without a probe |
-//! | `qbr-signal` | with a writable image that has a lock: stops the images before a signal ends a process that has no handler for it | the signal leaves the lock behind |
 //! | `qbr-blocking` | a library call that blocks; an access to the parent cache | the caller makes the call; the cluster serves the read |
 
 mod background;
@@ -82,11 +81,9 @@ impl Image {
         self.state.owner().watcher.register(self.state.header(), &Notifications::of(self))
     }
 
-    /// Has the end of the process release the lock and end the threads, if the image is still open then. Main loop.
-    pub(crate) fn prepare_exit(&self) {
-        // The node may acquire the lock before a guest has run: for one writer, for a journal, or for the reads of a format's open.
-        let has_lock = self.state.owner().lock.state() != Lock::Disabled;
-        exit::prepare(has_lock && self.state.access() == Access::Write);
+    /// Has the exit of the process release the locks and end the threads of the images that are still open. Main loop.
+    pub(crate) fn prepare_exit() {
+        exit::prepare();
     }
 
     /// Makes this the image of a node, which a migration inactivates or activates with the others. Main loop.
