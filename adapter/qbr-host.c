@@ -91,13 +91,14 @@ bool qbr_host_migration_is_ending(void)
     return runstate_check && runstate_check(RUN_STATE_FINISH_MIGRATE);
 }
 
-/* qemu-img and qemu-io lack this function. */
+/* qemu-img and qemu-io have no exports, and qemu-nbd has no monitor. */
 #pragma weak blk_exp_close_all
+void monitor_cleanup(void) __attribute__((weak));
 
 void qbr_host_close_nodes_for_exit(void)
 {
-    /* No other program of QEMU has such a handler. */
-    if (blk_exp_close_all && !g_strcmp0(g_get_prgname(), "qemu-nbd")) {
+    /* Only qemu-nbd closes its nodes in an exit handler. Its name says nothing, as it may be a link or a copy. */
+    if (blk_exp_close_all && !monitor_cleanup) {
         job_cancel_sync_all();
         blk_exp_close_all();
         bdrv_close_all();

@@ -61,13 +61,15 @@ def driver_handles_no_signal(t):
 
 @test(core=True)
 def qemu_nbd_that_exits_for_an_error_stores_the_bitmaps_of_its_qcow2_image(t):
-    """qemu-nbd closes its nodes in an exit handler."""
+    """qemu-nbd closes its nodes in an exit handler. It runs under another name here."""
+    t.needs_native_qemu("a program can't be given another name")
     make_disk(t, "exclusive")
     for words in (("create", "-f", "qcow2", t.path("disk"), "4M"), ("convert", "-n", "-f", "raw", "-O", "raw", t.path("disk"), url(t)),
                   ("bitmap", "--add", url(t), "backup")):
         done = t.cell.run("qemu-img", *words, cwd=t.work)
         check(done.status == 0, done)
-    done = t.cell.run("qemu-nbd", "-f", "qcow2", "-B", "missing", "-k", t.path("socket"), url(t), cwd=t.work)
+    renamed = t.cell.behind("bash", "-c", 'exec -a exporter "$@"', "bash")
+    done = renamed.run("qemu-nbd", "-f", "qcow2", "-B", "missing", "-k", t.path("socket"), url(t), cwd=t.work)
     check(done.status == 1 and "missing" in done.err, done)
     check_equal(locks(t), [])
     (bitmap,) = json.loads(t.cell.run("qemu-img", "info", "--output=json", url(t), cwd=t.work).out)["format-specific"]["data"]["bitmaps"]
