@@ -82,7 +82,6 @@ fuzz_target!(|pairs: Vec<(Key, Value)>| {
     match Options::parse(&mut map.clone()) {
         Ok(options) => {
             assert!(!options.pool.is_empty() && !options.image.is_empty());
-            assert!(options.snapshot.as_ref().is_none_or(|snapshot| !snapshot.is_empty()));
             let own = usize::from(options.mon_host.is_some()) + usize::from(options.auth.is_some());
             assert_eq!(options.settings(None).count(), options.pairs.len() + own);
         }

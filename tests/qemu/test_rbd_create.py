@@ -121,9 +121,11 @@ cases("rbd_create", [("namespace that does not exist is refused", namespace_refu
 
 
 @test(core=True)
-def snapshot_in_the_name_is_refused_and_nothing_is_made(t):
-    t.fails("qemu-img", "create", "-q", "-f", "raw", url(t, "a@s"), "1M", names=["snapshot"])
-    check(t.image("a") not in plain(t).rbd("ls"), "an image was made")
+def snapshot_in_the_name_is_ignored_with_a_warning(t):
+    for name, cell in (("a", t.cell), ("b", c_cell(t))):
+        done = cell.run("qemu-img", "create", "-q", "-f", "raw", url(t, f"{name}@s"), "1M", cwd=t.work)
+        check(done.status == 0 and ("is ignored" in done.err) == (cell is t.cell), done)
+        check_equal(info(t, name)["size"], MIB)
 
 
 def never_overwrites(t, first):

@@ -51,6 +51,9 @@ def rows(t):
         "server of the old protocol": {"server": [server(t, 1)], "conf": conf},
         "server wins over the configuration file": {"conf": t.path("elsewhere.conf"), "server": [server(t)], "user": "vm", "key-secret": "s"},
         "server wins over key/value pairs": {"conf": conf, "=keyvalue-pairs": json.dumps(["mon_host", "127.0.0.1:1"]), "server": [server(t)]},
+        "port with a nonce": {"server": [{**server(t), "port": f"{port}/0"}], "user": "vm", "key-secret": "s"},
+        "empty port beside a good one": {"server": [{"host": host, "port": ""}, server(t)], "user": "vm", "key-secret": "s"},
+        "empty snapshot": {"conf": conf, "snapshot": "", "read-only": True},
         "key/value pairs": {"=keyvalue-pairs": json.dumps(["keyring", plain(t).keyring(), "mon_host", f"{host}:{port}"])},
     }
 
@@ -74,8 +77,9 @@ def opened(t, row, size):
     check(file_name(again) == found and f'"virtual-size": {size}' in again, again)
 
 
-cases("rbd_options", [(f"{row} opens the image", opened, row, 3 * MIB if "snapshot" in row else 5 * MIB if "with a namespace" in row else 4 * MIB)
-                      for row in ("conf", "libvirt", "libvirt with an empty namespace", "libvirt with a namespace", "libvirt with a snapshot",
+cases("rbd_options", [(f"{row} opens the image", opened, row, 3 * MIB if "a snapshot" in row else 5 * MIB if "with a namespace" in row else 4 * MIB)
+                      for row in ("port with a nonce", "empty port beside a good one", "empty snapshot",
+                                  "conf", "libvirt", "libvirt with an empty namespace", "libvirt with a namespace", "libvirt with a snapshot",
                                   "Nova with a cache", "Proxmox", "Proxmox with monitors", "LXD", "legacy password-secret",
                                   "server of the old protocol", "server wins over the configuration file",
                                   "server wins over key/value pairs", "key/value pairs")], core=True)
@@ -117,8 +121,6 @@ def refused_by_us(t, more, *names):
 
 
 cases("rbd_options", [
-    ("port that is no number is refused", refused_by_us, {"server": [{"host": "127.0.0.1", "port": "http"}]}, "port", "http"),
-    ("port beyond 65535 is refused", refused_by_us, {"server": [{"host": "127.0.0.1", "port": "65536"}]}, "port", "65536"),
     # The C driver crashes.
     ("key/value pairs that are no list are refused", refused_by_us, {"=keyvalue-pairs": "{}"}, "=keyvalue-pairs"),
     ("key/value pairs of an odd number are refused", refused_by_us, {"=keyvalue-pairs": '["a"]'}, "=keyvalue-pairs"),

@@ -10,6 +10,7 @@ use super::filename::lossy;
 use super::filename::FileName;
 use super::format::striping::{check_size, MAX_ORDER, MIN_NEW_ORDER};
 use super::options::{mandatory, parse_format, refuse_rest, Format, Options, OptionsError};
+use crate::host::qemu;
 use crate::options::OptionMap;
 
 /// The size of an image made by `qemu-img create` is a multiple of this, in bytes.
@@ -67,10 +68,10 @@ impl CreateOptions {
         password_secret: Option<Vec<u8>>,
         source: &mut OptionMap,
     ) -> Result<Self, OptionsError> {
-        let name = FileName::parse(filename).map_err(|source| OptionsError::file_name(filename, source))?;
-        // DIVERGES: a snapshot in the file name is refused; the C driver creates the image and forgets the snapshot.
-        if name.snapshot.is_some() {
-            return Err(OptionsError::Snapshot("snapshot".into()));
+        let mut name =
+            FileName::parse(filename).map_err(|source| OptionsError::file_name(filename, source))?;
+        if name.snapshot.take().is_some() {
+            qemu::report_warning("rbd: the snapshot in the name of a new image is ignored");
         }
         let order = if cluster_size == 0 { None } else { Some(order("cluster_size", cluster_size)?) };
         let mut location = name.into_options();
@@ -185,8 +186,6 @@ mod tests {
     fn create_with_a_snapshot_is_refused() {
         let error = blockdev(&format!("{LOCATION},location.snapshot=s")).unwrap_err();
         assert_eq!(error, OptionsError::Snapshot("location.snapshot".into()));
-        let error = img("rbd:p/i@s", 1, 0, "").unwrap_err();
-        assert_eq!((error.errno(), &error), (Errno::EINVAL, &OptionsError::Snapshot("snapshot".into())));
     }
 
     #[test]

@@ -221,7 +221,8 @@ async fn find(
         let meta = enter_namespace(rq, pool, options).await?;
         let kind = Lookup { rq, pool: &meta }.find(name).await?;
         let header = Header::new(name.clone(), kind, meta)?.with_stats(stats);
-        load(rq, header, options.snapshot.as_deref(), encryption, access).await
+        load(rq, header, options.snapshot.as_deref().filter(|name| !name.is_empty()), encryption, access)
+            .await
     };
     match attempt().await {
         Err(Error::Restart(Restart::ParentMoved)) => attempt().await,

@@ -32,7 +32,7 @@ pub struct Options {
     pub namespace: CString,
     /// Name of the image.
     pub image: CString,
-    /// Name of the snapshot; a node of a snapshot is read-only.
+    /// Name of the snapshot; a node of a snapshot is read-only. An empty name stands for the image itself, which is read-only, too.
     pub snapshot: Option<CString>,
     /// Ceph's configuration file; without it the default ones are tried.
     pub conf: Option<CString>,
@@ -203,10 +203,7 @@ impl Options {
         let pool = mandatory(source, key("pool"))?;
         let image = mandatory(source, key("image"))?;
         let namespace = optional(source, &key("namespace"))?.unwrap_or_default();
-        let snapshot = match source.take(&key("snapshot")) {
-            Some(value) => Some(not_empty(&key("snapshot"), value)?),
-            None => None,
-        };
+        let snapshot = optional(source, &key("snapshot"))?;
         Ok(Self {
             pool,
             namespace,
@@ -283,15 +280,9 @@ fn parse_pairs(source: &mut OptionMap, key: &str) -> Result<Vec<(CString, CStrin
 /// The monitors, in the order of their numbers, which must have no gap.
 fn parse_servers(source: &mut OptionMap, list: &str) -> Result<Option<CString>, OptionsError> {
     let servers = parse_list(source, list, |source, server| {
-        let host = mandatory(source, format!("{server}.host"))?;
-        let port_key = format!("{server}.port");
-        let port = mandatory(source, port_key.clone())?;
-        // DIVERGES: a port that is no number is refused by name; the C driver leaves it to the library, which says nothing of it.
-        let text = lossy(port.to_bytes());
-        if !port.to_bytes().iter().all(u8::is_ascii_digit) || text.parse::<u16>().is_err() {
-            let expected = "a number up to 65535";
-            return Err(OptionsError::Value { key: port_key, expected, value: text });
-        }
+        // librados judges the addresses. It accepts more than numbers as a port, and skips some that it can't use.
+        let mut member = |key: String| optional(source, &key)?.ok_or(OptionsError::Missing(key));
+        let (host, port) = (member(format!("{server}.host"))?, member(format!("{server}.port"))?);
         let is_ipv6 = host.to_bytes().contains(&b':');
         let (open, close) =
             if is_ipv6 { (b"[".as_slice(), b"]:".as_slice()) } else { (b"".as_slice(), b":".as_slice()) };
@@ -410,7 +401,6 @@ fn optional(source: &mut OptionMap, key: &str) -> Result<Option<CString>, Option
 }
 
 /// A value that must not be empty: an empty one can only lead to an obscure failure later.
-// DIVERGES: the C driver hands empty names to the library.
 fn not_empty(key: &str, value: Vec<u8>) -> Result<CString, OptionsError> {
     if value.is_empty() {
         let expected = "something that is not empty";

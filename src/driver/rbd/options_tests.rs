@@ -61,12 +61,7 @@ fn parse_of_a_gap_in_the_servers_is_refused() {
 
 #[test]
 fn parse_of_empty_names_is_refused() {
-    for (text, name) in [
-        ("pool=,image=i", "pool"),
-        ("pool=p,image=", "image"),
-        ("pool=p,image=i,snapshot=", "snapshot"),
-        ("pool=p,image=i,server.0.host=,server.0.port=1", "server.0.host"),
-    ] {
+    for (text, name) in [("pool=,image=i", "pool"), ("pool=p,image=", "image")] {
         let error = parse(text).unwrap_err();
         assert!(matches!(error, OptionsError::Value { ref key, .. } if key == name), "{text}");
         assert_eq!(error.errno(), Errno::EINVAL);
@@ -99,12 +94,10 @@ fn parse_of_more_than_ten_servers_sorts_by_number() {
 }
 
 #[test]
-fn parse_refuses_bad_monitor_ports_by_name() {
-    for port in ["65536", "-1", "+1", "http", "1 ", "99999999999999999999"] {
-        let error = parse(&format!("pool=p,image=i,server.0.host=h,server.0.port={port}")).unwrap_err();
-        let expected = format!("parameter 'server.0.port' expects a number up to 65535, not '{port}'");
-        assert_eq!(error.to_string(), expected);
-    }
+fn parse_leaves_the_addresses_of_monitors_to_the_library() {
+    let servers = "server.0.host=h,server.0.port=6789/0,server.1.host=,server.1.port=";
+    let options = parse(&format!("pool=p,image=i,{servers}")).unwrap();
+    assert_eq!(options.mon_host.as_deref(), Some(c"h:6789/0;:"));
 }
 
 #[test]
