@@ -40,9 +40,12 @@ static QemuOptsList qbr_rbd_create_opts = {
     },
 };
 
-/* What makes a node what it is: goes into the file names that QEMU generates. */
+/*
+ * The options that go into the file names which QEMU generates, and so into the headers of overlays.
+ * "key-secret" is not among them: another process has no secret with that id, and uses its keyring.
+ */
 static const char *const qbr_rbd_strong_runtime_opts[] = {
-    "pool", "namespace", "image", "snapshot", "conf", "user", "server.", "auth-client-required.", "key-secret",
+    "pool", "namespace", "image", "snapshot", "conf", "user", "server.", "auth-client-required.",
     "password-secret", "encrypt.", "=keyvalue-pairs", NULL,
 };
 

@@ -5,7 +5,7 @@ from lib.harness import cases, check, test
 from lib.rbd import MIB, SPACE, both, both_fail, both_with_old_settings, c_cell, file_name, image_json, make, plain, spec, url
 
 # Of what the C driver loses of these, the file name that it tells does not open the image again.
-LOST_BY_C = ("=keyvalue-pairs", "key-secret", "auth-client-required")
+LOST_BY_C = ("=keyvalue-pairs", "auth-client-required")
 
 
 def filled(t, text):
@@ -117,18 +117,13 @@ def file_name_that_info_tells_opens_the_image_again(t):
 
 
 @test(core=True)
-def overlay_keeps_the_whole_name_of_its_backing_image(t):
+def generated_name_opens_in_a_process_without_the_secret(t):
     make(t, "a", 3 * MIB)
-    overlay = t.path("o.qcow2")
     secret = ["--object", f"secret,id=s,format=base64,data={plain(t).key('vm')}"]
-    (host, port), _ = plain(t).monitors
-    options = {"driver": "rbd", "pool": "rbd", "image": t.image("a"), "user": "vm", "key-secret": "s", "auth-client-required": ["cephx"],
-               "server": [{"host": host, "port": port}]}
-    told = t.img("info", *secret, "--output=json", image_json(options)).out
-    name = image_json({"driver": "raw", "file": file_name(told)})
-    t.img("create", *secret, "-q", "-f", "qcow2", "-F", "raw", "-b", name, overlay)
-    found = t.img("info", *secret, "--output=json", "--backing-chain", overlay).out
-    check(found.count(f'"virtual-size": {3 * MIB}') >= 2, found)
+    options = {"driver": "rbd", "pool": "rbd", "image": t.image("a"), "user": "vm", "key-secret": "s", "conf": plain(t).conf}
+    name = file_name(t.img("info", *secret, "--output=json", image_json(options)).out)
+    for done in both(t, "info", image_json(name)):
+        check(done.status == 0, done)
 
 
 def info_never_shows(t, secret, *args):

@@ -73,7 +73,7 @@ def opened(t, row, size):
     check({key: value for key, value in found.items() if not key.startswith(LOST_BY_C)} == expected, f"ours: {found}\nC driver: {expected}")
     check(f'"virtual-size": {size}' in ours.out, ours)
     check(f'"virtual-size": {size}' in c.out, c)
-    again = t.img("info", *objects, "--output=json", image_json(found)).out
+    again = t.img("info", *objects, "--output=json", image_json(rows(t)[row] | found)).out
     check(file_name(again) == found and f'"virtual-size": {size}' in again, again)
 
 
