@@ -64,7 +64,6 @@ static BlockDriver qbr_rbd = {
     .bdrv_has_zero_init = bdrv_has_zero_init_1,
     .bdrv_co_truncate = qbr_rbd_co_truncate,
     .QBR_BDRV_GETLENGTH = qbr_rbd_getlength,
-    .QBR_BDRV_GET_ALLOCATED_FILE_SIZE = qbr_rbd_get_allocated_file_size,
     .QBR_BDRV_GET_INFO = qbr_rbd_get_info,
     .bdrv_get_specific_info = qbr_rbd_get_specific_info,
     .bdrv_co_preadv = qbr_rbd_co_preadv,

@@ -739,15 +739,6 @@ int qbr_rbd_co_truncate(BlockDriverState *bs,
 int64_t qbr_rbd_getlength(BlockDriverState *bs);
 
 /*
- `.bdrv_co_get_allocated_file_size` (7.2: `.bdrv_get_allocated_file_size`). Bytes that the image's objects take, or -errno:
- -ENOTSUP without a valid object map. In a coroutine or in the main loop; never waits for the cluster.
-
- # Safety
- Pointers as the block layer passes them.
- */
-int64_t qbr_rbd_get_allocated_file_size(BlockDriverState *bs);
-
-/*
  `.bdrv_co_get_info` (7.2: `.bdrv_get_info`). Reports the object size as the cluster size. In a coroutine or in the main loop;
  does no I/O. 0 or -errno.
 

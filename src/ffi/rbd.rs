@@ -292,18 +292,6 @@ pub unsafe extern "C" fn qbr_rbd_getlength(bs: *mut BlockDriverState) -> i64 {
     unsafe { guard::query_bytes(c"qbr_rbd_getlength", bs, |_, state: &Rbd| Ok(state.length())) }
 }
 
-/// `.bdrv_co_get_allocated_file_size` (7.2: `.bdrv_get_allocated_file_size`). Bytes that the image's objects take, or -errno:
-/// -ENOTSUP without a valid object map. In a coroutine or in the main loop; never waits for the cluster.
-///
-/// # Safety
-/// Pointers as the block layer passes them.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn qbr_rbd_get_allocated_file_size(bs: *mut BlockDriverState) -> i64 {
-    let body = |_, state: &Rbd| state.allocated().ok_or(Errno::ENOTSUP);
-    // SAFETY: the block layer passes a valid node.
-    unsafe { guard::query_bytes(c"qbr_rbd_get_allocated_file_size", bs, body) }
-}
-
 /// `.bdrv_co_get_info` (7.2: `.bdrv_get_info`). Reports the object size as the cluster size. In a coroutine or in the main loop;
 /// does no I/O. 0 or -errno.
 ///

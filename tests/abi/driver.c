@@ -54,7 +54,6 @@ const struct rbd_driver rbd = {
     .co_create_opts = qbr_rbd_co_create_opts,
     .co_truncate = qbr_rbd_co_truncate,
     .getlength = qbr_rbd_getlength,
-    .get_allocated_file_size = qbr_rbd_get_allocated_file_size,
     .get_info = qbr_rbd_get_info,
     .get_specific_info = qbr_rbd_get_specific_info,
     .co_preadv = qbr_rbd_co_preadv,

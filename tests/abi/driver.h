@@ -67,7 +67,6 @@ struct rbd_driver {
     int (*co_create_opts)(BlockDriver *drv, const char *filename, QemuOpts *opts, Error **errp);
     int (*co_truncate)(BlockDriverState *bs, int64_t offset, bool exact, unsigned prealloc, unsigned flags, Error **errp);
     int64_t (*getlength)(BlockDriverState *bs);
-    int64_t (*get_allocated_file_size)(BlockDriverState *bs);
     int (*get_info)(BlockDriverState *bs, BlockDriverInfo *info);
     ImageInfoSpecific *(*get_specific_info)(BlockDriverState *bs, Error **errp);
     int (*co_preadv)(BlockDriverState *bs, int64_t offset, int64_t bytes, QEMUIOVector *qiov, unsigned flags);

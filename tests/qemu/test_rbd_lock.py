@@ -386,7 +386,6 @@ def monitor_hangs_while_the_lock_is_passed_on(t):
             for party in (first, second):
                 begin = time.monotonic()
                 party.daemon.command("query-named-block-nodes")
-                # The first query waits for the size on disk for a second at most.
                 check_latency(seconds(begin) < 2, "the QEMU monitor waits")
         finally:
             scene.ceph.cont_mon()

@@ -110,7 +110,7 @@ def queries_of_the_monitor_take_no_round_trip(t):
     plain(t).load(spec(t), some_bytes(8 * MIB))
     with Served(t, cell=far_away(t, round_trip)) as guest:
         begin = time.monotonic()
-        sizes = {guest.daemon.command("query-named-block-nodes")[0]["image"]["actual-size"] for _ in range(count)}
+        sizes = {guest.daemon.command("query-named-block-nodes")[0]["image"]["virtual-size"] for _ in range(count)}
         check(time.monotonic() - begin < count * round_trip, "queries wait for the cluster")
         check_equal(sizes, {8 * MIB})
 

@@ -1,10 +1,9 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """How much space images take in the cluster when disks are copied to them and zeroed: as much as with the C driver."""
 
-import json
 import os
 
-from lib.harness import Skip, cases, check, test, wait_for
+from lib.harness import Skip, cases, check, wait_for
 from lib.nbd import NO_HOLE
 from lib.qmp import Daemon
 from lib.rbd import MIB, Served, c_cell, fill, make, node, plain, some_bytes, spec, url
@@ -101,16 +100,6 @@ def same_space(t, use, *args):
         use(t, cell, name, *args)
     ours, c = used(t, "a"), used(t, "b")
     check(ours == c and ours < SIZE // MIB, f"{ours} MiB, with the C driver {c} MiB")
-
-
-@test(core=True)
-def info_tells_the_size_on_disk_that_rbd_du_tells(t):
-    make(t, "a", SIZE, wanted=DEFAULT)
-    fill(t, some_bytes(9 * MIB))
-    found = json.loads(t.img("info", "--output=json", url(t)).out)
-    check(found["actual-size"] == used(t, "a") * MIB == 12 * MIB, found)
-    make(t, "b", SIZE, wanted=["layering"])
-    check("actual-size" not in json.loads(t.img("info", "--output=json", url(t, "b")).out), "a size without an object map")
 
 
 cases("rbd_space", [(f"{title} takes the space that it takes with the C driver", same_space, *more) for title, *more in (

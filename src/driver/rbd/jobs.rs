@@ -44,8 +44,6 @@ pub(crate) enum Job {
     WriteBack,
     /// Read the header again.
     Refresh,
-    /// Measure the disk usage.
-    Measure,
     /// Acquire the exclusive lock again after another client has released it.
     Reacquire,
     /// Acquire the exclusive lock for the read-ahead, if it is free.
@@ -70,7 +68,7 @@ pub(crate) enum Job {
 
 impl Job {
     /// All jobs, in the order in which the worker runs them.
-    const ALL: [Self; 18] = [
+    const ALL: [Self; 17] = [
         Self::NotifyAcquired,
         Self::Release,
         Self::ReleaseStale,
@@ -78,7 +76,6 @@ impl Job {
         Self::MakeRoom,
         Self::WriteBack,
         Self::Refresh,
-        Self::Measure,
         Self::Reacquire,
         Self::AcquireFree,
         Self::Poll,

@@ -173,13 +173,6 @@ impl Rbd {
         u32::try_from(self.image.state().layout().object_size()).unwrap_or(u32::MAX)
     }
 
-    /// The disk usage of the image's objects in bytes; `None` without a valid object map. Does not wait: while another client owns the
-    /// lock, this is the value that the open or an earlier query has measured.
-    #[must_use]
-    pub fn allocated(&self) -> Option<i64> {
-        self.image.disk_usage()
-    }
-
     /// How the image is encrypted, seen when it was opened.
     #[must_use]
     pub fn encryption(&self) -> Option<Probe> {

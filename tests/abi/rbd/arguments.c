@@ -33,7 +33,6 @@ static void check_all(BlockDriverState *bs, int expected)
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_STATUS, .bs = bs, .bytes = 512 }), expected);
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_LENGTH, .bs = bs }), expected);
     check_refused_with_error((struct rbd_request) { .op = R_TRUNCATE, .bs = bs }, expected);
-    CHECK_INT(rbd.get_allocated_file_size(bs), expected);
     CHECK_INT(rbd.get_info(bs, &driver_info), expected);
     CHECK(!rbd.get_specific_info(bs, &error));
     CHECK(error);

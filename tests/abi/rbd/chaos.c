@@ -525,14 +525,6 @@ static struct node *any_node(void)
     return &nodes[chaos_below(clients)];
 }
 
-/* What the monitor asks beside the requests. */
-static void ask_size(void)
-{
-    int64_t bytes = rbd.get_allocated_file_size(&any_node()->bs);
-
-    CHECK(bytes == -ENOTSUP || (bytes >= 0 && bytes <= data_start + MAX_SECTORS * SECTOR));
-}
-
 /* Keeps all requests away: of the other client, too, which would hear of another size only later. */
 static void hold_all(void)
 {
@@ -1362,7 +1354,7 @@ static void blocklist(struct loop *loop, bool is_taken_over)
 
 static void trial(void)
 {
-    static void (*const changes[])(void) = { resize, create_snapshot, create_snapshot, goto_snapshot, delete_snapshot, reopen, migrate, ask_size,
+    static void (*const changes[])(void) = { resize, create_snapshot, create_snapshot, goto_snapshot, delete_snapshot, reopen, migrate,
                                                operator_snapshot, operator_shrink, operator_flatten };
     static const char *const map_options[] = { "", "", "abort_on_full", "exclusive", "exclusive,abort_on_full" };
     struct loop *loops[LOOPS];

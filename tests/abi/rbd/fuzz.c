@@ -308,7 +308,6 @@ static void act(BlockDriverState *bs)
         break;
     case 7:
         rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = bs });
-        rbd.get_allocated_file_size(bs);
         rbd.snapshot_list(bs, &table);
         table_free(table);
         break;

@@ -88,11 +88,6 @@ static int64_t call_co_create_opts(struct scene *scene)
     return ret;
 }
 
-static int64_t call_get_allocated_file_size(struct scene *scene)
-{
-    return rbd.get_allocated_file_size(&scene->bs);
-}
-
 static int64_t call_get_info(struct scene *scene)
 {
     BlockDriverInfo info = { .cluster_size = 77 };
@@ -175,7 +170,6 @@ static const struct export known[] = {
     { "qbr_rbd_co_create_opts", call_co_create_opts, -EIO, true, UNTOUCHED },
     { "qbr_rbd_co_truncate", call_co_truncate, -EIO, true, POISONED },
     { "qbr_rbd_getlength", call_getlength, -EIO, false, POISONED },
-    { "qbr_rbd_get_allocated_file_size", call_get_allocated_file_size, -EIO, false, POISONED },
     { "qbr_rbd_get_info", call_get_info, -EIO, false, POISONED },
     { "qbr_rbd_get_specific_info", call_get_specific_info, 0, true, POISONED },
     { "qbr_rbd_co_preadv", call_co_preadv, -EIO, false, POISONED },

@@ -136,6 +136,8 @@ TEST(rbd_reads_of_holes_of_a_snapshot_do_not_ask_the_header_if_there_is_a_map)
     /* A late notification about the writer's lock would make the reader load the map again. */
     rbd.close(&bs);
     rbd_open_ok(&old, IMAGE_OPTIONS ",snapshot=one", 0);
+    /* The first hole loads the map. */
+    check_hole(&old, 0, 512);
     ceph_log_clear();
     for (i = 0; i < OBJECTS; i++) {
         check_hole(&old, i * OBJECT, 512);

@@ -128,14 +128,6 @@ impl ObjectMap {
         (0..self.count).map_while(|object| self.state(object))
     }
 
-    /// How many objects may exist.
-    #[must_use]
-    pub fn count_existing(&self) -> u64 {
-        // An object may exist if at least one of its two bits is set.
-        let count = |byte: &u8| u64::from(((*byte | *byte >> 1) & 0b0101_0101).count_ones());
-        self.data.iter().map(count).sum()
-    }
-
     /// Changes the state of an object; says whether it is in the map.
     pub fn set(&mut self, object: u64, state: State) -> bool {
         let (index, shift) = position(object);

@@ -48,7 +48,7 @@ use cache::Cache;
 use chain::Chain;
 use exclusive_lock::ExclusiveLock;
 use objects::{Objects, Writer};
-use operations::{DiskUsage, Operations, Replay};
+use operations::{Operations, Replay};
 use refresh::Refresh;
 
 /// An open image, or a snapshot of one.
@@ -62,7 +62,6 @@ pub(crate) struct Image {
     refresh: Arc<Refresh>,
     lock: Arc<ExclusiveLock>,
     recovery: Recovery,
-    usage: DiskUsage,
     operations: Operations,
     node: NodeState,
 }
@@ -123,7 +122,6 @@ impl Image {
         Self {
             writer: Writer::new(Arc::clone(&objects)),
             recovery: Recovery::default(),
-            usage: DiskUsage::new(Arc::clone(&state), Arc::clone(&chain)),
             operations: Operations::new(replay),
             node: NodeState {
                 reported_size: AtomicI64::new(state.size()),
@@ -156,11 +154,6 @@ impl Image {
         let size = self.state.size();
         self.node.reported_size.store(size, Ordering::Release);
         size
-    }
-
-    /// See [`DiskUsage::get`].
-    pub(crate) fn disk_usage(&self) -> Option<i64> {
-        self.usage.get()
     }
 
     /// See [`Cache::set_enabled`].

@@ -484,17 +484,6 @@ impl Chain {
         self.unlocked_map.current(rq, &self.state).await
     }
 
-    /// An object map that another client may be changing; `None` if there is no valid one.
-    ///
-    /// # Errors
-    /// The cluster's; `EAGAIN` while a task has the exclusive guard.
-    pub(super) async fn sample_map(&self, rq: &Request) -> Result<Option<Arc<ObjectMap>>, Error> {
-        match self.state.data().snapshot {
-            Some(_) => self.load_unlocked_map(rq).await,
-            None => Ok(unlocked_map::sample(rq, &self.state).await?.map(Arc::new)),
-        }
-    }
-
     /// Drops the map that was loaded without the lock, as another client may have changed it.
     pub(super) fn drop_unlocked_map(&self) {
         self.unlocked_map.clear();

@@ -24,7 +24,6 @@ use crate::driver::rbd::format::object_map::{ObjectMap, State};
 use crate::driver::rbd::format::{lock, replies};
 use crate::driver::rbd::image::state::ImageState;
 use crate::driver::rbd::owner::object_map::load_unlocked;
-use crate::errno::Errno;
 use crate::host::{Mutex, Request};
 
 /// How long a check of the header's version is valid. In this time no client can acquire the lock, update the map and write an object: these
@@ -137,22 +136,6 @@ impl UnlockedMap {
         }
         Some(map)
     }
-}
-
-/// The map of the image as the cluster has it at some moment, also while another client changes it; `None` without a valid one.
-///
-/// # Errors
-/// The cluster's; `EAGAIN` while a task has the exclusive guard.
-pub(super) async fn sample(rq: &Request, state: &ImageState) -> Result<Option<ObjectMap>, Error> {
-    let Kind::Format2(id) = &state.header().kind else { return Ok(None) };
-    if !has_map(state).ok_or(Errno::EAGAIN)? {
-        return Ok(None);
-    }
-    let replies = state.header().ask(rq, &[calls::get_flags(Version::Head)]).await?;
-    if !replies::flags(replies.bytes(0))?.object_map_is_valid() {
-        return Ok(None);
-    }
-    load_unlocked(state.header(), rq, &id.object_map(None)).await
 }
 
 /// Whether the image has the feature; `None` while a task has the exclusive guard.

@@ -9,7 +9,6 @@
 //! A journal has an event before the first step that changes what a mirror has, and one after the last.
 
 mod detach;
-mod disk_usage;
 mod features;
 mod flatten;
 mod migrate;
@@ -24,7 +23,6 @@ mod snapshot;
 mod steps;
 mod task;
 
-pub(super) use disk_usage::DiskUsage;
 pub(super) use replay::Replay;
 pub(super) use task::{Progress, Task};
 

@@ -144,7 +144,6 @@ impl Worker {
                     Claim(image).poll();
                     continue;
                 }
-                Job::Measure => image.usage.measure(rq).await,
                 Job::Reacquire => image.lock.reacquire(rq).await,
                 Job::AcquireFree => image.lock.acquire_free(rq).await,
                 Job::Poll => {

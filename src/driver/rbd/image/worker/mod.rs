@@ -99,12 +99,6 @@ impl Image {
         run(async |rq| self.refresh.refresh(rq, &mut *self.state.context().block_writes(rq).await?).await)
     }
 
-    /// Measures the disk usage for QEMU's first query, which is the only one of `qemu-img info`. After an error it is unknown until a later query.
-    /// Blocks on the network.
-    pub(crate) fn measure(&self) {
-        drop(run(async |rq| self.usage.measure(rq).await));
-    }
-
     /// Changes the access: makes acknowledged writes durable, releases the lock for a reader, and refreshes. After an error the access is
     /// unchanged. Blocks on the network.
     ///
