@@ -458,9 +458,10 @@ pub unsafe extern "C" fn qbr_rbd_co_block_status(
         // A caller that asks only for zeroes will skip them when it copies to this node. In an encrypted image librbd would
         // decrypt the remaining holes to garbage, so such a caller is not told of zeroes.
         let is_target = mode == QBR_WANT_ZERO && state.is_decrypted();
-        let status = state.block_status(rq, mode & QBR_WANT_ZERO != 0 && !is_target, range).await?;
+        let status = state.block_status(rq, mode & QBR_WANT_ZERO != 0, range).await?;
+        let zero = status.zero && !is_target;
         // SAFETY: the block layer passes valid out-parameters.
-        Ok(unsafe { out::BlockStatus { pnum, map, file }.set(bs, offset, status.bytes, status.zero) })
+        Ok(unsafe { out::BlockStatus { pnum, map, file }.set(bs, offset, status.bytes, zero) })
     };
     // SAFETY: the block layer passes a valid node.
     unsafe { guard::request(c"qbr_rbd_co_block_status", bs, body) }

@@ -63,9 +63,10 @@ def status_of(t, name, cell, size, writable=True):
 
 
 def status_finds_objects(t, kind):
-    """Block status tells holes where there are no objects, for any kind of image; it never calls data a hole."""
+    """Block status tells holes where there are no objects, for any layout with an object map; it never calls data a hole."""
     size = 3 * MIB
-    name = make(t, "a", size, "--object-size", "64K", *([] if kind != "striped" else ["--stripe-unit", "4K", "--stripe-count", "3", "--image-feature", "striping"]))
+    striping = ["--stripe-unit", "4K", "--stripe-count", "3", "--image-feature", "striping"] if kind == "striped" else []
+    name = make(t, "a", size, "--object-size", "64K", *striping, wanted=("layering", "exclusive-lock", "object-map"))
     io(t, name, "write -P 1 0 1", "write -P 1 1M 64k", f"write -P 1 {size - 1} 1")
     extents = status_of(t, "a", t.cell, size)
     check(sum(length for length, _ in extents) == size, extents)

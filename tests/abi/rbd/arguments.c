@@ -77,7 +77,7 @@ TEST(rbd_requests_without_their_arguments_are_einval)
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_READ, .bs = &bs, .bytes = 512 }), -EINVAL);
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_WRITE, .bs = &bs, .bytes = 512 }), -EINVAL);
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_STATUS, .bs = &bs, .bytes = 512, .mode = QBR_WANT_ZERO }),
-              QBR_BLOCK_ZERO | QBR_BLOCK_OFFSET_VALID);
+              QBR_BLOCK_DATA | QBR_BLOCK_OFFSET_VALID);
     CHECK_INT(rbd.snapshot_create(&bs, NULL), -EINVAL);
     CHECK_INT(rbd.snapshot_goto(&bs, NULL), -EINVAL);
     CHECK_INT(rbd.snapshot_delete(&bs, NULL, NULL, &error), -EINVAL);

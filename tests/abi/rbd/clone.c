@@ -529,8 +529,8 @@ TEST(rbd_status_of_a_clone_tells_what_exists_somewhere)
     BlockDriverState bs = { 0 };
     int64_t pnum, map;
 
-    make_clone(FEATURES, OBJECTS * OBJECT);
-    fill_objects(IMAGE, 12, 13, 0);
+    make_clone(FEATURES | CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP, OBJECTS * OBJECT);
+    ceph_fill(ceph_data(IMAGE, 12), 0, OBJECT, 0);
     rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
     CHECK_INT(rbd_run((struct rbd_request) { .op = R_STATUS, .bs = &bs, .bytes = OBJECTS * OBJECT, .mode = QBR_WANT_ZERO,
                                              .pnum = &pnum, .map = &map }) & (QBR_BLOCK_DATA | QBR_BLOCK_ZERO), QBR_BLOCK_DATA);

@@ -347,7 +347,7 @@ TEST(rbd_encrypted_node_has_all_zeroes_of_a_copy_written)
 {
     BlockDriverState bs = { 0 };
 
-    encrypted_node(&bs, 2, 0);
+    encrypted_node(&bs, 2, CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP);
     CHECK_INT(status_of(&bs, QBR_WANT_PRECISE), QBR_BLOCK_ZERO | QBR_BLOCK_OFFSET_VALID);
     CHECK_INT(status_of(&bs, QBR_WANT_ZERO), QBR_BLOCK_DATA | QBR_BLOCK_OFFSET_VALID);
     CHECK_INT(bs.flags.zero, QBR_REQ_FUA);

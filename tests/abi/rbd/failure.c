@@ -13,7 +13,6 @@ TEST(rbd_errors_of_the_cluster_are_passed_on)
 {
     BlockDriverState bs = { 0 };
     QEMUIOVector *qiov = qiov_bytes(4096, 0), *two = qiov_bytes(OBJECT + 1, 0);
-    int64_t pnum, map;
     unsigned i;
 
     rbd_node(&bs);
@@ -28,8 +27,6 @@ TEST(rbd_errors_of_the_cluster_are_passed_on)
         CHECK_INT(rbd_zero(&bs, 0, 4096, QBR_REQ_MAY_UNMAP), -errors[i]);
         CHECK_INT(rbd_discard(&bs, 0, OBJECT), -errors[i]);
         CHECK_INT(rbd_truncate(&bs, 0), -errors[i]);
-        CHECK_INT(rbd_run((struct rbd_request) { .op = R_STATUS, .bs = &bs, .bytes = 4096, .mode = QBR_WANT_ZERO,
-                                                 .pnum = &pnum, .map = &map }), -errors[i]);
         CHECK_INT(rbd.getlength(&bs), OBJECTS * OBJECT);
         CHECK_INT(ceph_image_size(IMAGE), OBJECTS * OBJECT);
         ceph_pass_objects();
@@ -82,7 +79,6 @@ TEST(rbd_submissions_that_fail_fail_the_request)
     static const enum ceph_call calls[] = { CEPH_READ, CEPH_WRITE, CEPH_REMOVE, CEPH_STAT, CEPH_WRITE_OP, CEPH_COMPLETION };
     BlockDriverState bs = { 0 };
     QEMUIOVector *qiov = qiov_bytes(4096, 0), *two = qiov_bytes_in((const size_t[]) { 5, OBJECT, 0 }, 0);
-    int64_t pnum, map;
     unsigned i;
 
     rbd_node(&bs);
@@ -99,8 +95,6 @@ TEST(rbd_submissions_that_fail_fail_the_request)
     CHECK_INT(rbd_truncate(&bs, 2 * OBJECT), -ENOMEM);
     CHECK_INT(rbd_snapshot(&bs, "s"), -ENOMEM);
     CHECK_INT(errors_reported(), 1);
-    CHECK_INT(rbd_run((struct rbd_request) { .op = R_STATUS, .bs = &bs, .bytes = 4096, .mode = QBR_WANT_ZERO, .pnum = &pnum,
-                                             .map = &map }), -ENOMEM);
     for (i = 0; i < sizeof(calls) / sizeof(calls[0]); i++) {
         ceph_fail(calls[i], 0);
     }

@@ -15,7 +15,7 @@
 #define FILLED 8
 
 /* The clone has that many bytes. Returns the number of the snapshot "t". */
-static uint64_t make_chain_of(int64_t size, uint64_t features_of_parent)
+static uint64_t make_chain_with(uint64_t features, int64_t size, uint64_t features_of_parent)
 {
     uint64_t snapshot;
 
@@ -24,9 +24,14 @@ static uint64_t make_chain_of(int64_t size, uint64_t features_of_parent)
     snapshot = ceph_snapshot(GRANDPARENT, "t");
     ceph_image(PARENT, OBJECTS * OBJECT, ORDER, features_of_parent);
     ceph_set_parent(PARENT, GRANDPARENT, snapshot, OBJECTS * OBJECT);
-    ceph_image(IMAGE, size, ORDER, CEPH_LAYERING);
+    ceph_image(IMAGE, size, ORDER, features);
     ceph_set_parent(IMAGE, PARENT, ceph_snapshot(PARENT, "s"), size);
     return snapshot;
+}
+
+static uint64_t make_chain_of(uint64_t size, uint64_t features_of_parent)
+{
+    return make_chain_with(CEPH_LAYERING, size, features_of_parent);
 }
 
 static uint64_t make_chain(uint64_t features_of_parent)
@@ -184,7 +189,7 @@ TEST(rbd_status_of_a_clone_whose_parent_was_flattened_knows_the_parents_data)
 {
     BlockDriverState bs = { 0 };
 
-    make_chain(MAPPED);
+    make_chain_with(MAPPED, OBJECTS * OBJECT, MAPPED);
     rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
     check_status(&bs);
     flatten_parent();
@@ -489,7 +494,7 @@ static void work_while_header_is_away(const char *image)
     BlockDriverState bs = { 0 };
     int64_t pnum, map;
 
-    make_chain(CEPH_LAYERING);
+    make_chain_with(MAPPED, OBJECTS * OBJECT, CEPH_LAYERING);
     open_clone(&bs);
     wait_until_headers_are_asked(&bs);
     ceph_hold_object(ceph_header(image));

@@ -322,9 +322,12 @@ TEST(rbd_block_status_of_a_huge_object_set_asks_for_a_part_of_it)
 
     ceph_striped_image(IMAGE, HUGE, ORDER, 512, FAR);
     ceph_fill(ceph_data(IMAGE, 100), 0, 512, 0);
+    /* Only a parent's objects are asked. */
+    ceph_image("clone", 1024 * OBJECT, ORDER, CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK | CEPH_OBJECT_MAP);
+    ceph_set_parent("clone", IMAGE, ceph_snapshot(IMAGE, "s"), 1024 * OBJECT);
     forger_start(16, 200);
-    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
-    CHECK(rbd_run((struct rbd_request) { .op = R_STATUS, .bs = &bs, .mode = QBR_WANT_ZERO, .bytes = HUGE, .pnum = &bytes, .map = &map,
+    rbd_open_ok(&bs, "pool=rbd,image=clone", 0);
+    CHECK(rbd_run((struct rbd_request) { .op = R_STATUS, .bs = &bs, .mode = QBR_WANT_ZERO, .bytes = 1024 * OBJECT, .pnum = &bytes, .map = &map,
                                          .file = &file }) & QBR_BLOCK_ZERO);
     CHECK(bytes > 0 && bytes <= 100 * 512);
     rbd_close(&bs);

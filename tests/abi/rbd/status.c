@@ -2,7 +2,7 @@
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /* Block status. */
 
-#include "rbd.h"
+#include "map.h"
 
 struct status {
     int64_t ret;
@@ -30,13 +30,32 @@ static void check_status(BlockDriverState *bs, int64_t offset, int64_t bytes, in
     CHECK(status.file == bs);
 }
 
+/* Opens a clone that has an object map and no objects. So block status has to ask the objects of its parent, which has no map. */
+static void open_clone_of(BlockDriverState *bs, const char *parent)
+{
+    uint64_t size = ceph_image_size(parent);
+    char options[64], *name = options + strlen("pool=rbd,image=");
+
+    snprintf(options, sizeof(options), "pool=rbd,image=%sclone", parent);
+    ceph_image(name, size, ORDER, MAPPED);
+    ceph_set_parent(name, parent, ceph_snapshot(parent, "base"), size);
+    rbd_open_ok(bs, options, 0);
+}
+
+static void open_mapped(BlockDriverState *bs)
+{
+    mapped_image();
+    rbd_open_ok(bs, IMAGE_OPTIONS, QBR_O_RDWR);
+}
+
 TEST(rbd_status_tells_objects_from_holes)
 {
     BlockDriverState bs = { 0 };
 
-    rbd_node(&bs);
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_LAYERING);
     ceph_fill(ceph_data(IMAGE, 2), 0, 10, 0);
     ceph_fill(ceph_data(IMAGE, 3), 0, OBJECT, 0);
+    open_clone_of(&bs, IMAGE);
     check_status(&bs, 0, OBJECTS * OBJECT, QBR_BLOCK_ZERO, 2 * OBJECT);
     check_status(&bs, OBJECT + 512, OBJECTS * OBJECT - OBJECT - 512, QBR_BLOCK_ZERO, OBJECT - 512);
     check_status(&bs, 2 * OBJECT, 14 * OBJECT, QBR_BLOCK_DATA, 2 * OBJECT);
@@ -51,10 +70,11 @@ TEST(rbd_status_of_scattered_objects_asks_each_twice_at_most)
     BlockDriverState bs = { 0 };
     unsigned i;
 
-    rbd_node(&bs);
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_LAYERING);
     for (i = 0; i < OBJECTS; i += 2) {
         ceph_fill(ceph_data(IMAGE, i), 0, 10, 0);
     }
+    open_clone_of(&bs, IMAGE);
     ceph_log_clear();
     for (i = 0; i < OBJECTS; i++) {
         check_status(&bs, i * OBJECT, (OBJECTS - i) * OBJECT, i % 2 ? QBR_BLOCK_ZERO : QBR_BLOCK_DATA, OBJECT);
@@ -63,31 +83,16 @@ TEST(rbd_status_of_scattered_objects_asks_each_twice_at_most)
     rbd_close(&bs);
 }
 
-TEST(rbd_status_before_each_read_soon_asks_nobody_and_still_finds_the_next_hole)
-{
-    BlockDriverState bs = { 0 };
-    int64_t at;
-
-    rbd_node(&bs);
-    ceph_fill(ceph_data(IMAGE, 0), 0, OBJECT, 0);
-    ceph_log_clear();
-    for (at = 0; at < 2 * OBJECT; at += OBJECT / 64) {
-        CHECK(at != OBJECT || ceph_log_count("stat rbd_data") == 8);
-        check_status(&bs, at, OBJECT / 64, at < OBJECT ? QBR_BLOCK_DATA : QBR_BLOCK_ZERO, OBJECT / 64);
-    }
-    rbd_close(&bs);
-}
-
 TEST(rbd_status_reports_cached_writes_as_data_without_writing_them_back)
 {
     BlockDriverState bs = { 0 };
 
     ceph_configure("rbd_cache_max_dirty_age", "1000");
-    rbd_node(&bs);
+    open_mapped(&bs);
+    CHECK_INT(rbd_discard(&bs, 0, OBJECT), 0);
     CHECK_INT(rbd_flush(&bs), 0);
     ceph_full(EDQUOT);
     CHECK_INT(rbd_write_at(&bs, 2 * OBJECT + 512, 512, 0), 0);
-    /* A write-around. */
     CHECK_INT(rbd_write_at(&bs, 5 * OBJECT, OBJECT, 0), 0);
     check_status(&bs, 0, OBJECTS * OBJECT, QBR_BLOCK_ZERO, 2 * OBJECT);
     check_status(&bs, 2 * OBJECT + 512, 512, QBR_BLOCK_DATA, 512);
@@ -104,7 +109,7 @@ TEST(rbd_status_of_a_striped_image_reports_the_set_of_a_cached_write_as_data)
     BlockDriverState bs = { 0 };
 
     ceph_configure("rbd_cache_max_dirty_age", "1000");
-    ceph_striped_image(IMAGE, OBJECTS * OBJECT, ORDER, 4096, 4);
+    ceph_striped_image_with(IMAGE, OBJECTS * OBJECT, ORDER, 4096, 4, MAPPED);
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     CHECK_INT(rbd_flush(&bs), 0);
     CHECK_INT(rbd_write_at(&bs, 7 * OBJECT + 4096, 512, 0), 0);
@@ -127,16 +132,13 @@ TEST(rbd_reader_that_may_not_watch_uses_the_object_map)
     rbd_close(&bs);
 }
 
-TEST(rbd_status_without_want_zero_asks_nobody)
+TEST(rbd_status_without_an_object_map_is_data_and_asks_nobody)
 {
     BlockDriverState bs = { 0 };
-    struct status status;
 
     rbd_node(&bs);
     ceph_log_clear();
-    status = status_of(&bs, 0, 0, OBJECTS * OBJECT);
-    CHECK_INT(status.ret, QBR_BLOCK_DATA | QBR_BLOCK_OFFSET_VALID);
-    CHECK_INT(status.pnum, OBJECTS * OBJECT);
+    check_status(&bs, 0, OBJECTS * OBJECT, QBR_BLOCK_DATA, OBJECTS * OBJECT);
     CHECK_TEXT(ceph_log(), "");
     rbd_close(&bs);
 }
@@ -155,7 +157,7 @@ TEST(rbd_status_of_an_image_that_ends_within_a_sector_covers_the_sector)
 {
     BlockDriverState bs = { 0 };
 
-    ceph_image(IMAGE, OBJECT + 100, ORDER, 0);
+    ceph_image(IMAGE, OBJECT + 100, ORDER, MAPPED);
     ceph_fill(ceph_data(IMAGE, 1), 0, 100, 0);
     rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
     check_status(&bs, OBJECT, 512, QBR_BLOCK_DATA, 512);
@@ -171,8 +173,8 @@ TEST(rbd_status_of_a_large_hole_ends_soon)
     int64_t at = 0;
     unsigned calls;
 
-    ceph_image(IMAGE, COUNT * 4096, 12, 0);
-    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
+    ceph_image(IMAGE, COUNT * 4096, 12, CEPH_LAYERING);
+    open_clone_of(&bs, IMAGE);
     for (calls = 0; at < COUNT * 4096; calls++) {
         status = status_of(&bs, QBR_WANT_ZERO, at, COUNT * 4096 - at);
         CHECK_INT(status.ret, QBR_BLOCK_ZERO | QBR_BLOCK_OFFSET_VALID);
@@ -191,7 +193,7 @@ TEST(rbd_status_of_a_striped_image_goes_by_whole_sets)
     ceph_striped_image(IMAGE, 12 * OBJECT, ORDER, 4096, 3);
     /* Of the second set. */
     ceph_fill(ceph_data(IMAGE, 4), 0, 10, 0);
-    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
+    open_clone_of(&bs, IMAGE);
     check_status(&bs, 0, 12 * OBJECT, QBR_BLOCK_ZERO, 3 * OBJECT);
     check_status(&bs, 3 * OBJECT, 9 * OBJECT, QBR_BLOCK_DATA, 3 * OBJECT);
     check_status(&bs, 6 * OBJECT, 6 * OBJECT, QBR_BLOCK_ZERO, 6 * OBJECT);
@@ -208,16 +210,15 @@ TEST(rbd_status_never_takes_data_for_zeroes)
     int64_t at;
 
     for (i = 0; i < sizeof(patterns) / sizeof(patterns[0]); i++) {
-        char name[16], options[64];
+        char name[16];
 
         bs = (BlockDriverState) { .name = "node" };
         snprintf(name, sizeof(name), "i%u", i);
-        snprintf(options, sizeof(options), "pool=rbd,image=%s", name);
         ceph_striped_image(name, 80 * OBJECT, ORDER, patterns[i][0], patterns[i][1]);
         for (object = 0; object < 80; object += 1 + object % 7) {
             ceph_fill(ceph_data(name, object), 0, OBJECT, 0);
         }
-        rbd_open_ok(&bs, options, 0);
+        open_clone_of(&bs, name);
         for (at = 0; at < 80 * OBJECT;) {
             struct status status = status_of(&bs, QBR_WANT_ZERO, at, 80 * OBJECT - at);
 
@@ -236,7 +237,7 @@ TEST(rbd_status_of_a_snapshot_is_that_of_its_time)
     BlockDriverState bs = { 0 }, old = { 0 };
     QEMUIOVector *qiov = qiov_bytes(4096, 0);
 
-    rbd_node(&bs);
+    open_mapped(&bs);
     CHECK_INT(rbd_write(&bs, 0, qiov), 0);
     CHECK_INT(rbd_snapshot(&bs, "one"), 0);
     CHECK_INT(rbd_write(&bs, OBJECT, qiov), 0);
@@ -247,4 +248,16 @@ TEST(rbd_status_of_a_snapshot_is_that_of_its_time)
     rbd.close(&old);
     rbd_close(&bs);
     qiov_free(qiov);
+}
+
+TEST(rbd_status_passes_the_errors_of_the_cluster_on)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, CEPH_LAYERING);
+    open_clone_of(&bs, IMAGE);
+    ceph_fail_object(ceph_data(IMAGE, 0), CEPH_ANY, 0, CEPH_FOR_EVER, EPERM);
+    CHECK_INT(status_of(&bs, QBR_WANT_ZERO, 0, 4096).ret, -EPERM);
+    ceph_pass_objects();
+    rbd_close(&bs);
 }

@@ -366,8 +366,7 @@ impl Image {
     }
 
     /// See [`Rbd::block_status`](crate::driver::rbd::Rbd::block_status).
-    // DIVERGES: found out object by object; the C driver takes an image without fast-diff for data all over. A range beyond the
-    // end reads as zeroes; the C driver aborts.
+    // DIVERGES: a range beyond the end reads as zeroes; the C driver aborts.
     pub(crate) async fn block_status(
         &self,
         rq: &Request,

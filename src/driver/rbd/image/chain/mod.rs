@@ -55,7 +55,6 @@ use caches::{ReadCaches, Source, View};
 use existence::ExistenceCache;
 use read::{Context, Existence, Outcome, OwnObjects, Reader};
 use refused::Refused;
-use status::ShortQueries;
 use unlocked_map::UnlockedMap;
 use walk::Part;
 
@@ -73,7 +72,6 @@ pub(super) struct Chain {
     refused: Arc<Refused>,
     existence: ExistenceCache,
     unlocked_map: UnlockedMap,
-    short_queries: ShortQueries,
     caches: ReadCaches,
     /// Bounce buffers of reads. A request takes them last: while it has one it only waits for the cluster.
     buffers: Pool<Buffer>,
@@ -131,7 +129,6 @@ impl Chain {
             refused: Arc::default(),
             existence: ExistenceCache::default(),
             unlocked_map: UnlockedMap::default(),
-            short_queries: ShortQueries::default(),
             buffers: Pool::default(),
         }
     }
@@ -371,8 +368,8 @@ impl Chain {
         Ok(true)
     }
 
-    /// What the beginning of a range holds: data where the image or a parent has an object, else zeroes. Without an object map everything
-    /// counts as data if `want_zero` is false, and for some [`ShortQueries`].
+    /// What the beginning of a range holds: data where the image or a parent has an object, else zeroes. As with QEMU's driver,
+    /// everything is data in an image without a valid object map.
     ///
     /// # Errors
     /// The cluster's; a restart.
@@ -382,6 +379,9 @@ impl Chain {
         want_zero: bool,
         range: ByteRange,
     ) -> Result<(BlockStatus, Sources), Error> {
+        if unlocked_map::lacks_valid_map(&self.state) {
+            return Ok((BlockStatus { bytes: range.bytes(), zero: false }, Sources::default()));
+        }
         // Before any map: an older map is only right with the parents of its time.
         let (ancestry, layout) = (self.ancestry(), self.state.layout());
         let by_map = |map: &ObjectMap, part| status::by_map(layout, map, part);
@@ -400,7 +400,7 @@ impl Chain {
                 return Ok(found);
             }
             // A stat costs less than the map of an owner.
-            if recent.is_locked && ShortQueries::includes(layout, range) {
+            if recent.is_locked && range.bytes().unsigned_abs() < layout.object_size() {
                 return find(&|_| None).await;
             }
             guess = Some((recent.map, found));
@@ -421,8 +421,7 @@ impl Chain {
         own: OwnMap<'_>,
     ) -> Result<(BlockStatus, Sources), Error> {
         let layout = self.state.layout();
-        let may_ask = self.short_queries.may_ask(layout, range);
-        let (mut sources, mut has_asked, mut parent_lacks_object) = (Sources::default(), false, false);
+        let (mut sources, mut parent_lacks_object) = (Sources::default(), false);
         let mut find = async |range: ByteRange| {
             let mut walk = ancestry.walk(self.state.data());
             walk.push(Part { depth: 0, range, at: 0 });
@@ -439,13 +438,10 @@ impl Chain {
                 };
                 found = match known {
                     Some(known) => known,
-                    None if !may_ask || part.depth == 0 && !want_zero => {
+                    None if part.depth == 0 && !want_zero => {
                         BlockStatus { bytes: part.range.bytes(), zero: false }
                     }
-                    None => {
-                        has_asked = true;
-                        status::by_stat(rq, data, part.range, missing).await?
-                    }
+                    None => status::by_stat(rq, data, part.range, missing).await?,
                 };
                 if found.zero {
                     walk.descend(Part { range: part.range.truncate(found.bytes), ..part });
@@ -461,9 +457,6 @@ impl Chain {
         };
         let found =
             if needs_stats { status::by_pieces(layout, range, find).await? } else { find(range).await? };
-        if has_asked {
-            self.short_queries.record(layout, range, found);
-        }
         if let Some(parents) = ancestry.parents.as_ref().filter(|_| found.zero && parent_lacks_object) {
             parents.revalidate_briefly(rq).await?;
         }

@@ -3,8 +3,6 @@
 
 //! Which ranges of one image have objects. Runs in coroutines. Source: RBD format document, section 21.
 
-use std::sync::atomic::{AtomicU32, Ordering};
-
 use crate::driver::rbd::cluster::window::{for_each, WINDOW};
 use crate::driver::rbd::data::DataObjects;
 use crate::driver::rbd::format::object_map::{ObjectMap, State};
@@ -28,42 +26,6 @@ const MAX_PIECES: usize = 1024;
 const MAX_SET: u64 = 64;
 /// How many entries of an object map one call looks at.
 const MAX_ENTRIES: u64 = 1 << 20;
-
-/// Whether stats pay for queries that are shorter than an object. An NBD server sends such a query before each read, and a block job before
-/// each chunk. A stat that finds a hole saves that read, and one that finds data adds a round trip. "Data" is always a safe answer.
-#[derive(Debug, Default)]
-pub(super) struct ShortQueries {
-    /// Rises with each stat that has found data, and falls with each that has found a hole.
-    debt: AtomicU32,
-}
-
-impl ShortQueries {
-    /// So many holes make up for one stat that has found data.
-    const WASTE: u32 = 4;
-    const MAX_DEBT: u32 = 8 * Self::WASTE;
-
-    /// Whether a query is one of these.
-    pub(super) fn includes(layout: Layout, range: ByteRange) -> bool {
-        range.bytes().unsigned_abs() < layout.object_size()
-    }
-
-    /// Whether the objects of a query are asked. At the beginning of an object they always are, so a sequential copy finds each hole.
-    pub(super) fn may_ask(&self, layout: Layout, range: ByteRange) -> bool {
-        !Self::includes(layout, range)
-            || range.offset().unsigned_abs().checked_rem(layout.object_size()) == Some(0)
-            || self.debt.load(Ordering::Relaxed) < Self::MAX_DEBT
-    }
-
-    /// Records what the stats of a query have found. Concurrent queries may lose a record.
-    pub(super) fn record(&self, layout: Layout, range: ByteRange, found: BlockStatus) {
-        let debt = self.debt.load(Ordering::Relaxed);
-        if found.zero {
-            self.debt.store(debt.saturating_sub(1), Ordering::Relaxed);
-        } else if Self::includes(layout, range) {
-            self.debt.store(debt.saturating_add(Self::WASTE).min(Self::MAX_DEBT), Ordering::Relaxed);
-        }
-    }
-}
 
 /// The status of the beginning of a range, from that of its pieces. The first pieces are short, as the stats behind the end of a status
 /// are in vain, and the next query sends them again.

@@ -19,7 +19,6 @@ use crate::driver::rbd::cluster::lookup::Kind;
 use crate::driver::rbd::error::Error;
 use crate::driver::rbd::format::calls::{self, Version};
 use crate::driver::rbd::format::features::Features;
-use crate::driver::rbd::format::header::Snapshot;
 use crate::driver::rbd::format::object_map::{ObjectMap, State};
 use crate::driver::rbd::format::{lock, replies};
 use crate::driver::rbd::image::state::ImageState;
@@ -89,13 +88,7 @@ impl UnlockedMap {
         if let Some(last) = last.as_ref().filter(|_| snapshot.is_some()) {
             return Ok(Some(Arc::clone(&last.map)));
         }
-        let is_flagged =
-            |other: &Snapshot| Some(other.info.id) == snapshot && !other.flags.object_map_is_valid();
-        let is_head_flagged = state.context().peek(|context| !context.flags.object_map_is_valid());
-        if has_map(state) != Some(true)
-            || state.snapshots().iter().any(is_flagged)
-            || snapshot.is_none() && is_head_flagged == Some(true)
-        {
+        if has_map(state) != Some(true) || lacks_valid_map(state) {
             return Ok(None);
         }
         let checked = Instant::now();
@@ -136,6 +129,17 @@ impl UnlockedMap {
         }
         Some(map)
     }
+}
+
+/// Whether the header, as it was last read, shows that the image or the open snapshot has no valid object map.
+pub(super) fn lacks_valid_map(state: &ImageState) -> bool {
+    let is_flagged = match state.data().snapshot {
+        Some(id) => {
+            state.snapshots().iter().any(|other| other.info.id == id && !other.flags.object_map_is_valid())
+        }
+        None => state.context().peek(|context| !context.flags.object_map_is_valid()) == Some(true),
+    };
+    is_flagged || has_map(state) == Some(false)
 }
 
 /// Whether the image has the feature; `None` while a task has the exclusive guard.
