@@ -6,7 +6,7 @@ import random
 import signal
 
 from lib import nbd
-from lib.harness import LONG_PAUSE, check, test, wait_for
+from lib.harness import check, test
 from lib.model import Model, compare
 from lib.nbd import StatusClient
 from lib.qmp import Daemon
@@ -151,7 +151,7 @@ def removal_and_rollback_of_a_running_disk_are_refused(t):
 
 @test(core=True)
 def rollback_of_an_idle_disk_is_refused_after_a_snapshot_was_made(t):
-    """The node makes the snapshot and keeps the lock. A check of the object map takes the lock, and the node acquires it again."""
+    """The node makes the snapshot and keeps the lock."""
     ceph = plain(t)
     make(t, "a", 4 * MIB, ceph=ceph, wanted=DEFAULT)
 
@@ -163,9 +163,6 @@ def rollback_of_an_idle_disk_is_refused_after_a_snapshot_was_made(t):
         ours = lockers()
         ceph.rbd("snap", "create", "--no-progress", f"{spec(t)}@s")
         check(lockers() == ours, "the lock was given away")
-        refused(ceph, "snap", "rollback", "--no-progress", f"{spec(t)}@s")
-        ceph.rbd("object-map", "check", "--no-progress", spec(t))
-        wait_for(lambda: lockers() == ours, 20, "the lock to be taken again", LONG_PAUSE)
         t.note(refused(ceph, "snap", "rollback", "--no-progress", f"{spec(t)}@s").strip()[-200:])
         check(client.read(0, 4096) == b"1" * 4096, "the disk has changed")
     check(not lockers(), "the lock is kept after the end")
@@ -274,7 +271,7 @@ def invalid_object_map_is_not_believed(t):
     check("object map invalid" in ceph.rbd_json("info", spec(t))["flags"], "the flag is not set")
     image = url(t, ceph=ceph)
     compare(data + bytes(size - len(data)), read(t, image), "what is read")
-    check(objects_of(mapped(t, image), 65536) == set(range(0, size // 2, 65536)), f"qemu-img map: {mapped(t, image)}")
+    check(mapped(t, image) == [(0, size)], f"qemu-img map: {mapped(t, image)}")
     with served(t) as client:
         client.write(size // 2, b"n" * 4096)
         compare(data + b"n" * 4096, client.read(0, len(data) + 4096), "what is read with the lock")

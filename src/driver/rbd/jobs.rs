@@ -44,11 +44,11 @@ pub(crate) enum Job {
     WriteBack,
     /// Read the header again.
     Refresh,
-    /// Acquire the exclusive lock again after another client has released it.
+    /// One writer: acquire the exclusive lock again after another client has released it.
     Reacquire,
     /// Acquire the exclusive lock for the read-ahead, if it is free.
     AcquireFree,
-    /// Follow changes of the client's settings, and add the background jobs that are due. No I/O.
+    /// Follow changes of the client's settings, add the background jobs that are due, and release a lock that reads no longer use.
     Poll,
     /// In the background: read the pool's overrides of settings.
     ReadPoolSettings,

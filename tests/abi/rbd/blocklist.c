@@ -144,8 +144,8 @@ TEST(rbd_client_that_stays_down_does_not_take_a_lock_that_becomes_free)
     rbd_open_ok(&other, IMAGE_OPTIONS, QBR_O_RDWR);
     CHECK_INT(rbd_write_at(&other, 0, BLOCK, 9), 0);
     rbd.close(&other);
-    WAIT_UNTIL(stats_has_event("Reacquire has failed") || ceph_lock_holder(IMAGE));
     CHECK_INT(rbd_write_at(&bs, 0, BLOCK, 2), -ESHUTDOWN);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
     rbd_close(&bs);
 }
 

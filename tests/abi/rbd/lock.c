@@ -348,46 +348,12 @@ static void check_is_not_taken_again(BlockDriverState *bs)
     CHECK_INT(ceph_log_count(" lock ["), before);
 }
 
-TEST(rbd_lock_is_taken_again_from_who_has_asked_for_it)
+TEST(rbd_lock_that_was_handed_over_is_taken_again_only_by_a_write)
 {
     BlockDriverState bs = { 0 };
 
     lend_lock(&bs);
     ceph_lock_as(IMAGE, 0, "", "");
-    CHECK_INT(tell(RELEASED), 1);
-    WAIT_UNTIL(ceph_lock_holder(IMAGE) == ceph_last_client());
-    /* It is as if a write had taken it. */
-    CHECK_INT(write_one(&bs), 0);
-    CHECK_INT(ceph_log_count(" lock ["), 2);
-    CHECK_INT(tell(REQUEST), 1);
-    wait_until_free();
-    rbd_close(&bs);
-}
-
-TEST(rbd_lock_that_went_to_the_next_client_is_not_taken_from_it)
-{
-    BlockDriverState bs = { 0 };
-
-    lend_lock(&bs);
-    check_is_not_taken_again(&bs);
-    CHECK_INT(ceph_lock_holder(IMAGE), CEPH_STRANGER);
-}
-
-TEST(rbd_lock_is_not_taken_again_by_an_inactive_node)
-{
-    BlockDriverState bs = { 0 };
-
-    lend_lock(&bs);
-    CHECK_INT(rbd.inactivate(&bs), 0);
-    ceph_lock_as(IMAGE, 0, "", "");
-    check_is_not_taken_again(&bs);
-}
-
-TEST(rbd_lock_is_not_taken_by_a_node_that_has_changed_nothing)
-{
-    BlockDriverState bs = { 0 };
-
-    locked_node(&bs);
     check_is_not_taken_again(&bs);
 }
 

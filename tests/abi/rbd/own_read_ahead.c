@@ -418,8 +418,64 @@ TEST(rbd_guest_that_has_not_written_acquires_a_free_lock_and_reads_ahead)
     client = open_for_guest(&bs);
     read_ahead(&bs, 1);
     CHECK_INT(ceph_lock_holder(IMAGE), client);
-    /* The rbd command would ask an owner for ever that does not answer. */
-    CHECK_INT(order_run(order_snap_create("s", 0, 0)), 0);
+    rbd_close(&bs);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+}
+
+TEST(rbd_guest_that_has_only_read_leaves_maintenance_to_the_requester)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    open_for_guest(&bs);
+    read_ahead(&bs, 1);
+    CHECK_INT(order_run(order_resize(OBJECT, true)), -EOPNOTSUPP);
+    CHECK_INT(ceph_image_size(IMAGE), OBJECTS * OBJECT);
+    rbd_close(&bs);
+}
+
+TEST(rbd_idle_guest_that_has_only_read_releases_the_lock)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    open_for_guest(&bs);
+    read_ahead(&bs, 1);
+    WAIT_UNTIL(!ceph_lock_holder(IMAGE));
+    rbd_close(&bs);
+}
+
+TEST(rbd_guest_that_has_only_read_does_not_trust_its_map_after_the_lock_was_broken_silently)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_configure("rbd_readahead_max_bytes", "49152");
+    mapped_image();
+    open_for_guest(&bs);
+    ceph_log_clear();
+    do {
+        check_hole(&bs, OBJECT, 512);
+    } while (!ceph_log_count("notify"));
+    ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 1", "internal");
+    ceph_map_set(IMAGE, 5, CEPH_EXISTS);
+    fill_objects(IMAGE, 5, 6, NEW);
+    /* Longer than a lease of this cluster, and shorter than the lock is kept. */
+    usleep(1000000);
+    check_image(&bs, 5 * OBJECT, 512, 5 * OBJECT + NEW);
+    rbd_close(&bs);
+}
+
+TEST(rbd_guest_that_reads_in_a_full_pool_does_not_wait_for_the_lock_at_its_close)
+{
+    BlockDriverState bs = { 0 };
+
+    make_image();
+    open_for_guest(&bs);
+    ceph_full(EDQUOT);
+    ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 1, EDQUOT);
+    while (!ceph_log_count("get_info")) {
+        check_reads_nothing_ahead(&bs, 1);
+    }
     rbd_close(&bs);
     CHECK_INT(ceph_lock_holder(IMAGE), 0);
 }
@@ -501,18 +557,15 @@ TEST(rbd_guest_that_has_only_read_hands_the_lock_over_and_takes_it_back_only_for
     rbd_close(&bs);
 }
 
-TEST(rbd_guest_that_has_written_under_the_lock_of_its_reads_takes_it_back)
+TEST(rbd_guest_that_has_written_under_the_lock_of_its_reads_does_maintenance)
 {
-    BlockDriverState bs = { 0 }, other = { .name = "other" };
-    uint64_t client;
+    BlockDriverState bs = { 0 };
 
     make_image();
-    client = open_for_guest(&bs);
+    open_for_guest(&bs);
     read_ahead(&bs, 1);
     CHECK_INT(write_object(&bs, LAST), 0);
-    open_owner(&other, QBR_O_NOCACHE);
-    rbd.close(&other);
-    WAIT_UNTIL(ceph_lock_holder(IMAGE) == client);
+    CHECK_INT(order_run(order_snap_create("s", 0, 0)), 0);
     rbd_close(&bs);
 }
 

@@ -126,6 +126,11 @@ impl Header {
         self.call_object(rq, &self.object, call).await
     }
 
+    /// As [`Self::call`], but fails in a full pool instead of waiting for space.
+    pub(crate) async fn call_if_space(&self, rq: &Request, call: &Call) -> Result<(), Errno> {
+        self.send(rq, &self.pool, &self.object, |op| op.exec(call.class, call.method, &call.input)).await
+    }
+
     /// As [`Self::call`], on another metadata object of the image.
     pub(crate) async fn call_object(&self, rq: &Request, object: &CStr, call: &Call) -> Result<(), Errno> {
         self.change_object(rq, object, |op| op.exec(call.class, call.method, &call.input)).await

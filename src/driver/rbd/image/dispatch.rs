@@ -109,9 +109,6 @@ impl Image {
         if requests.timestamps().record(io.kind, &config) {
             self.state.owner().jobs.add(Job::Poll);
         }
-        if io.kind != Kind::Read {
-            self.state.owner().lock.record_change();
-        }
         (requests.track(io), config)
     }
 
@@ -172,16 +169,21 @@ impl Image {
         let (state, owner) = (&self.state, self.state.owner());
         let would_help =
             config.reads_own_data_ahead && range.bytes().unsigned_abs() <= config.read_ahead_block;
-        // With `exclusive` the claim decides when the lock is acquired.
-        let may_own = || {
-            !config.is_exclusive
-                && state.access() == Access::Write
-                && state.header().readiness.is_ready_but_for(Reason::NotLocked)
-                && !self.operations.replay().is_inactive()
-        };
-        if would_help && may_own() && owner.lock.want_for_reads(|| reading.pay()) {
+        let may_write = || state.access() == Access::Write && owner.lock.has_writer();
+        if would_help
+            && may_write()
+            && self.may_lock_for_reads(config)
+            && owner.lock.want_for_reads(|| reading.pay())
+        {
             owner.jobs.add(Job::AcquireFree);
         }
+    }
+
+    /// Whether reads may acquire a free lock. With `exclusive` only the claim acquires it.
+    fn may_lock_for_reads(&self, config: &Config) -> bool {
+        !config.is_exclusive
+            && self.state.header().readiness.is_ready_but_for(Reason::NotLocked)
+            && !self.operations.replay().is_inactive()
     }
 
     /// See [`Rbd::write`](crate::driver::rbd::Rbd::write).
@@ -428,7 +430,7 @@ impl Image {
                 }
                 // The lock is never acquired for another client.
                 Err(Error::Restart(Restart::ReplayDue)) if requester.is_some() => {
-                    let is_serving = || state.owner().lock.is_serving();
+                    let is_serving = || state.is_serving();
                     self.operations.replay().run(rq, is_serving).await.and(Err(Changed::Journal.into()))
                 }
                 Err(Error::Restart(Restart::LockLost)) if !is_repeatable => Ok(Err(Restart::LockLost.into())),

@@ -71,11 +71,14 @@ impl ExclusiveLock {
     /// # Errors
     /// Why nothing can be written.
     pub(super) async fn shared(&self, rq: &Request, purpose: Purpose) -> Result<SharedGuard<'_>, Error> {
-        if let Some(guard) = self.state.try_shared() {
-            return Ok(guard);
-        }
-        // On the heap, which keeps the future of a write small.
-        Box::pin(self.shared_if(rq, purpose, || true)).await?.ok_or_else(|| Errno::EIO.into())
+        let guard = match self.state.try_shared() {
+            Some(guard) => guard,
+            // On the heap, which keeps the future of a write small.
+            None => Box::pin(self.shared_if(rq, purpose, || true)).await?.ok_or(Errno::EIO)?,
+        };
+        // Under the guard, as reads may have acquired the lock while this request waited.
+        self.owner().lock.for_reads.end();
+        Ok(guard)
     }
 
     /// As [`ExclusiveLock::shared`], for work that another request may do meanwhile. `None` as soon as `is_needed` is false, so that the lock is
@@ -145,6 +148,7 @@ impl ExclusiveLock {
             self.state.require_refresh();
         }
         self.make_ready(rq, &mut guard, purpose).await?;
+        self.owner().lock.for_reads.end();
         // Dirty bytes are newer than all entries of the journal.
         if purpose != Purpose::Replay {
             refusal::check_maintenance(guard.op_features)?;
@@ -410,7 +414,7 @@ impl ExclusiveLock {
         Ok(())
     }
 
-    /// Acquires the lock again that this client has released for another one, if it is free. For the worker; blocks.
+    /// One writer: acquires the lock again that this client has released for an earlier client, if it is free. For the worker; blocks.
     ///
     /// # Errors
     /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
@@ -441,7 +445,7 @@ impl ExclusiveLock {
         }
         guard.map = None;
         owner.transition(Event::Acquire);
-        let taken = owner.acquire_if_free(rq, watch, &mut cookie).await;
+        let taken = owner.acquire_if_free(rq, watch, &mut cookie, owner.keeps_lock()).await;
         drop(cookie);
         let taken = match taken {
             Ok(Next::Acquired) => self.post_acquire(rq, &mut guard).await,
@@ -496,6 +500,18 @@ impl ExclusiveLock {
     /// As [`ExclusiveLock::release`].
     pub(super) async fn release_on_request(&self, rq: &Request) -> Result<(), Error> {
         self.release_if(rq, GRACE, |_| self.owner().owes_lock()).await
+    }
+
+    /// Releases a lock that only reads have wanted, once it no longer pays. For the worker, about once a second; blocks.
+    ///
+    /// # Errors
+    /// As [`ExclusiveLock::release`].
+    pub(super) async fn release_unused(&self, rq: &Request) -> Result<(), Error> {
+        let lock = &self.owner().lock;
+        if lock.state() != State::Locked || !lock.for_reads.has_stopped_paying(Instant::now()) {
+            return Ok(());
+        }
+        self.release_if(rq, Duration::ZERO, |_| lock.for_reads.is_active()).await
     }
 
     /// Releases a lock that the cluster may still have for this client, unless a write has confirmed the ownership meanwhile. A lock that

@@ -15,7 +15,7 @@ use super::lock::{Cookie, Event, State};
 use super::precedence::Refusal;
 use super::Owner;
 use crate::backend::rados::{Canceller, ReadOp};
-use crate::driver::rbd::error::Error;
+use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::format::lock::{self, Info, Locker};
 use crate::driver::rbd::format::notify::{decode_response, ClientId, Message, Reply};
 use crate::driver::rbd::jobs::{self, Job};
@@ -131,7 +131,7 @@ impl Owner {
         *self.other_owner.lock() = info.lockers.first().map(describe);
         if info.lockers.is_empty() {
             *cookie = None;
-            return self.acquire_if_free(rq, watch, cookie).await;
+            return self.acquire_if_free(rq, watch, cookie, true).await;
         }
         let Some((owner, owners_watch)) = info.auto_owner() else {
             *cookie = None;
@@ -232,14 +232,22 @@ impl Owner {
         self.other_owner.lock().clone()
     }
 
-    /// Acquires the lock if it is free.
+    /// Acquires the lock if it is free. The lock takes space, so in a full pool this fails unless it `may_wait`.
     pub(crate) async fn acquire_if_free(
         &self,
         rq: &Request,
         watch: u64,
         cookie: &mut Cookie,
+        may_wait: bool,
     ) -> Result<Next, Error> {
-        match self.header.call(rq, &lock::lock(&lock::auto_cookie(watch), lock::AUTO_TAG)).await {
+        let call = lock::lock(&lock::auto_cookie(watch), lock::AUTO_TAG);
+        let locked = if may_wait {
+            self.header.call(rq, &call).await
+        } else {
+            self.header.call_if_space(rq, &call).await
+        };
+        match locked {
+            Err(errno) if errno.is_denied() || is_full(errno) && !may_wait => Err(errno.into()),
             Err(errno) if errno == Errno::EBUSY => Ok(Next::Again),
             // An existing lock is held by exactly this client and watch.
             Err(errno) if errno != Errno::EEXIST => {

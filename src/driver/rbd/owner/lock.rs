@@ -19,9 +19,9 @@
 //! | `Locked` | another client says that it has the lock | `Claimed` |
 
 use std::mem;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use super::read_lock::ReadLock;
 use crate::driver::rbd::cluster::readiness::{Readiness, Reason};
 use crate::host::Mutex;
 
@@ -130,21 +130,17 @@ pub(crate) const GRACE: Duration = Duration::from_millis(200);
 #[derive(Debug, Default)]
 pub(crate) struct ManagedLock {
     inner: Mutex<Inner>,
-    /// Only the read-ahead wants the lock. Then this client does not reacquire it. Set under the mutex.
-    is_for_reads: AtomicBool,
+    pub(crate) for_reads: ReadLock,
 }
 
 /// The state behind the mutex.
 #[derive(Debug, Default)]
 struct Inner {
     state: State,
-    /// This client has acquired the lock, and has only released it at another client's request. This client reacquires the lock after the
-    /// other client's release: an image whose lock is free looks unused.
+    /// This client has acquired the lock, or tries to, and is not giving it up for a close or a migration.
     is_wanted: bool,
     /// QEMU has given a device, an export or a job the permission to write to the node.
     has_writer: bool,
-    /// From when on the lock may be free. `None` once the read-ahead has tried it, until a client releases it.
-    free_from: Option<Instant>,
 }
 
 impl ManagedLock {
@@ -163,45 +159,28 @@ impl ManagedLock {
         (before, inner.state)
     }
 
-    /// Sets whether this client reacquires the lock after releasing it to another client.
+    /// Sets whether this client wants the lock for changes of the image.
     pub(crate) fn set_wanted(&self, is_wanted: bool) {
         let mut inner = self.inner.lock();
         inner.is_wanted = is_wanted;
-        self.is_for_reads.store(false, Ordering::Relaxed);
+        if is_wanted {
+            self.for_reads.end();
+        }
     }
 
-    /// Has the read-ahead want the lock, if the node has a writer, the lock may be free, and `is_worth_it`. True if the caller has to try it.
+    /// Has reads want the lock, if it may be free and `is_worth_it`. True if the caller has to try it.
     pub(crate) fn want_for_reads(&self, is_worth_it: impl FnOnce() -> bool) -> bool {
         let mut inner = self.inner.lock();
-        let may_be_free =
-            inner.state == State::Unlocked && inner.free_from.is_some_and(|from| from <= Instant::now());
-        if !(inner.has_writer && may_be_free && is_worth_it()) {
-            return false;
-        }
-        inner.free_from = None;
-        if !mem::replace(&mut inner.is_wanted, true) {
-            self.is_for_reads.store(true, Ordering::Relaxed);
-        }
-        true
-    }
-
-    /// Records that the guest changes the image. Does not take the mutex.
-    pub(crate) fn record_change(&self) {
-        if self.is_for_reads.load(Ordering::Relaxed) {
-            self.is_for_reads.store(false, Ordering::Relaxed);
-        }
-    }
-
-    /// Records that another client has released the lock.
-    pub(crate) fn record_release(&self) {
-        self.inner.lock().free_from = Instant::now().checked_add(GRACE);
+        let is_due = inner.state == State::Unlocked && self.for_reads.begin(Instant::now(), is_worth_it);
+        inner.is_wanted |= is_due;
+        is_due
     }
 
     /// Sets whether the node has a writer.
     pub(crate) fn set_has_writer(&self, has_writer: bool) {
         let mut inner = self.inner.lock();
         if !mem::replace(&mut inner.has_writer, has_writer) {
-            inner.free_from = Some(Instant::now());
+            self.for_reads.try_again_after(Duration::ZERO);
         }
     }
 
@@ -229,15 +208,10 @@ impl ManagedLock {
         inner.is_wanted && inner.state == State::Unlocked
     }
 
-    /// Whether this client takes the lock back after another client's release.
-    pub(crate) fn should_reacquire(&self) -> bool {
-        self.is_missed() && !self.is_for_reads.load(Ordering::Relaxed)
-    }
-
-    /// Whether this client owns the lock and means to keep it, so that it runs operations for other clients.
-    pub(crate) fn is_serving(&self) -> bool {
+    /// Whether this client owns the lock for its changes, and means to keep it.
+    pub(crate) fn is_held_for_changes(&self) -> bool {
         let inner = self.inner.lock();
-        inner.is_wanted && inner.state == State::Locked
+        inner.is_wanted && inner.state == State::Locked && !self.for_reads.is_active()
     }
 }
 
@@ -306,16 +280,16 @@ mod tests {
     fn lock_that_was_given_away_is_missed_until_it_is_not_wanted() {
         let (lock, readiness) = (ManagedLock::default(), Readiness::default());
         lock.transition(Event::Enabled, &readiness);
-        assert!(!readiness.is_ready() && !lock.should_reacquire());
+        assert!(!readiness.is_ready() && !lock.is_missed());
         lock.set_wanted(true);
-        assert!(lock.should_reacquire());
+        assert!(lock.is_missed());
         lock.transition(Event::Acquire, &readiness);
         lock.transition(Event::Acquired, &readiness);
-        assert!(readiness.is_ready() && !lock.should_reacquire());
+        assert!(readiness.is_ready() && !lock.is_missed());
         lock.transition(Event::Release, &readiness);
         lock.transition(Event::Free, &readiness);
-        assert!(lock.should_reacquire());
+        assert!(lock.is_missed());
         lock.set_wanted(false);
-        assert!(!lock.should_reacquire());
+        assert!(!lock.is_missed());
     }
 }

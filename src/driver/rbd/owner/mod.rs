@@ -10,6 +10,7 @@ pub(super) mod lock;
 pub(super) mod object_map;
 pub(super) mod precedence;
 mod quiesce;
+mod read_lock;
 pub(super) mod requests;
 mod roll_call;
 pub(super) mod snapshot_maps;

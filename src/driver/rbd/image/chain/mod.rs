@@ -101,7 +101,7 @@ struct Own<'a> {
 impl OwnObjects for Own<'_> {
     fn existence(&self, object: u64) -> Existence {
         if self.snapshot_map.is_some_and(|map| map.state(object) == Some(ObjectState::Absent))
-            || self.chain.with_own_map(|context| context.is_absent(object)) == Some(true)
+            || self.chain.is_absent_by_own_map(object)
         {
             Existence::Absent
         } else if self.may_predict && self.chain.is_probably_missing(object) {
@@ -463,8 +463,23 @@ impl Chain {
         Ok((found, sources))
     }
 
+    /// Whether the map that this client has as the lock's owner lacks an object.
+    ///
+    /// A client that is cut off does not learn that its lock was broken. A writer trusts its map all the same, as librbd does. librbd would
+    /// have no lock in place of one for reads, and would wait for the cluster. So such a lock counts only under a lease.
+    fn is_absent_by_own_map(&self, object: u64) -> bool {
+        let owner = self.state.owner();
+        let is_leased = |tenure| self.read_ahead().is_leased(owner, tenure);
+        let is_absent = self.with_own_map(|context| context.is_absent(object)) == Some(true)
+            && (!owner.lock.for_reads.is_active() || self.state.tenure().is_some_and(is_leased));
+        if is_absent {
+            owner.lock.for_reads.count_saved();
+        }
+        is_absent
+    }
+
     /// Looks at the write context for its object map; `None` unless this client owns the lock before and after.
-    pub(super) fn with_own_map<T>(&self, look: impl FnOnce(&WriteContext) -> T) -> Option<T> {
+    fn with_own_map<T>(&self, look: impl FnOnce(&WriteContext) -> T) -> Option<T> {
         let found = self.state.is_lock_owner().then(|| self.state.context().peek(look)).flatten();
         found.filter(|_| self.state.is_lock_owner())
     }

@@ -115,7 +115,7 @@ impl<'a> Task<'a> {
             && self
                 .progress
                 .requester
-                .is_none_or(|id| owner.lock.is_serving() && !owner.requests.is_canceled(id))
+                .is_none_or(|id| self.state.is_serving() && !owner.requests.is_canceled(id))
     }
 
     fn check<G>(self, guard: Option<G>) -> Result<G, Error> {

@@ -245,6 +245,11 @@ impl ImageState {
         !readiness.has(Reason::NotLocked) && !readiness.has(Reason::WatchLost)
     }
 
+    /// Whether this client runs operations for other clients. A reader gives them the lock instead: it may lack the image's key.
+    pub(crate) fn is_serving(&self) -> bool {
+        self.access() == Access::Write && self.owner.lock.is_held_for_changes()
+    }
+
     /// See [`ManagedLock::tenure`](crate::driver::rbd::owner::lock::ManagedLock::tenure).
     pub(crate) fn tenure(&self) -> Option<u64> {
         self.owner.lock.tenure(&self.header().readiness)

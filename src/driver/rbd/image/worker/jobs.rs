@@ -148,7 +148,7 @@ impl Worker {
                 Job::AcquireFree => image.lock.acquire_free(rq).await,
                 Job::Poll => {
                     self.poll();
-                    continue;
+                    image.lock.release_unused(rq).await
                 }
                 Job::ReadPoolSettings
                 | Job::StoreTimestamps

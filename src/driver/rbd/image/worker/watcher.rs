@@ -13,7 +13,7 @@ use crate::backend::rados::{Ack, Watcher};
 use crate::driver::rbd::format::notify::{encode_response, Message, Notification};
 use crate::driver::rbd::image::Image;
 use crate::driver::rbd::jobs::Job;
-use crate::driver::rbd::owner::lock::{Event, State as Lock};
+use crate::driver::rbd::owner::lock::{Event, State as Lock, GRACE};
 use crate::driver::rbd::refusal::Access;
 use crate::errno::Errno;
 use crate::host::block_on;
@@ -56,20 +56,19 @@ impl Watcher for Notifications {
         let (Image { state, refresh, .. }, was_active) = (&*image, &image.node.was_active);
         let owner = state.owner();
         // A message that can't be decoded may have been about a change.
-        let message =
-            match Notification::decode(message).unwrap_or(Notification::Message(Message::HeaderUpdate)) {
-                Notification::Message(message) => message,
-                // Only the owner of the lock answers a request.
-                _ if owner.lock.state() != Lock::Locked => return,
-                Notification::Request(id, operation)
-                    if owner.lock.is_serving() && message.len() <= MAX_REQUEST =>
-                {
-                    return answer(ack, maintenance::accept(Arc::clone(&image), id, operation));
-                }
-                Notification::Malformed => return answer(ack, Err(Errno::EINVAL)),
-                // The requester acquires the lock then, and does the work itself.
-                _ => return answer(ack, Err(Errno::ENOTSUP)),
-            };
+        let message = match Notification::decode(message)
+            .unwrap_or(Notification::Message(Message::HeaderUpdate))
+        {
+            Notification::Message(message) => message,
+            // Only the owner of the lock answers a request.
+            _ if owner.lock.state() != Lock::Locked => return,
+            Notification::Request(id, operation) if state.is_serving() && message.len() <= MAX_REQUEST => {
+                return answer(ack, maintenance::accept(Arc::clone(&image), id, operation));
+            }
+            Notification::Malformed => return answer(ack, Err(Errno::EINVAL)),
+            // The requester acquires the lock then, and does the work itself.
+            _ => return answer(ack, Err(Errno::ENOTSUP)),
+        };
         match message {
             Message::HeaderUpdate if refresh.is_own_update(client) => {}
             Message::HeaderUpdate => {
@@ -99,8 +98,8 @@ impl Watcher for Notifications {
             Message::ReleasedLock(from) if owner.client() == Some(from) => {}
             Message::ReleasedLock(_) => {
                 refresh.lock_changed();
-                owner.lock.record_release();
-                if owner.lock.should_reacquire() {
+                owner.lock.for_reads.try_again_after(GRACE);
+                if owner.keeps_lock() {
                     owner.jobs.add(Job::Reacquire);
                 }
             }

@@ -25,6 +25,7 @@ use super::source::{Object, Source};
 use super::table::{Found, Grid, Key, Table};
 use crate::backend::rados::PoolHandle;
 use crate::driver::rbd::format::striping::ObjectRange;
+use crate::driver::rbd::owner::Owner;
 use crate::errno::Errno;
 use crate::host::stats::Count;
 use crate::host::{clock, Buffer, Mutex, Request};
@@ -94,6 +95,11 @@ impl ReadAhead {
         Reading(&self.pace)
     }
 
+    /// Whether the cluster has just confirmed the lock. Starts the next confirmation if it is due, and the pace of the reads pays for it.
+    pub(crate) fn is_leased(&self, owner: &Owner, tenure: u64) -> bool {
+        self.lease.is_valid(owner, tenure, &self.pace)
+    }
+
     /// Reads a range of an object through its blocks. Returns the number of bytes, or `-ENOENT`; `None` if the caller has to ask the cluster.
     pub(super) async fn read(
         &self,
@@ -130,6 +136,9 @@ impl ReadAhead {
         }
         source.state.requests().refund_read(&source.config.qos, range.length);
         source.state.stats().add(Count::ReadAheadHitBytes, range.length);
+        if source.tenure.is_some() && pieces.iter().all(|piece| !piece.is_own_fetch) {
+            source.state.owner().lock.for_reads.count_saved();
+        }
         let (last, mut table) = (pieces.last()?.key, self.table.lock());
         for Piece { key, range, block, .. } in pieces {
             // The table can only reuse memory that no request has.
@@ -155,7 +164,7 @@ impl ReadAhead {
         let is_served = table.can_afford(cost?);
         drop(table);
         // The lease comes last, so random reads cause no checks.
-        let is_leased = |tenure| self.lease.is_valid(source.state.owner(), tenure, &self.pace);
+        let is_leased = |tenure| self.is_leased(source.state.owner(), tenure);
         if !is_served || !source.tenure.is_none_or(is_leased) {
             return None;
         }
