@@ -99,6 +99,12 @@ fn check_features(access: Access, features: Features, incompatible: Features) ->
     }
 }
 
+/// Whether every client may write to an image with these features, whatever else its header says.
+#[must_use]
+pub fn allows_writes(features: Features) -> bool {
+    !features.contains(Features::MIGRATING) && check_features(Access::Write, features, features).is_ok()
+}
+
 /// Whether an image can be resized, and its snapshots be changed.
 ///
 /// # Errors

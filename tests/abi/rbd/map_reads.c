@@ -6,8 +6,6 @@
 
 #include <sched.h>
 
-#include <time.h>
-
 /* --- Reads ----------------------------------------------------------------------------------------------------------------- */
 
 TEST(rbd_reads_of_absent_objects_ask_nobody)
@@ -174,6 +172,44 @@ TEST(rbd_status_of_an_image_that_nobody_has_locked_asks_no_object)
     rbd_close(&bs);
 }
 
+TEST(rbd_status_acquires_a_free_lock_and_releases_it_when_it_is_idle)
+{
+    BlockDriverState bs = { 0 };
+
+    mapped_image();
+    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
+    for (unsigned i = 0; i < OBJECTS; i++) {
+        check_status(&bs, i * OBJECT, OBJECT, QBR_BLOCK_ZERO, OBJECT);
+    }
+    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    CHECK_INT(ceph_log_count("get_info"), 1);
+    WAIT_UNTIL(!ceph_lock_holder(IMAGE));
+    rbd_close(&bs);
+}
+
+TEST(rbd_status_in_a_full_pool_does_not_wait_for_the_lock)
+{
+    BlockDriverState bs = { 0 };
+
+    mapped_image();
+    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
+    ceph_full(EDQUOT);
+    ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 1, EDQUOT);
+    check_status(&bs, 0, OBJECTS * OBJECT, QBR_BLOCK_ZERO, OBJECTS * OBJECT);
+    rbd_close(&bs);
+}
+
+TEST(rbd_status_leaves_the_lock_of_a_mirrors_copy_free)
+{
+    BlockDriverState bs = { 0 };
+
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED | CEPH_NON_PRIMARY);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
+    check_status(&bs, 0, OBJECTS * OBJECT, QBR_BLOCK_ZERO, OBJECTS * OBJECT);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    rbd_close(&bs);
+}
+
 /* A reader of an empty image whose lock another client owns. It has loaded the map. */
 static void reader_beside_an_owner(BlockDriverState *bs)
 {
@@ -253,25 +289,20 @@ TEST(rbd_read_of_a_snapshot_asks_only_for_its_first_hole)
     rbd_close(&bs);
 }
 
-/* The changes of another client take longer on servers than what the header said counts for, which is 200 us. */
-static void let_changes_take_time(void)
-{
-    nanosleep(&(struct timespec) { .tv_nsec = 1000 * 1000 }, NULL);
-}
-
 /* Another client has had the lock in between, and what it said of that has not arrived. */
 TEST(rbd_status_without_the_lock_knows_what_was_written_since)
 {
     BlockDriverState bs = { 0 };
 
     mapped_image();
+    /* A client without a watch can't own the lock. */
+    ceph_fail(CEPH_WATCH, EACCES);
     rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
     check_status(&bs, 0, OBJECTS * OBJECT, QBR_BLOCK_ZERO, OBJECTS * OBJECT);
     ceph_lock_as(IMAGE, CEPH_STRANGER, "auto 1", "internal");
     ceph_fill(ceph_data(IMAGE, 5), 0, 100, 0);
     ceph_map_set(IMAGE, 5, CEPH_EXISTS);
     ceph_lock_as(IMAGE, 0, "", "");
-    let_changes_take_time();
     check_status(&bs, 0, OBJECTS * OBJECT, QBR_BLOCK_ZERO, 5 * OBJECT);
     rbd_close(&bs);
 }

@@ -7,6 +7,7 @@ use std::cell::Cell;
 use std::future::Future;
 use std::sync::atomic::Ordering;
 use std::sync::Arc;
+use std::time::Instant;
 
 use super::cache::{Admission, WriteBack};
 use super::chain::{read_start, BlockStatus, Reading};
@@ -22,7 +23,7 @@ use crate::driver::rbd::format::notify::RequestId;
 use crate::driver::rbd::format::operation::{Operation, SnapshotName};
 use crate::driver::rbd::format::records::ParentSpec;
 use crate::driver::rbd::jobs::Job;
-use crate::driver::rbd::refusal::Access;
+use crate::driver::rbd::refusal::{self, Access};
 use crate::driver::rbd::requests::{Io, Kind, Tracked};
 use crate::driver::rbd::restart::{Changed, Restart};
 use crate::errno::{Errno, ToErrno};
@@ -387,6 +388,9 @@ impl Image {
             return Ok(BlockStatus { bytes: range.bytes(), zero: true });
         }
         self.state.check_not_removed()?;
+        if self.state.header().readiness.has(Reason::NotLocked) {
+            Box::pin(self.lock_for_block_status(rq)).await;
+        }
         // The cache comes first, as in a read: it may write its bytes back meanwhile.
         let cached = self.cache.first_cached_set(inside);
         let stored = ByteRange::between(inside.offset(), cached.map_or(inside.end(), ByteRange::offset));
@@ -404,6 +408,21 @@ impl Image {
         } else {
             status
         })
+    }
+
+    /// Acquires a free lock, as librbd does, also for a read-only node. Without the lock each query of a hole takes a round trip.
+    async fn lock_for_block_status(&self, rq: &Request) {
+        let (state, begun) = (&self.state, Instant::now());
+        // Other clients may have a use for the lock of an image that this client could not write to.
+        let is_writable =
+            || state.context().peek(|context| refusal::allows_writes(context.features)) == Some(true);
+        if self.may_lock_for_reads(&state.config())
+            && self.chain.has_map_for_status()
+            && state.owner().lock.want_for_reads(is_writable)
+        {
+            state.header().ignore("the lock for block status", self.lock.acquire_free(rq).await);
+            self.chain.grant_status_lease(begun);
+        }
     }
 
     /// Runs an operation for QEMU, or for the request of another client. See [`Operations::execute`](super::operations::Operations::execute).

@@ -425,7 +425,7 @@ impl ExclusiveLock {
         self.acquire_free(rq).await
     }
 
-    /// Acquires the lock if it is free, and this client wants it. Asks no owner, and breaks no lock. For the worker; blocks.
+    /// Acquires the lock if it is free, and this client wants it. Asks no owner, and breaks no lock. The caller has no guard.
     ///
     /// # Errors
     /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.

@@ -25,9 +25,6 @@ use crate::driver::rbd::image::state::ImageState;
 use crate::driver::rbd::owner::object_map::load_unlocked;
 use crate::host::{Mutex, Request};
 
-/// How long a check of the header's version is valid. In this time no client can acquire the lock, update the map and write an object: these
-/// are three changes in a row, and each reaches all replicas before the next one begins.
-const VALIDITY: Duration = Duration::from_micros(200);
 /// How long a map is good for the answer "data". That answer is never wrong, but it should follow the discards of an owner.
 const RECENT: Duration = Duration::from_secs(1);
 
@@ -94,7 +91,6 @@ impl UnlockedMap {
         let checked = Instant::now();
         let mut version = match last {
             Some(last) if last.is_locked => last.version,
-            Some(last) if is_valid(last.checked, checked) => return Ok(Some(last.map)),
             last => {
                 let Some((version, _)) = version_if_usable(rq, state).await? else { return Ok(None) };
                 if let Some(last) = last.filter(|last| last.version == version) {
@@ -158,23 +154,4 @@ async fn version_if_usable(rq: &Request, state: &ImageState) -> Result<Option<(u
     // A client without a watch does not learn that the feature was disabled.
     let (features, _) = replies::features(replies.bytes(2))?;
     Ok((is_valid && features.contains(Features::OBJECT_MAP)).then(|| (replies.version(), is_locked)))
-}
-
-/// Whether a check is still valid. The clocks of two processors may differ for a moment after a pause of the machine, so a check that
-/// seems to lie in the future is not.
-fn is_valid(checked: Instant, now: Instant) -> bool {
-    now.checked_duration_since(checked).is_some_and(|age| age < VALIDITY)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn check_of_the_header_is_valid_for_less_than_three_changes_take() {
-        let checked = Instant::now();
-        assert!(is_valid(checked, checked + VALIDITY / 2));
-        assert!(!is_valid(checked, checked + VALIDITY));
-        assert!(!is_valid(checked + VALIDITY / 2, checked));
-    }
 }

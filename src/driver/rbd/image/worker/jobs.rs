@@ -77,7 +77,7 @@ impl Worker {
     /// Cancels the operations that belong to no request.
     fn cancel_operations(&self) {
         self.image.state.header().pool.cancel_questions();
-        self.image.chain.read_ahead().cancel(&self.image.state.header().pool);
+        self.image.chain.cancel();
     }
 
     /// Does what a close does in the cluster, while the guest may still send requests. The connection stays.
