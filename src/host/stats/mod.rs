@@ -128,6 +128,12 @@ impl Stats {
         self.0.as_ref().map(|shared| shared.page.layout())
     }
 
+    /// Whether `qemu-block-rs top` or another reader has looked at the node lately. The timer of the metrics does so every 30 s.
+    #[must_use]
+    pub fn is_watched(&self) -> bool {
+        self.0.as_ref().and_then(|shared| shared.page.since_read()).is_some_and(|age| age.as_secs() < 45)
+    }
+
     /// Names the node's image; 256 bytes are kept.
     pub fn set_image(&self, name: impl Display) {
         self.layout().inspect(|layout| layout.image.set(&Line::new(name)));

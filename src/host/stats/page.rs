@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::os::fd::{AsRawFd, FromRawFd};
 use std::ptr::{self, NonNull};
+use std::time::{Duration, SystemTime};
 
 use super::layout::{Layout, SIZE};
 use crate::range::as_u64;
@@ -18,6 +19,8 @@ use crate::range::as_u64;
 pub(super) struct Page {
     layout: NonNull<Layout>,
     file: Option<File>,
+    /// The file's time of access before any reader could see the page.
+    created: Option<SystemTime>,
 }
 
 // SAFETY: a layout has only atomics.
@@ -41,7 +44,8 @@ impl Page {
         // SAFETY: a new mapping overlaps no existing memory.
         let base = unsafe { libc::mmap(ptr::null_mut(), SIZE, protection, flags, descriptor, 0) };
         // INVARIANT: `new` drops a page whose file can't be sealed.
-        NonNull::new(base.cast()).filter(|_| base != libc::MAP_FAILED).map(|layout| Self { layout, file })
+        let layout = NonNull::new(base.cast()).filter(|_| base != libc::MAP_FAILED)?;
+        Some(Self { layout, created: file.as_ref().and_then(accessed), file })
     }
 
     /// Lets only the mapping change the file. Returns whether that has succeeded.
@@ -59,6 +63,11 @@ impl Page {
         self.file.is_some()
     }
 
+    /// How long ago a process has last read the file; `None` if none has.
+    pub(super) fn since_read(&self) -> Option<Duration> {
+        accessed(self.file.as_ref()?).filter(|time| Some(*time) != self.created)?.elapsed().ok()
+    }
+
     #[inline]
     pub(super) fn layout(&self) -> &Layout {
         // SAFETY: the mapping is page-aligned and large enough (type invariant). Any bytes are a valid layout, which has only atomics.
@@ -71,6 +80,11 @@ impl Drop for Page {
         // SAFETY: this value owns the mapping (type invariant), and no reference to the layout outlives it.
         unsafe { libc::munmap(self.layout.as_ptr().cast(), SIZE) };
     }
+}
+
+/// The kernel updates this time at each read of a memfd.
+fn accessed(file: &File) -> Option<SystemTime> {
+    file.metadata().and_then(|metadata| metadata.accessed()).ok()
 }
 
 /// A memfd of [`SIZE`] bytes.

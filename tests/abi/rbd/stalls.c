@@ -93,8 +93,8 @@ TEST(rbd_stalled_writes_give_one_line_and_one_probe)
         writes[i] = rbd_start_write(&bs, i * OBJECT, qiov);
     }
     CHECK_CONTAINS(warning_wait(), "whose OSD does not answer");
-    /* The writes, the two questions of the probe, and one round of samples. */
-    CHECK_INT(ceph_held(), 8 + 2 + 16);
+    /* The writes, and the two questions of the probe. */
+    CHECK_INT(ceph_held(), 8 + 2);
     go_on(writes[0]);
     for (i = 1; i < 8; i++) {
         CHECK_INT(rbd_finish(writes[i]), 0);

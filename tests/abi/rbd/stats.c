@@ -224,6 +224,24 @@ TEST(rbd_read_that_waits_is_compared_with_samples)
     finish_and_close(&bs, read, qiov);
 }
 
+TEST(rbd_read_that_waits_while_nobody_reads_the_statistics_causes_one_look_up_and_no_sample)
+{
+    BlockDriverState bs = { 0 };
+    QEMUIOVector *qiov = qiov_flat(BLOCK);
+    struct rbd_request *read;
+
+    ceph_configure("osd_op_complaint_time", test_is_instrumented() ? "10" : "4");
+    open_with(&bs, CEPH_LAYERING);
+    read = start_held_read(&bs, qiov);
+    ceph_log_clear();
+    CHECK_CONTAINS(warning_wait(), "(placement group 2.1f, on osd.4");
+    CHECK_TEXT(ceph_log(), "");
+    /* The object, and its pool's min_size. */
+    CHECK_INT(ceph_count(CEPH_MON_COMMAND), 2);
+    finish_and_close(&bs, read, qiov);
+    CHECK_CONTAINS(warning_take(), "requests go on");
+}
+
 TEST(rbd_stats_show_a_failure_until_a_request_of_its_kind_succeeds)
 {
     BlockDriverState bs = { 0 };
@@ -266,25 +284,11 @@ TEST(rbd_close_does_not_wait_for_a_sample)
     ceph_hold_object(ceph_data(IMAGE, 1ULL << 47));
     ceph_mode(CEPH_WRITE, CEPH_WHEN_RELEASED);
     write = rbd_start(loop_default(), (struct rbd_request) { .op = R_WRITE, .bs = &bs, .bytes = BLOCK, .qiov = qiov, .flags = QBR_REQ_FUA });
-    ceph_wait_for_held(2);
+    WAIT_UNTIL(stats_now() && ceph_held() >= 2);
     CHECK(ceph_release(0));
     CHECK_INT(rbd_finish(write), 0);
     rbd_close(&bs);
     qiov_free(qiov);
-}
-
-TEST(rbd_line_about_a_stall_names_the_osd)
-{
-    BlockDriverState bs = { 0 };
-    QEMUIOVector *qiov = qiov_flat(BLOCK);
-    struct rbd_request *read;
-
-    ceph_configure("osd_op_complaint_time", test_is_instrumented() ? "10" : "5");
-    open_with(&bs, CEPH_LAYERING);
-    read = start_held_read(&bs, qiov);
-    CHECK_CONTAINS(warning_wait(), "(placement group 2.1f, on osd.4");
-    finish_and_close(&bs, read, qiov);
-    CHECK_CONTAINS(warning_take(), "requests go on");
 }
 
 TEST(rbd_slow_read_is_shown_also_if_the_user_may_not_ask_for_its_osd)

@@ -37,6 +37,8 @@ const BATCH: usize = 12;
 const WITHOUT_FAST: usize = 2;
 /// The object that has waited longest is looked up again after this time, as OSDs may have gone down since. So its answer is never much older.
 const AGAIN: u64 = 5 * SECOND;
+/// The least time between two look-ups for the log.
+const LOG_PERIOD: u64 = 300 * SECOND;
 
 /// An operation on an object.
 #[derive(Debug, Clone)]
@@ -116,6 +118,8 @@ pub(crate) struct SlowObjects {
     entries: Vec<Entry>,
     /// When the budget is whole again.
     refilled: u64,
+    /// When an object was last looked up for the log.
+    asked_for_log: Option<u64>,
 }
 
 impl SlowObjects {
@@ -208,11 +212,38 @@ impl SlowObjects {
         due
     }
 
+    /// The object that has waited longest, unless the log has had a look-up lately. It counts as asked about.
+    pub(crate) fn take_due_for_log(&mut self, now: u64) -> Option<Address> {
+        if self.asked_for_log.is_some_and(|asked| now.saturating_sub(asked) < LOG_PERIOD) {
+            return None;
+        }
+        let index = self.longest_waiting()?.0;
+        let entry = self.entries.get_mut(index)?;
+        (entry.asked, self.asked_for_log) = (Some(now), Some(now));
+        Some(entry.last.address.clone())
+    }
+
+    /// Whether the object that has waited longest has too few OSDs, which needs no comparison with other objects.
+    pub(crate) fn waits_for_inactive_group(&self) -> bool {
+        self.longest_waiting()
+            .and_then(|(_, entry)| entry.placement.as_ref())
+            .is_some_and(|found| found.is_inactive)
+    }
+
+    /// The entry whose operation has waited longest for an OSD, and its index.
+    fn longest_waiting(&self) -> Option<(usize, &Entry)> {
+        let waiting = self
+            .entries
+            .iter()
+            .enumerate()
+            .filter(|(_, entry)| !entry.is_held_back && !entry.last.is_answered);
+        waiting.max_by_key(|(_, entry)| entry.last.latency)
+    }
+
     /// The index of the object whose look-up tells most.
     fn most_telling(&self, now: u64) -> Option<usize> {
         let all = || self.entries.iter().enumerate().filter(|(_, entry)| !entry.is_held_back);
-        let oldest =
-            all().filter(|(_, entry)| !entry.last.is_answered).max_by_key(|(_, entry)| entry.last.latency);
+        let oldest = self.longest_waiting();
         if let Some((index, _)) =
             oldest.filter(|(_, entry)| entry.asked.is_none_or(|asked| now.saturating_sub(asked) >= AGAIN))
         {

@@ -10,6 +10,9 @@
 //!
 //! An OSD is slow only in comparison with others, but a guest that waits sends no more operations to compare with. So the watchdog then
 //! sends *samples*: reads of some objects that no image has. It also measures how late it runs: a process that is paused makes any OSD look slow.
+//!
+//! All clients of a cluster in trouble would ask at once. So samples and look-ups are only sent while somebody reads the statistics.
+//! Otherwise only a line in the log gets a probe and, rarely, a look-up.
 
 use std::ffi::CStr;
 use std::iter;
@@ -128,11 +131,18 @@ impl Watchdog {
         let oldest = self.image.state.requests().oldest(now);
         // The search begins early, as operations only get their age from it, and a probe needs its time.
         let suspect = oldest.filter(|(_, age)| *age >= part(2));
-        let stuck = (is_waiting || suspect.is_some()).then(|| self.stuck(now, PAUSE.min(part(4)))).flatten();
-        if had_slow || !self.slow.is_empty() {
+        let is_troubled = had_slow || !self.slow.is_empty();
+        let is_watched = (is_troubled || is_waiting) && self.image.state.stats().is_watched();
+        let needs_cause = is_waiting && is_watched || suspect.is_some();
+        let stuck = needs_cause.then(|| self.stuck(now, PAUSE.min(part(4)))).flatten();
+        if is_troubled {
             self.slow.prune(clock::coarse());
-            self.look_up();
-            if is_waiting {
+            if self.take_answers() {
+                // Late, so that the line knows of OSDs that were marked down meanwhile.
+                let is_line_near = suspect.is_some_and(|(_, age)| age.saturating_add(part(4)) >= threshold);
+                self.look_up(is_watched, is_line_near);
+            }
+            if is_waiting && is_watched && !self.slow.waits_for_inactive_group() {
                 self.sample(now);
             }
             self.slow.publish(self.image.state.stats(), clock::coarse());
@@ -184,8 +194,8 @@ impl Watchdog {
         found.iter().any(|operation| !operation.is_answered)
     }
 
-    /// Takes the answers of the running look-up, or starts the next one.
-    fn look_up(&mut self) {
+    /// Takes the answers of the running look-up. Returns whether another look-up may start.
+    fn take_answers(&mut self) -> bool {
         let state = &self.image.state;
         while let LookUp::Running(answers) = &self.look_up {
             match answers.try_recv() {
@@ -198,13 +208,19 @@ impl Watchdog {
                     state.stats().event(format_args!("the look-up of an OSD has failed: {errno}"))
                 }
                 Err(TryRecvError::Disconnected) => self.look_up = LookUp::Idle,
-                Err(TryRecvError::Empty) => return,
+                Err(TryRecvError::Empty) => return false,
             }
         }
-        let due = if matches!(self.look_up, LookUp::Idle) {
-            self.slow.take_due(clock::coarse())
-        } else {
-            Vec::new()
+        matches!(self.look_up, LookUp::Idle)
+    }
+
+    /// Starts the look-ups that are due: for a reader of the statistics, or else for a line in the log.
+    fn look_up(&mut self, is_watched: bool, is_line_near: bool) {
+        let (state, now) = (&self.image.state, clock::coarse());
+        let due = match () {
+            () if is_watched => self.slow.take_due(now),
+            () if is_line_near => self.slow.take_due_for_log(now).into_iter().collect(),
+            () => Vec::new(),
         };
         if !due.is_empty() {
             self.look_up =
