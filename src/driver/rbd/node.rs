@@ -82,7 +82,7 @@ impl Rbd {
     /// Makes the node of the same image that replaces this node.
     ///
     /// # Errors
-    /// The cluster's; `ETIMEDOUT` if the lock can't be released before the image becomes read-only.
+    /// As [`Image::change_access`].
     pub(super) fn reopen(&self, mode: Mode) -> Result<Self, Error> {
         // DIVERGES: a reopen changes whether writes are cached.
         self.image.change_access(mode.access)?;

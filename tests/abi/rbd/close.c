@@ -250,31 +250,41 @@ TEST(rbd_reopen_while_the_watch_is_being_made_again_makes_no_second_one)
     rbd_close(&bs);
 }
 
-static void check_reopen_fails(int flags, int error)
+TEST(rbd_reopen_that_fails_keeps_the_node)
 {
     BlockDriverState bs = { 0 };
-    BDRVReopenState state = { .bs = &bs, .flags = flags };
+    BDRVReopenState state = { .bs = &bs, .flags = QBR_O_RDWR };
     Error *err = NULL;
 
     ceph_image(IMAGE, OBJECT, ORDER, 0);
+    ceph_fail(CEPH_WATCH, EPERM);
     rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
-    ceph_fail(CEPH_READ_OP, error);
-    CHECK_INT(rbd.reopen_prepare(&state, NULL, &err), -error);
+    CHECK_INT(rbd.reopen_prepare(&state, NULL, &err), -EPERM);
     CHECK(err && !state.state);
     error_free(err);
     /* The block layer doesn't call abort then, but may. */
     rbd.reopen_abort(&state);
-    ceph_fail(CEPH_READ_OP, 0);
     CHECK_INT(rbd_zero(&bs, 0, 512, 0), -EROFS);
     check_hole(&bs, 0, 512);
     rbd_close(&bs);
 }
 
-TEST(rbd_reopen_that_fails_keeps_the_node)
+TEST(rbd_reopen_does_not_wait_for_the_header)
 {
-    check_reopen_fails(0, EIO);
-    check_reopen_fails(QBR_O_RDWR, ETIMEDOUT);
-    check_reopen_fails(QBR_O_RDWR, EPERM);
+    BlockDriverState bs = { 0 };
+
+    rbd_node(&bs);
+    ceph_hold_object(ceph_header(IMAGE));
+    for (unsigned i = 0; i < 2; i++) {
+        BDRVReopenState state = { .bs = &bs, .flags = i ? QBR_O_RDWR : 0 };
+
+        CHECK_INT(rbd.reopen_prepare(&state, NULL, NULL), 0);
+        rbd.reopen_commit(&state);
+    }
+    ceph_hold_object("");
+    ceph_release_all();
+    CHECK_INT(rbd_zero(&bs, 0, 512, 0), 0);
+    rbd_close(&bs);
 }
 
 /* What has the name now isn't what was open before. */
@@ -283,7 +293,7 @@ static void check_reopen_after_being_shut_out(BlockDriverState *bs, const char *
     BDRVReopenState state = { .bs = bs };
     Error *error = NULL;
 
-    ceph_block(ceph_last_client());
+    rbd_blocklist(bs);
     CHECK_INT(rbd.reopen_prepare(&state, NULL, &error), -ESTALE);
     CHECK(error && !state.state);
     CHECK_CONTAINS(error->message, error_part);

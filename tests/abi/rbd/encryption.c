@@ -437,7 +437,7 @@ TEST(rbd_encrypted_node_that_was_shut_out_is_not_reopened_with_the_key_of_before
     memcpy(before, bytes, OBJECT);
     bytes = ceph_bytes(ceph_data("b", 0), &length);
     ceph_put(ceph_data(IMAGE, 0), bytes, length);
-    ceph_block(ceph_last_client());
+    rbd_blocklist(&bs);
     CHECK_INT(rbd.reopen_prepare(&state, NULL, &error), -ESTALE);
     CHECK(error && !state.state);
     CHECK_CONTAINS(error->message, "cannot reopen image 'a': it was encrypted anew");
@@ -467,7 +467,7 @@ TEST(rbd_encrypted_clone_that_was_flattened_and_shut_out_is_reopened)
     memcpy(start, "LUKS", 4);
     ceph_flatten(IMAGE);
     ceph_put(ceph_data(IMAGE, 0), start, OBJECT);
-    ceph_block(ceph_last_client());
+    rbd_blocklist(&bs);
     CHECK_INT(rbd.reopen_prepare(&state, NULL, NULL), 0);
     rbd.reopen_commit(&state);
     check_image(&bs, 0, OBJECT, 1);

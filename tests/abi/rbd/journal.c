@@ -412,7 +412,7 @@ TEST(rbd_journal_read_in_flight_during_a_replay_starts_again)
     qiov_free(other);
 }
 
-TEST(rbd_journal_is_not_replayed_for_another_client_after_the_lock_has_gone)
+TEST(rbd_journal_is_not_replayed_for_another_client_after_a_reopen_for_reading)
 {
     BlockDriverState bs = { 0 };
     BDRVReopenState state = { .bs = &bs };
@@ -432,7 +432,6 @@ TEST(rbd_journal_is_not_replayed_for_another_client_after_the_lock_has_gone)
     ceph_release_all();
     CHECK_INT(order_result(&order, 1), -ERESTART);
     CHECK_INT(order_result(&second, 1), -ERESTART);
-    CHECK_INT(ceph_lock_holder(IMAGE), 0);
     rbd_close(&bs);
 }
 
@@ -447,7 +446,7 @@ TEST(rbd_journal_is_not_replayed_before_a_node_that_was_opened_inactive_becomes_
     rbd_open_ok(&bs, IMAGE_OPTIONS, reopen.flags);
     check_image(&bs, 0, BLOCK, 0);
     /* The same with a new connection. */
-    ceph_block(ceph_last_client());
+    rbd_blocklist(&bs);
     CHECK_INT(rbd.reopen_prepare(&reopen, NULL, NULL), 0);
     rbd.reopen_commit(&reopen);
     check_image(&bs, 0, BLOCK, 0);

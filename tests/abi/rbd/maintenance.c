@@ -345,7 +345,7 @@ static void check_flatten_is_interrupted(enum interruption how)
         CHECK_INT(rbd.reopen_prepare(&state, NULL, NULL), 0);
         rbd.reopen_commit(&state);
     }
-    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), how == BY_REOPEN ? ceph_last_client() : 0);
     pthread_join(cluster, NULL);
     CHECK_INT(order_result(&order, 1), -ERESTART);
     CHECK_INT(ceph_image_overlap(IMAGE), SIZE);

@@ -316,3 +316,12 @@ void outage_ends_after(unsigned seconds)
     CHECK_INT(pthread_create(&thread, NULL, end_outage, (void *)(uintptr_t)seconds), 0);
     pthread_detach(thread);
 }
+
+void rbd_blocklist(BlockDriverState *bs)
+{
+    QEMUIOVector *qiov = qiov_flat(4096);
+
+    ceph_block(ceph_last_client());
+    CHECK_INT(rbd_read(bs, 0, qiov), -ESHUTDOWN);
+    qiov_free(qiov);
+}

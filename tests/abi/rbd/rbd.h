@@ -85,6 +85,9 @@ void rbd_node(BlockDriverState *bs);
 /* Closes it, and waits for threads that may still know its cluster. */
 void rbd_close(BlockDriverState *bs);
 
+/* Blocklists the client that was made last, which is the node's. A read lets the node find that out. */
+void rbd_blocklist(BlockDriverState *bs);
+
 int rbd_snapshot(BlockDriverState *bs, const char *name);
 /* The names of the snapshots, with spaces between. */
 void rbd_list(BlockDriverState *bs, char *names, size_t size);

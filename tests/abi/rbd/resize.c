@@ -231,6 +231,7 @@ TEST(rbd_write_behind_an_end_that_moved_before_a_reopen_is_refused)
     rbd_node(&bs);
     CHECK_INT(rbd.getlength(&bs), OBJECTS * OBJECT);
     ceph_resize(IMAGE, 4 * OBJECT);
+    ceph_tell(ceph_header(IMAGE), header_update, HEADER_UPDATE_SIZE);
     CHECK_INT(rbd.reopen_prepare(&state, NULL, NULL), 0);
     rbd.reopen_commit(&state);
     CHECK_INT(rbd_zero(&bs, 15 * OBJECT, 512, 0), -EINVAL);

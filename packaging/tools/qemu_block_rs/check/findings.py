@@ -110,7 +110,7 @@ DIFFERENCES = (
                "without exclusive-lock, writes pause during another client's snapshot, and a blocklisted VM doesn't continue after 'ceph osd blocklist rm'",
                "Restart a VM that was blocklisted."),
     difference("timeout", lambda case: case.disk.is_writable and is_on(case.image, "rados_osd_op_timeout"),
-               "with rados_osd_op_timeout, a reopen as read-only, or a live migration without exclusive-lock, fails while a write that has timed out may still be done",
+               "with rados_osd_op_timeout, a live migration without exclusive-lock fails while a write that has timed out may still be done",
                "Repeat the command when the cluster answers."),
     difference("copyup", lambda case: case.disk.is_writable and case.image.is_clone and "fast_diff" in case.image.features and len(case.image.snapshots) > 1,
                "the first write to an object of a clone takes one round trip for each of the clone's snapshots",

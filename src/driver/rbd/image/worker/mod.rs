@@ -31,14 +31,13 @@ use std::mem;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{channel, sync_channel, RecvTimeoutError};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::Image;
 use crate::driver::rbd::cluster::run;
 use crate::driver::rbd::cluster::share::Connection;
 use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::jobs::{Closing, Job, RETRY};
-use crate::driver::rbd::journal;
 use crate::driver::rbd::owner::lock::State as Lock;
 use crate::driver::rbd::refusal::Access;
 use crate::errno::{Errno, ToErrno};
@@ -99,14 +98,12 @@ impl Image {
         run(async |rq| self.refresh.refresh(rq, &mut *self.state.context().block_writes(rq).await?).await)
     }
 
-    /// Changes the access: makes acknowledged writes durable, releases the lock for a reader, and refreshes. After an error the access is
-    /// unchanged. Blocks on the network.
+    /// Changes the access, once acknowledged writes are durable. As with QEMU's driver, a reader keeps the lock, and the header is not needed
+    /// before the next write. After an error the access is unchanged.
     ///
     /// # Errors
-    /// The cluster's; `ETIMEDOUT` if the lock can't be released.
-    // DIVERGES: a reopen for reading gives the lock back before, or fails. Nobody would do so afterwards.
+    /// The librados error of a write-back, or of the watch of a reader that had none.
     pub(crate) fn change_access(self: &Arc<Self>, access: Access) -> Result<(), Error> {
-        let (before, lock) = (self.state.access(), &self.state.owner().lock);
         let failed = |what| {
             move |error: Error| match error {
                 Error::Errno(errno) => Error::Open { image: self.state.header().text(), what, errno },
@@ -114,25 +111,17 @@ impl Image {
             }
         };
         run(async |rq| self.make_durable(rq).await).map_err(failed("writing what was acknowledged"))?;
-        if access == Access::Read {
-            lock.set_wanted(false);
-            let released = run(async |rq| self.lock.release(rq, Duration::ZERO).await);
-            let is_free =
-                if lock.state().is_stale() { Err(Errno::from_code(libc::ETIMEDOUT).into()) } else { Ok(()) };
-            released
-                .and(is_free)
-                .map_err(failed("giving its lock back"))
-                .inspect_err(|_| Claim(self).forget())?;
-        } else {
+        if access == Access::Write && self.state.access() == Access::Read {
             self.watch().map_err(|errno| failed("watching it")(errno.into()))?;
-        }
-        if access == Access::Write && self.state.needs_replay() {
-            run(async |rq| journal::check_primary(rq, self.state.header()).await)?;
+            // A writer has to understand more features than a reader. The access comes first, as the refresh goes by it.
+            self.state.set_access(access);
+            self.state.require_refresh();
+            self.state.owner().jobs.add(Job::Refresh);
         }
         self.state.stats().event(format_args!("the node is reopened, with the access {access:?}"));
         self.state.set_access(access);
         Claim(self).forget();
-        self.refresh().map_err(failed("reading its header")).inspect_err(|_| self.state.set_access(before))
+        Ok(())
     }
 
     /// See [`Rbd::check_perm`](crate::driver::rbd::Rbd::check_perm).
