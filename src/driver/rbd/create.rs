@@ -105,7 +105,9 @@ async fn create_in(
     passphrase: Option<Secret>,
 ) -> Result<(), Error> {
     let failed = |source| encryption_error(options, source);
-    let meta = enter_namespace(rq, pool, &options.location).await?;
+    // A new handle waits for space in a full pool.
+    let meta =
+        enter_namespace(rq, pool, &options.location).await?.in_namespace(&options.location.namespace)?;
     let name = &options.location.image;
     let creator = Creator { lookup: Lookup { rq, pool: &meta }, cluster, name };
     for object in [names::id_object(name.to_bytes())?, names::header1(name.to_bytes())?] {
@@ -182,8 +184,7 @@ async fn create_in(
     }
     let in_namespace = !options.location.namespace.is_empty();
     let Some(encryption) = encryption else { return creator.create2(&new, journal, in_namespace, 0).await };
-    // DIVERGES: a create in a full pool fails at once, in this step as in every other, and leaves nothing behind.
-    let data = data.unwrap_or(pool).in_namespace(&options.location.namespace)?.also_when_full();
+    let data = data.unwrap_or(pool).in_namespace(&options.location.namespace)?;
     let names = new.names()?;
     encryption.write(rq, &data, &names).await.map_err(creator.failed("writing its encryption header"))?;
     let made = creator.create2(&new, None, in_namespace, encryption.object_count()).await;

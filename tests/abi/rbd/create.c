@@ -137,17 +137,11 @@ TEST(rbd_create_of_an_image_that_exists_leaves_it)
     check_size("pool=rbd,image=a", OBJECT, OBJECT);
 }
 
-TEST(rbd_create_in_a_full_pool_fails_at_once_and_leaves_nothing)
+TEST(rbd_create_in_a_full_pool_waits_for_space)
 {
-    unsigned objects;
-
+    ceph_full_until_awaited(EDQUOT);
     CHECK_INT(create("size=#1024,location.pool=rbd,location.image=a", NULL), 0);
-    objects = ceph_objects();
-    ceph_full(EDQUOT);
-    CHECK_INT(create("size=#1024,location.pool=rbd,location.image=b", NULL), -EDQUOT);
-    CHECK_INT(ceph_objects(), objects);
-    ceph_full(0);
-    CHECK_INT(create("size=#1024,location.pool=rbd,location.image=b", NULL), 0);
+    CHECK(!ceph_is_full());
 }
 
 TEST(rbd_create_with_the_data_elsewhere)
