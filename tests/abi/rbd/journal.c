@@ -240,7 +240,7 @@ TEST(rbd_journal_lets_a_flush_write_many_objects_together)
 
     ceph_image(IMAGE, COUNT * OBJECT, ORDER, CEPH_LAYERING | CEPH_EXCLUSIVE_LOCK);
     ceph_journal(IMAGE, 24, 1);
-    ceph_setting("rbd_cache_max_dirty_age", "1000");
+    ceph_configure("rbd_cache_max_dirty_age", "1000");
     rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     check_hole(&bs, 0, BLOCK);
     ceph_wait_for_log("notify " HEADER, 1);

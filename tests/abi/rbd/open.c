@@ -4,8 +4,9 @@
 
 #include "rbd.h"
 
-/* The driver's own defaults: that no submission waits, and how much a connection receives at once. */
-#define TUNED "default objecter_inflight_ops=0\ndefault objecter_inflight_op_bytes=0\ndefault ms_tcp_prefetch_max_size=16384\n"
+/* The driver's own defaults: that no submission waits, how much a connection receives at once, and the cache's delay. */
+#define TUNED "default objecter_inflight_ops=0\ndefault objecter_inflight_op_bytes=0\ndefault ms_tcp_prefetch_max_size=16384\n" \
+              "default rbd_cache_max_dirty_age=0.02\n"
 
 TEST(rbd_open_makes_the_settings_in_their_order)
 {

@@ -81,13 +81,16 @@ fn current_name<'a>(cluster: &Cluster, name: &'a CStr) -> &'a CStr {
 }
 
 /// Defaults that suit a block driver better than those of the library. Whatever an operator sets wins over them.
-const TUNED: [(&CStr, &CStr); 3] = [
+const TUNED: [(&CStr, &CStr); 4] = [
     // The guest's own queue limits what is in flight. With a throttle in librados every operation would have to go through another thread.
     (c"objecter_inflight_ops", c"0"),
     (c"objecter_inflight_op_bytes", c"0"),
     // How many bytes of small messages a connection receives at once: a reply with 4 KiB of data then takes one system call instead of two
     // or three, which often fetches the next reply, too. librados keeps a buffer of twice this size per connection.
     (c"ms_tcp_prefetch_max_size", c"16384"),
+    // librbd's default cache sends each write at once, so a process that is killed loses little that the guest has not flushed.
+    // DIVERGES: cached writes wait this many seconds to be merged.
+    (c"rbd_cache_max_dirty_age", c"0.02"),
 ];
 
 /// The pool of the options; in the default namespace.

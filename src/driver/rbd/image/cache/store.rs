@@ -16,7 +16,7 @@ use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::format::striping::{Layout, ObjectRange};
 use crate::driver::rbd::image::objects::{Change, Needs, Objects};
 use crate::driver::rbd::image::state::{ImageState, SharedGuard};
-use crate::driver::rbd::jobs::Job;
+use crate::driver::rbd::jobs::{Job, RETRY};
 use crate::errno::Errno;
 use crate::host::stats::Wait;
 use crate::host::{Mutex, Request};
@@ -294,11 +294,14 @@ impl Cache {
         if let Err(errno) = result {
             self.dirty.refuse_waiting(errno);
         }
-        if result.is_err_and(is_full) {
-            self.is_timer_set.store(true, Ordering::Relaxed);
-            self.state.owner().jobs.add_after(Job::WriteBack, FULL_RETRY.max(self.settings.max_age));
-        } else if self.state.header().check_not_blocklisted().is_ok() {
-            self.set_timer();
+        match result {
+            _ if self.state.header().check_not_blocklisted().is_err() => {}
+            Ok(()) => self.set_timer(),
+            Err(errno) => {
+                let pause = if is_full(errno) { FULL_RETRY } else { RETRY };
+                self.is_timer_set.store(true, Ordering::Relaxed);
+                self.state.owner().jobs.add_after(Job::WriteBack, pause.max(self.settings.max_age));
+            }
         }
     }
 
