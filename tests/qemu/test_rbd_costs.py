@@ -251,6 +251,22 @@ def job_from(trial, command, content):
             job(client.daemon, command, "r", "null")
 
 
+def job_without_the_lock(trial, command):
+    """The node has never been written to, and all but one of its objects are holes."""
+    image, overlay = trial.shared_image(EMPTY._replace(objects=(100,))), trial.t.path("overlay")
+    trial.img("create", "-q", "-f", "qcow2", overlay, str(EMPTY.size))
+    with trial.daemon() as daemon:
+        daemon.add(trial.node(image, **{"read-only": command == "block-stream"}))
+        daemon.add({"driver": "qcow2", "node-name": "top", "backing": "r" if command == "block-stream" else None,
+                    "file": {"driver": "file", "filename": overlay}})
+        with trial.counted():
+            if command == "block-stream":
+                daemon.raw(command, {"job-id": "j", "device": "top"})
+                check_equal(daemon.wait_event("BLOCK_JOB_COMPLETED").get("error"), None)
+            else:
+                job(daemon, command, "r", "top")
+
+
 def sparse_file(trial):
     path = trial.t.path("sparse")
     with open(path, "wb") as file:
@@ -333,6 +349,7 @@ ROWS = [
     ("export: random 4 KiB at depth 16", export, FULL, scattered_reads(800, 4 * KIB), 16),
     *((f"export: a scattered disk {vm}", export, SCATTERED, stream(0, 128 * MIB, 512 * KIB), 1, is_running) for is_running, vm in VM.items()),
     *((f"{work} of a scattered disk", job_from, f"blockdev-{work}", SCATTERED) for work in ("mirror", "backup")),
+    *((f"{command} of a thin disk without the lock", job_without_the_lock, command) for command in ("block-stream", "blockdev-backup")),
     *((f"{work} to an image", job_to, f"blockdev-{work}") for work in ("mirror", "backup")),
     *((f"{words[0]} of {name} disk {vm}", tool, words, content, is_running) for words in (CONVERT, MEASURE)
       for name, content in (("a thin", THIN), ("a scattered", SCATTERED)) for is_running, vm in VM.items()),
@@ -345,15 +362,6 @@ EXCEPTIONS = {
     "the first change of an object in a clone with snapshots": [
         (r"(writes: first|discards|allocated zeroes) .* (full|scattered) disk \[clone", 4 * 40, 4 * 40),
         (r"(discard|zeroes|resize) of a (full|scattered) disk.* \[clone", 2 * 128, 64)],
-    "block status without an object map": [
-        (r"(block status|mirror|backup|convert|measure) of an? (full|empty|scattered) .* \[layering", 3 * 256, 3 * 256),
-        (r"(convert|measure) of a thin .* \[layering", 4096 + 1024, 256)],
-    "holes, for a node without the exclusive lock": [
-        (r"export: random 4 KiB \[clone", 300, 0),
-        (r"export: random 4 KiB at depth 16 \[clone", 800, 0),
-        (r"export: a scattered disk without a VM \[(default|clone)", 2 * 256, 128),
-        (r"(convert|measure) of a scattered disk without a VM \[(default|clone)", 4 * 128, 2 * 128),
-        (r"(convert|measure) of a thin disk without a VM \[(default|clone|striped)", 4 * 16, 2 * 16)],
     "reads that a removal by another client would falsify": [
         (r"reads: ten a second \[clone", 2 * 40, 0),
         (r"reads: a scattered snapshot \[layering", 2 * 100, 2 * 100)],
@@ -389,7 +397,7 @@ def manual_has_the_exceptions(_):
     with open(os.path.join(TOP, "docs", "rbd.md"), encoding="utf-8") as file:
         section = file.read().split("### Load on the cluster\n")[1].split("\n#")[0]
     check_equal(re.findall(r"^\| (.*?) \|", section, re.M)[2:], list(EXCEPTIONS))
-    check(len(EXCEPTIONS) <= 5, "there are more than five exceptions")
+    check(len(EXCEPTIONS) <= 3, "there are more than three exceptions")
 
 
 CELLS = [(f"{row} [{column}]", column, *work) for row, *work in ROWS for column in COLUMNS] + [("an idle minute [all]", None, idle_minute)]

@@ -263,6 +263,12 @@ class Ceph:
             connection.sendall(b'{"prefix": "perf dump", "logger": "osd"}\0')
             return json.loads(reply.read(int.from_bytes(reply.read(4), "big")))["osd"]
 
+    def monitor_commands(self):
+        """How many commands the monitor has logged so far, without those of the manager."""
+        path = os.path.join(os.path.dirname(self.env["CEPH_CONF"]), "log", "cluster.log")
+        with open(path, encoding="utf-8", errors="replace") as log:
+            return sum("entity='client." in line and line.endswith(": dispatch\n") for line in log)
+
     def wait_clean(self):
         self._call("wait-clean")
 

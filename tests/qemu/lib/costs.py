@@ -60,6 +60,11 @@ _numbers = itertools.count()
 _unchanged = {}
 
 
+def operations(ceph):
+    """The operations at the OSDs so far. The counter "op" lacks those that find no object."""
+    return sum(ceph.counters(osd)["op_before_dequeue_op_lat"]["avgcount"] for osd in range(ceph.osds))
+
+
 class Trial:
     """One driver's run of one cell. `cell` has its programs, at a distance of `round_trip` seconds; `cost` is the result."""
 
@@ -128,8 +133,7 @@ class Trial:
         last = None
         while True:
             osds = [self.ceph.counters(osd) for osd in range(self.ceph.osds)]
-            # The counter "op" lacks the operations that find no object.
-            now = (sum(osd["op_before_dequeue_op_lat"]["avgcount"] for osd in osds), sum(osd["op_in_bytes"] + osd["op_out_bytes"] for osd in osds))
+            now = operations(self.ceph), sum(osd["op_in_bytes"] + osd["op_out_bytes"] for osd in osds)
             if now == last:
                 return now
             last = now

@@ -1,0 +1,220 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""Operators' mistakes and clusters in trouble. Each scene runs with QEMU's driver and with ours.
+
+A scene gets the test, the cell of one driver, and a name for its image.
+"""
+
+import contextlib
+import os
+import signal
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from lib.ceph import quick_keys
+from lib.costs import operations
+from lib.harness import LONG_PAUSE, Skip, cases, check, check_equal, check_latency, test, wait_for
+from lib.model import compare
+from lib.nbd import READ, WRITE
+from lib.rbd import MIB, Served, c_cell, info, make, plain, snapshots, some_bytes, spec
+from lib.rbd_lock import DEFAULT
+from lib.rbd_operator import BLOCK, PASSPHRASE
+from test_rbd_quota import wait_for_osds
+
+SIZE = 32 * MIB
+DIRECT = {"cache": {"direct": True}}
+# Longer than the threshold of the line about a stall.
+STALL_SECONDS = int(os.environ.get("QBR_STALL_SECONDS", "33"))
+
+
+def with_both(t, scene, *arguments):
+    for name, cell in (("c", c_cell(t)), ("ours", t.cell)):
+        scene(t, cell, name, *arguments)
+
+
+def lockers(t, name):
+    return [lock["locker"] for lock in plain(t).rbd_json("lock", "ls", spec(t, name))]
+
+
+def boot(t, cell, name, guest):
+    """Small reads without a pause, until our driver has acquired the lock for them."""
+    def read():
+        for number in range(16):
+            guest.read(number * BLOCK, BLOCK)
+        return cell is not t.cell or lockers(t, name)
+
+    wait_for(read, 60, "the lock")
+
+
+@contextlib.contextmanager
+def frozen(pid):
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+def tool_changes_a_disk_in_use(t, cell, name, vm_is_c):
+    """The VM does the work and keeps its lock, so the rollback is still refused afterwards."""
+    image = make(t, name, SIZE, wanted=DEFAULT)
+    plain(t).rbd("snap", "create", "--no-progress", f"{spec(t, name)}@old")
+    with Served(t, name, cell=c_cell(t) if vm_is_c else None, **DIRECT) as guest:
+        guest.write(0, b"n" * BLOCK)
+        guest.flush()
+        owner = lockers(t, name)
+        for words in (("-c", "new"), ("-c", "gone"), ("-d", "gone")):
+            done = cell.run("qemu-img", "snapshot", *words, image, cwd=t.work)
+            check(done.status == 0, done)
+        done = cell.run("qemu-img", "snapshot", "-a", "old", image, cwd=t.work)
+        check(done.status == 1 and "Read-only file system" in done.err, done)
+        check_equal(lockers(t, name), owner)
+        check_equal(guest.read(0, BLOCK), b"n" * BLOCK)
+        done = cell.run("qemu-img", "resize", "-f", "raw", image, str(2 * SIZE), cwd=t.work)
+        check(done.status == 0, done)
+        # With QEMU's driver the flush after the resize takes the lock.
+        check(cell is not t.cell or lockers(t, name) == owner, "the VM has lost its lock")
+    check_equal((snapshots(t, name), info(t, name)["size"]), (["old", "new"], 2 * SIZE))
+
+
+def user_holds_a_lock(t, cell, name):
+    make(t, name, SIZE, wanted=DEFAULT)
+    with Served(t, name, cell=cell, **DIRECT) as guest:
+        plain(t).rbd("lock", "add", spec(t, name), "script")
+        (holder,) = lockers(t, name)
+        guest.submit(WRITE, 0, data=b"w" * BLOCK)
+        check(not guest.has_reply(1.5), "the write does not wait")
+        plain(t).rbd("lock", "rm", "--rbd-blocklist-on-break-lock=false", spec(t, name), "script", holder)
+        check_equal(guest.receive()[1], 0)
+        check(cell is not t.cell or holder in guest.daemon.output(), guest.daemon.output())
+
+
+def idle_reader_is_frozen(t, cell, name):
+    """The snapshot waits until the reader's watch has expired."""
+    make(t, name, SIZE, wanted=DEFAULT)
+    with Served(t, name, cell=cell, **DIRECT) as guest:
+        boot(t, cell, name, guest)
+        wait_for(lambda: not lockers(t, name), 15, "the release of the lock", LONG_PAUSE)
+        with frozen(guest.daemon.pid):
+            plain(t).rbd("snap", "create", "--no-progress", f"{spec(t, name)}@s")
+        guest.read(0, BLOCK)
+        guest.write(0, b"w" * BLOCK)
+
+
+def reader_without_the_key_meets_a_resize(t, cell, name):
+    if t.cell.servers == "bookworm":
+        raise Skip("the rbd tool of Ceph 16 takes no passphrase for a resize")
+    ceph, image, passphrase = plain(t), spec(t, name), t.path("passphrase")
+    with open(passphrase, "w", encoding="ascii") as file:
+        file.write(PASSPHRASE)
+    make(t, name, SIZE, wanted=DEFAULT)
+    ceph.rbd("encryption", "format", image, "luks1", passphrase, variables=quick_keys())
+    with Served(t, name, cell=cell, **DIRECT) as guest:
+        boot(t, cell, name, guest)
+        ceph.rbd("resize", "--no-progress", "--allow-shrink", "-s", "16M", image,
+                 "--encryption-passphrase-file", passphrase)
+    # With the LUKS header.
+    check_equal(info(t, name)["size"], 20 * MIB)
+
+
+def reader_is_cut_off(t, cell, name):
+    """It can't know whether another client has written to a hole meanwhile."""
+    make(t, name, SIZE, wanted=DEFAULT)
+    osd = plain(t).osd_pid(0)
+    with Served(t, name, cell=cell, **DIRECT) as guest:
+        boot(t, cell, name, guest)
+        with frozen(osd):
+            end = time.monotonic() + 1.5
+            while guest.submit(READ, SIZE // 2, BLOCK) and guest.has_reply(2):
+                guest.receive()
+                check(time.monotonic() < end, "a hole is still read without the cluster")
+        check_equal(guest.receive()[1:], (0, bytes(BLOCK)))
+
+
+def overlay_is_added_while_the_osd_hangs(t, cell, name):
+    make(t, name, SIZE, wanted=DEFAULT)
+    t.img("create", "-q", "-f", "qcow2", t.path(name), str(SIZE))
+    osd = plain(t).osd_pid(0)
+    with Served(t, name, cell=cell, **DIRECT, **{"auto-read-only": False}) as guest:
+        guest.write(0, b"w" * BLOCK)
+        guest.flush()
+        guest.daemon.unexport("r")
+        guest.daemon.add({"driver": "qcow2", "node-name": "top", "backing": None,
+                          "file": {"driver": "file", "filename": t.path(name)}})
+        owner = lockers(t, name)
+        with frozen(osd):
+            guest.daemon.command("blockdev-snapshot", timeout=10, node="r", overlay="top")
+        check_equal(lockers(t, name), owner)
+
+
+def signal_comes_while_the_close_hangs(t, cell, name):
+    image, osd = make(t, name, SIZE, wanted=DEFAULT), plain(t).osd_pid(0)
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+    with cell.start("qemu-io", "-f", "raw", "-t", "none", image, cwd=t.work, **pipes) as process:
+        process.stdin.write(b"write 0 4k\n")
+        process.stdin.flush()
+        wait_for(lambda: lockers(t, name), 60, "the lock")
+        with frozen(osd):
+            process.stdin.close()
+            # Longer than a close waits before it continues in the background.
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(4)
+            begin = time.monotonic()
+            process.terminate()
+            check_equal(process.wait(90), -signal.SIGTERM)
+            check_latency(time.monotonic() - begin < 2, "the process outlives the signal")
+
+
+cases("rbd_beside_c", [
+    ("qemu-img changes the disk of a VM with the C driver", with_both, tool_changes_a_disk_in_use, True),
+    ("qemu-img changes the disk of a VM with our driver", with_both, tool_changes_a_disk_in_use, False),
+    ("a write waits for a user's lock", with_both, user_holds_a_lock),
+    ("a reader without the key does no resize", with_both, reader_without_the_key_meets_a_resize),
+], core=True)
+cases("rbd_beside_c", [("an idle reader survives a freeze", with_both, idle_reader_is_frozen)])
+cases("rbd_beside_c", [
+    ("a reader that is cut off waits for a hole", with_both, reader_is_cut_off),
+    ("an external snapshot needs no OSD", with_both, overlay_is_added_while_the_osd_hangs),
+    ("SIGTERM ends a process whose close hangs", with_both, signal_comes_while_the_close_hangs),
+], alone=True)
+
+
+@test(alone=True)
+def open_waits_for_a_busy_monitor(t):
+    ceph, image = plain(t), make(t)
+    settings = {"ms_inject_delay_type": "client", "ms_inject_delay_max": 5, "ms_inject_delay_probability": 1}
+    try:
+        for key, value in settings.items():
+            ceph.command("config set", who="mon", name=key, value=str(value))
+        with ThreadPoolExecutor(20) as threads:
+            opens = list(threads.map(lambda _: t.cell.run("qemu-img", "info", image, timeout=400), range(20)))
+    finally:
+        for key in reversed(settings):
+            ceph.command("config rm", who="mon", name=key)
+    t.note(f"the slowest open takes {max(done.seconds for done in opens):.0f} s")
+    check_equal([str(done) for done in opens if done.status], [])
+
+
+@test(alone=True)
+def read_that_waits_for_an_inactive_pool_costs_the_cluster_next_to_nothing(t):
+    """The pool is the parent's, so the clone's own pool would answer samples. Nobody runs top."""
+    ceph, content, costs = t.clusters.fragile(("parents",)), some_bytes(MIB), []
+    parent = spec(t, "parent", "parents")
+    ceph.load(parent, content)
+    ceph.rbd("snap", "create", "--no-progress", f"{parent}@s")
+    for name, cell in (("c", c_cell(t)), ("ours", t.cell)):
+        ceph.rbd("clone", "--rbd-default-clone-format", "2", f"{parent}@s", spec(t, name))
+        with Served(t, name, cell=cell, ceph=ceph, **DIRECT) as guest:
+            ceph.set_pool("parents", "min_size", 2)
+            try:
+                wait_for_osds(ceph)
+                before = operations(ceph), ceph.monitor_commands()
+                guest.submit(READ, MIB // 2, MIB // 2)
+                check(not guest.has_reply(STALL_SECONDS), "the read does not wait")
+                costs.append((operations(ceph) - before[0], ceph.monitor_commands() - before[1]))
+            finally:
+                ceph.set_pool("parents", "min_size", 1)
+            compare(content[MIB // 2:], guest.receive()[2], "the read")
+            check(cell is not t.cell or "too few OSDs" in guest.daemon.output(), guest.daemon.output())
+    t.note(f"operations and commands in {STALL_SECONDS} s: C {costs[0]}, ours {costs[1]}")
+    check(costs[1][0] <= costs[0][0] + 30 and costs[1][1] <= costs[0][1] + 3, costs)
