@@ -15,7 +15,7 @@ from lib.ceph import quick_keys
 from lib.costs import operations
 from lib.harness import LONG_PAUSE, Skip, cases, check, check_equal, check_latency, test, wait_for
 from lib.model import compare
-from lib.nbd import READ, WRITE
+from lib.nbd import READ, WRITE, StatusClient
 from lib.rbd import MIB, Served, c_cell, info, make, plain, snapshots, some_bytes, spec
 from lib.rbd_lock import DEFAULT
 from lib.rbd_operator import BLOCK, PASSPHRASE
@@ -77,6 +77,69 @@ def tool_changes_a_disk_in_use(t, cell, name, vm_is_c):
     check_equal((snapshots(t, name), info(t, name)["size"]), (["old", "new"], 2 * SIZE))
 
 
+def add_overlay(t, name, guest):
+    """An external snapshot, but for its last command."""
+    t.img("create", "-q", "-f", "qcow2", t.path(name), str(guest.size))
+    guest.daemon.unexport("r")
+    guest.daemon.add({"driver": "qcow2", "node-name": "top", "backing": None,
+                      "file": {"driver": "file", "filename": t.path(name)}})
+
+
+def status_client(t, guest):
+    return StatusClient(t.work, f"nbd{guest.daemon.tag}", "r")
+
+
+def ask_for_status(t, _name, guest):
+    with status_client(t, guest) as client:
+        client.status(0, MIB)
+
+
+def stay_idle_after_status(t, name, guest):
+    ask_for_status(t, name, guest)
+    # Longer than a lock for the read-ahead stays.
+    time.sleep(5)
+
+
+def become_a_backing_image(t, name, guest):
+    guest.write(0, b"w" * BLOCK)
+    guest.flush()
+    add_overlay(t, name, guest)
+    guest.daemon.command("blockdev-snapshot", node="r", overlay="top")
+
+
+def fail_a_migration(t, name, guest):
+    if "blockdev-set-active" not in str(guest.daemon.command("query-commands")):
+        raise Skip("this QEMU has no blockdev-set-active")
+    guest.write(0, b"w" * BLOCK)
+    guest.flush()
+    guest.daemon.unexport("r")
+    for active in (False, True):
+        guest.daemon.command("blockdev-set-active", node_name="r", active=active)
+    wait_for(lambda: lockers(t, name), 30, "the lock")
+
+
+def rollback_is_refused(t, cell, name, before):
+    """Also after a backup script's snapshot."""
+    image = make(t, name, SIZE, wanted=DEFAULT)
+    plain(t).rbd("snap", "create", "--no-progress", f"{spec(t, name)}@old")
+    with Served(t, name, cell=cell, **DIRECT, **{"auto-read-only": False}) as guest:
+        before(t, name, guest)
+        plain(t).rbd("snap", "create", "--no-progress", f"{spec(t, name)}@nightly")
+        done = cell.run("qemu-img", "snapshot", "-a", "old", image, cwd=t.work)
+        check(done.status == 1 and "Read-only file system" in done.err, done)
+
+
+def queries_come_at_once(t, cell, name):
+    make(t, name, 8192 * MIB, wanted=DEFAULT)
+    with Served(t, name, cell=cell, writable=False, **DIRECT) as guest, contextlib.ExitStack() as stack:
+        clients = [stack.enter_context(status_client(t, guest)) for _ in range(4)]
+        before = operations(plain(t))
+        with ThreadPoolExecutor(4) as threads:
+            list(threads.map(lambda number: clients[number].status(number * 2048 * MIB, 2048 * MIB), range(4)))
+        cost = operations(plain(t)) - before
+        check(cost <= 20, f"{cost} operations")
+
+
 def user_holds_a_lock(t, cell, name):
     make(t, name, SIZE, wanted=DEFAULT)
     with Served(t, name, cell=cell, **DIRECT) as guest:
@@ -101,46 +164,63 @@ def idle_reader_is_frozen(t, cell, name):
         guest.write(0, b"w" * BLOCK)
 
 
-def reader_without_the_key_meets_a_resize(t, cell, name):
+def make_encrypted(t, name):
+    """Returns the file with the passphrase."""
     if t.cell.servers == "bookworm":
-        raise Skip("the rbd tool of Ceph 16 takes no passphrase for a resize")
-    ceph, image, passphrase = plain(t), spec(t, name), t.path("passphrase")
+        raise Skip("a resize of Ceph 16 knows nothing of encryption")
+    passphrase = t.path("passphrase")
     with open(passphrase, "w", encoding="ascii") as file:
         file.write(PASSPHRASE)
     make(t, name, SIZE, wanted=DEFAULT)
-    ceph.rbd("encryption", "format", image, "luks1", passphrase, variables=quick_keys())
-    with Served(t, name, cell=cell, **DIRECT) as guest:
-        boot(t, cell, name, guest)
-        ceph.rbd("resize", "--no-progress", "--allow-shrink", "-s", "16M", image,
-                 "--encryption-passphrase-file", passphrase)
+    plain(t).rbd("encryption", "format", spec(t, name), "luks1", passphrase, variables=quick_keys())
+    return passphrase
+
+
+def check_shrink(t, name, *options):
+    plain(t).rbd("resize", "--no-progress", "--allow-shrink", "-s", "16M", spec(t, name), *options)
     # With the LUKS header.
     check_equal(info(t, name)["size"], 20 * MIB)
 
 
-def reader_is_cut_off(t, cell, name):
+def reader_without_the_key_meets_a_resize(t, cell, name):
+    passphrase = make_encrypted(t, name)
+    with Served(t, name, cell=cell, **DIRECT) as guest:
+        boot(t, cell, name, guest)
+        check_shrink(t, name, "--encryption-passphrase-file", passphrase)
+
+
+def reader_with_the_key_meets_a_resize(t, cell, name, before):
+    make_encrypted(t, name)
+    with Served(t, name, cell=cell, daemon_args=("--object", f"secret,id=k,data={PASSPHRASE}"),
+                encrypt={"format": "luks", "key-secret": "k"}, **DIRECT, **{"auto-read-only": False}) as guest:
+        before(t, name, guest)
+        check_shrink(t, name)
+
+
+def reader_is_cut_off(t, cell, name, tries_a_write):
     """It can't know whether another client has written to a hole meanwhile."""
     make(t, name, SIZE, wanted=DEFAULT)
     osd = plain(t).osd_pid(0)
     with Served(t, name, cell=cell, **DIRECT) as guest:
         boot(t, cell, name, guest)
         with frozen(osd):
+            if tries_a_write:
+                guest.submit(WRITE, 0, data=b"w" * BLOCK)
             end = time.monotonic() + 1.5
             while guest.submit(READ, SIZE // 2, BLOCK) and guest.has_reply(2):
                 guest.receive()
                 check(time.monotonic() < end, "a hole is still read without the cluster")
-        check_equal(guest.receive()[1:], (0, bytes(BLOCK)))
+        while guest.in_flight:
+            check_equal(guest.receive()[1], 0)
 
 
 def overlay_is_added_while_the_osd_hangs(t, cell, name):
     make(t, name, SIZE, wanted=DEFAULT)
-    t.img("create", "-q", "-f", "qcow2", t.path(name), str(SIZE))
     osd = plain(t).osd_pid(0)
     with Served(t, name, cell=cell, **DIRECT, **{"auto-read-only": False}) as guest:
         guest.write(0, b"w" * BLOCK)
         guest.flush()
-        guest.daemon.unexport("r")
-        guest.daemon.add({"driver": "qcow2", "node-name": "top", "backing": None,
-                          "file": {"driver": "file", "filename": t.path(name)}})
+        add_overlay(t, name, guest)
         owner = lockers(t, name)
         with frozen(osd):
             guest.daemon.command("blockdev-snapshot", timeout=10, node="r", overlay="top")
@@ -170,10 +250,21 @@ cases("rbd_beside_c", [
     ("qemu-img changes the disk of a VM with our driver", with_both, tool_changes_a_disk_in_use, False),
     ("a write waits for a user's lock", with_both, user_holds_a_lock),
     ("a reader without the key does no resize", with_both, reader_without_the_key_meets_a_resize),
+    ("a backing image with the key does a resize", with_both, reader_with_the_key_meets_a_resize,
+     become_a_backing_image),
+    ("a backing image is not rolled back", with_both, rollback_is_refused, become_a_backing_image),
 ], core=True)
-cases("rbd_beside_c", [("an idle reader survives a freeze", with_both, idle_reader_is_frozen)])
 cases("rbd_beside_c", [
-    ("a reader that is cut off waits for a hole", with_both, reader_is_cut_off),
+    ("an idle reader survives a freeze", with_both, idle_reader_is_frozen),
+    ("the source of a copy with the key does a resize", with_both, reader_with_the_key_meets_a_resize,
+     ask_for_status),
+    ("the source of a copy is not rolled back", with_both, rollback_is_refused, stay_idle_after_status),
+    ("the source of a failed migration is not rolled back", with_both, rollback_is_refused, fail_a_migration),
+])
+cases("rbd_beside_c", [
+    ("a reader that is cut off waits for a hole", with_both, reader_is_cut_off, False),
+    ("a reader that is cut off waits for a hole beside its first write", with_both, reader_is_cut_off, True),
+    ("concurrent queries of block status share one attempt for the lock", with_both, queries_come_at_once),
     ("an external snapshot needs no OSD", with_both, overlay_is_added_while_the_osd_hangs),
     ("SIGTERM ends a process whose close hangs", with_both, signal_comes_while_the_close_hangs),
 ], alone=True)

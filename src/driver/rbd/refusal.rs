@@ -102,7 +102,15 @@ fn check_features(access: Access, features: Features, incompatible: Features) ->
 /// Whether every client may write to an image with these features, whatever else its header says.
 #[must_use]
 pub fn allows_writes(features: Features) -> bool {
-    !features.contains(Features::MIGRATING) && check_features(Access::Write, features, features).is_ok()
+    !features.contains(Features::MIGRATING) && check_writable(features).is_ok()
+}
+
+/// Whether an image with these features can be reopened for writing.
+///
+/// # Errors
+/// The feature that rules it out.
+pub fn check_writable(features: Features) -> Result<(), FeatureError> {
+    check_features(Access::Write, features, features)
 }
 
 /// Whether an image can be resized, and its snapshots be changed.

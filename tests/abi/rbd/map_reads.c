@@ -3,6 +3,7 @@
 /* Reads and block status with an object map. */
 
 #include "map.h"
+#include "operator.h"
 
 #include <sched.h>
 
@@ -172,18 +173,42 @@ TEST(rbd_status_of_an_image_that_nobody_has_locked_asks_no_object)
     rbd_close(&bs);
 }
 
-TEST(rbd_status_acquires_a_free_lock_and_releases_it_when_it_is_idle)
+/* A read-only node of an empty image with the default features, which has asked for block status. */
+static void reader_that_has_asked_for_status(BlockDriverState *bs)
+{
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED | CEPH_FAST_DIFF);
+    rbd_open_ok(bs, IMAGE_OPTIONS, 0);
+    for (unsigned i = 0; i < OBJECTS; i++) {
+        check_status(bs, i * OBJECT, OBJECT, QBR_BLOCK_ZERO, OBJECT);
+    }
+}
+
+TEST(rbd_status_acquires_a_free_lock)
 {
     BlockDriverState bs = { 0 };
 
-    mapped_image();
-    rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
-    for (unsigned i = 0; i < OBJECTS; i++) {
-        check_status(&bs, i * OBJECT, OBJECT, QBR_BLOCK_ZERO, OBJECT);
-    }
+    reader_that_has_asked_for_status(&bs);
     CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
     CHECK_INT(ceph_log_count("get_info"), 1);
-    WAIT_UNTIL(!ceph_lock_holder(IMAGE));
+    rbd_close(&bs);
+}
+
+TEST(rbd_status_reader_creates_a_snapshot_for_another_client_and_keeps_the_lock)
+{
+    BlockDriverState bs = { 0 };
+
+    reader_that_has_asked_for_status(&bs);
+    CHECK_INT(order_run(order_snap_create("s", 0, 0)), 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    rbd_close(&bs);
+}
+
+TEST(rbd_status_reader_without_a_key_leaves_a_resize_to_the_requester)
+{
+    BlockDriverState bs = { 0 };
+
+    reader_that_has_asked_for_status(&bs);
+    CHECK_INT(order_run(order_resize(OBJECT, true)), -EOPNOTSUPP);
     rbd_close(&bs);
 }
 
@@ -191,7 +216,7 @@ TEST(rbd_status_in_a_full_pool_does_not_wait_for_the_lock)
 {
     BlockDriverState bs = { 0 };
 
-    mapped_image();
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED | CEPH_FAST_DIFF);
     rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
     ceph_full(EDQUOT);
     ceph_fail_object(ceph_header(IMAGE), CEPH_WRITE_OP, 0, 1, EDQUOT);
@@ -203,7 +228,7 @@ TEST(rbd_status_leaves_the_lock_of_a_mirrors_copy_free)
 {
     BlockDriverState bs = { 0 };
 
-    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED | CEPH_NON_PRIMARY);
+    ceph_image(IMAGE, OBJECTS * OBJECT, ORDER, MAPPED | CEPH_FAST_DIFF | CEPH_NON_PRIMARY);
     rbd_open_ok(&bs, IMAGE_OPTIONS, 0);
     check_status(&bs, 0, OBJECTS * OBJECT, QBR_BLOCK_ZERO, OBJECTS * OBJECT);
     CHECK_INT(ceph_lock_holder(IMAGE), 0);

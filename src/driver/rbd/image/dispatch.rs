@@ -7,7 +7,6 @@ use std::cell::Cell;
 use std::future::Future;
 use std::sync::atomic::Ordering;
 use std::sync::Arc;
-use std::time::Instant;
 
 use super::cache::{Admission, WriteBack};
 use super::chain::{read_start, BlockStatus, Reading};
@@ -19,6 +18,7 @@ use crate::driver::rbd::cluster::readiness::Reason;
 use crate::driver::rbd::config::Config;
 use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::format::encryption::{Probe, PROBE_SIZE};
+use crate::driver::rbd::format::features::Features;
 use crate::driver::rbd::format::notify::RequestId;
 use crate::driver::rbd::format::operation::{Operation, SnapshotName};
 use crate::driver::rbd::format::records::ParentSpec;
@@ -388,7 +388,9 @@ impl Image {
             return Ok(BlockStatus { bytes: range.bytes(), zero: true });
         }
         self.state.check_not_removed()?;
-        if self.state.header().readiness.has(Reason::NotLocked) {
+        if self.state.header().readiness.has(Reason::NotLocked)
+            || self.state.owner().lock.for_reads.is_active()
+        {
             Box::pin(self.lock_for_block_status(rq)).await;
         }
         // The cache comes first, as in a read: it may write its bytes back meanwhile.
@@ -412,16 +414,18 @@ impl Image {
 
     /// Acquires a free lock, as librbd does, also for a read-only node. Without the lock each query of a hole takes a round trip.
     async fn lock_for_block_status(&self, rq: &Request) {
-        let (state, begun) = (&self.state, Instant::now());
+        let state = &self.state;
         // Other clients may have a use for the lock of an image that this client could not write to.
-        let is_writable =
-            || state.context().peek(|context| refusal::allows_writes(context.features)) == Some(true);
-        if self.may_lock_for_reads(&state.config())
-            && self.chain.has_map_for_status()
-            && state.owner().lock.want_for_reads(is_writable)
-        {
-            state.header().ignore("the lock for block status", self.lock.acquire_free(rq).await);
-            self.chain.grant_status_lease(begun);
+        let suits =
+            |features: Features| features.contains(Features::FAST_DIFF) && refusal::allows_writes(features);
+        let is_allowed = || {
+            self.may_lock_for_reads(&state.config())
+                && state.context().peek(|context| suits(context.features)) == Some(true)
+        };
+        if self.chain.has_map_for_status() {
+            state
+                .header()
+                .ignore("the lock for block status", self.lock.acquire_for_status(rq, is_allowed).await);
         }
     }
 

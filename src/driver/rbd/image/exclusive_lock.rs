@@ -30,7 +30,7 @@ use crate::driver::rbd::refusal::{self, Access};
 use crate::driver::rbd::restart::Restart;
 use crate::errno::Errno;
 use crate::host::stats::{Count, Wait};
-use crate::host::{Mutex, Request};
+use crate::host::{Mutex, Request, RwLock};
 
 /// How long the main loop waits for another client to release the lock. The time that the cluster takes to answer does not count. A request in
 /// a coroutine waits as long as the owner lives.
@@ -38,6 +38,8 @@ use crate::host::{Mutex, Request};
 const MAIN_LOOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an acquisition waits for a watch before it checks why there is none.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time between two attempts of block status to acquire the lock, as in librbd.
+const STATUS_RETRY: Duration = Duration::from_secs(5);
 
 /// The exclusive lock of an open image.
 #[derive(Debug)]
@@ -50,6 +52,8 @@ pub(super) struct ExclusiveLock {
     ownership: AtomicU64,
     /// The last message about why nothing can be written.
     reported: Mutex<Option<String>>,
+    /// When block status has last tried to acquire the lock. Locked during an attempt.
+    status_attempt: RwLock<Option<Instant>>,
 }
 
 impl ExclusiveLock {
@@ -59,7 +63,8 @@ impl ExclusiveLock {
         cache: Arc<Cache>,
         refresh: Arc<Refresh>,
     ) -> Self {
-        Self { state, objects, cache, refresh, ownership: AtomicU64::new(0), reported: Mutex::new(None) }
+        let (ownership, reported, status_attempt) = (AtomicU64::new(0), Mutex::new(None), RwLock::new(None));
+        Self { state, objects, cache, refresh, ownership, reported, status_attempt }
     }
 
     fn owner(&self) -> &Arc<Owner> {
@@ -71,14 +76,53 @@ impl ExclusiveLock {
     /// # Errors
     /// Why nothing can be written.
     pub(super) async fn shared(&self, rq: &Request, purpose: Purpose) -> Result<SharedGuard<'_>, Error> {
-        let guard = match self.state.try_shared() {
-            Some(guard) => guard,
-            // On the heap, which keeps the future of a write small.
-            None => Box::pin(self.shared_if(rq, purpose, || true)).await?.ok_or(Errno::EIO)?,
-        };
-        // Under the guard, as reads may have acquired the lock while this request waited.
-        self.owner().lock.for_reads.end();
-        Ok(guard)
+        loop {
+            let guard = match self.state.try_shared() {
+                Some(guard) => guard,
+                // On the heap, which keeps the future of a write small.
+                None => Box::pin(self.shared_if(rq, purpose, || true)).await?.ok_or(Errno::EIO)?,
+            };
+            // Under the guard, as reads may have acquired the lock while this request waited.
+            let for_reads = &self.owner().lock.for_reads;
+            if !for_reads.is_active() || Box::pin(self.keep(rq)).await? {
+                for_reads.end();
+                return Ok(guard);
+            }
+        }
+    }
+
+    /// Keeps a lock that only the read-ahead has wanted, if the cluster confirms it: from now on the lock counts without a lease. False if
+    /// another client has broken the lock.
+    async fn keep(&self, rq: &Request) -> Result<bool, Error> {
+        let owner = self.owner();
+        if owner.lock.state() == State::Locked && owner.find_own_cookie(rq).await?.is_none() {
+            owner.transition(Event::Doubt);
+            return Ok(false);
+        }
+        owner.lock.for_reads.keep();
+        Ok(true)
+    }
+
+    /// Acquires a free lock for block status if `is_allowed`, and keeps it, as librbd does. Concurrent queries wait for one attempt.
+    ///
+    /// # Errors
+    /// The errno of an operation that has failed in the cluster, such as `ETIMEDOUT`, or `ESHUTDOWN` after a blocklisting.
+    pub(super) async fn acquire_for_status(
+        &self,
+        rq: &Request,
+        is_allowed: impl FnOnce() -> bool,
+    ) -> Result<(), Error> {
+        let (lock, mut last) = (&self.owner().lock, self.status_attempt.write(rq).await?);
+        if !is_allowed() {
+            return Ok(());
+        }
+        if lock.state() == State::Locked && lock.for_reads.is_active() {
+            self.keep(rq).await?;
+        } else if last.is_none_or(|last| last.elapsed() >= STATUS_RETRY) && lock.want_for_status() {
+            *last = Some(Instant::now());
+            self.acquire_free(rq).await?;
+        }
+        Ok(())
     }
 
     /// As [`ExclusiveLock::shared`], for work that another request may do meanwhile. `None` as soon as `is_needed` is false, so that the lock is
@@ -136,7 +180,7 @@ impl ExclusiveLock {
         purpose: Purpose,
         is_needed: impl Fn() -> bool,
     ) -> Result<Option<ExclusiveGuard<'_>>, Error> {
-        if self.state.access() == Access::Read {
+        if self.state.access() == Access::Read && !self.state.is_serving() {
             return if is_needed() { Err(Errno::EROFS.into()) } else { Ok(None) };
         }
         let mut guard = self.state.context().block_writes(rq).await?;
@@ -148,7 +192,9 @@ impl ExclusiveLock {
             self.state.require_refresh();
         }
         self.make_ready(rq, &mut guard, purpose).await?;
-        self.owner().lock.for_reads.end();
+        while self.owner().lock.for_reads.is_active() && !self.keep(rq).await? {
+            self.make_ready(rq, &mut guard, purpose).await?;
+        }
         // Dirty bytes are newer than all entries of the journal.
         if purpose != Purpose::Replay {
             refusal::check_maintenance(guard.op_features)?;

@@ -76,6 +76,8 @@ struct NodeState {
     reported_size: AtomicI64,
     /// QEMU has inactivated the node, and no other client has changed the image since.
     was_active: AtomicBool,
+    /// The node owned the lock when QEMU inactivated it.
+    had_lock: AtomicBool,
     claim: ClaimState,
     /// Only the node knows how to open another image.
     remove_orphan: OnceLock<RemoveOrphan>,
@@ -126,6 +128,7 @@ impl Image {
             node: NodeState {
                 reported_size: AtomicI64::new(state.size()),
                 was_active: AtomicBool::new(false),
+                had_lock: AtomicBool::new(false),
                 claim: ClaimState::default(),
                 remove_orphan: OnceLock::new(),
                 orphans: Mutex::default(),

@@ -176,6 +176,17 @@ impl ManagedLock {
         is_due
     }
 
+    /// Has block status want the lock, unless this client has it or is acquiring it. True if the caller has to try it.
+    pub(crate) fn want_for_status(&self) -> bool {
+        let mut inner = self.inner.lock();
+        let is_due = inner.state == State::Unlocked;
+        if is_due {
+            inner.is_wanted = true;
+            self.for_reads.keep();
+        }
+        is_due
+    }
+
     /// Sets whether the node has a writer.
     pub(crate) fn set_has_writer(&self, has_writer: bool) {
         let mut inner = self.inner.lock();
@@ -208,8 +219,8 @@ impl ManagedLock {
         inner.is_wanted && inner.state == State::Unlocked
     }
 
-    /// Whether this client owns the lock for its changes, and means to keep it.
-    pub(crate) fn is_held_for_changes(&self) -> bool {
+    /// Whether this client owns the lock, and means to keep it until another client asks.
+    pub(crate) fn is_held_for_good(&self) -> bool {
         let inner = self.inner.lock();
         inner.is_wanted && inner.state == State::Locked && !self.for_reads.is_active()
     }

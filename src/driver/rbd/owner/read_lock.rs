@@ -5,6 +5,8 @@
 //!
 //! The lock lets reads use the read-ahead and the object map. It has a price: the next writer blocklists an owner that is frozen, and waits
 //! for the watch of an owner that was killed. So a reader takes only a free lock, and keeps it only while it saves round trips.
+//!
+//! Block status is the exception. librbd keeps a lock that block status has taken, which protects a running copy from a rollback.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -23,7 +25,9 @@ const PAUSE: Duration = Duration::from_secs(60);
 pub(crate) struct ReadLock {
     /// Only reads want the lock: this client has changed nothing since it tried to acquire it.
     is_active: AtomicBool,
-    /// The round trips that the lock has saved since then.
+    /// Block status wants the lock, and this client has written nothing since.
+    is_kept: AtomicBool,
+    /// The round trips that the lock has saved since reads tried to acquire it.
     saved: AtomicU64,
     times: Mutex<Times>,
 }
@@ -40,7 +44,8 @@ impl Default for ReadLock {
     fn default() -> Self {
         let now = Instant::now();
         let times = Mutex::new(Times { next_try: Some(now), period: (now, 0) });
-        Self { is_active: AtomicBool::new(false), saved: AtomicU64::new(0), times }
+        let (is_active, is_kept, saved) = Default::default();
+        Self { is_active, is_kept, saved, times }
     }
 }
 
@@ -62,11 +67,23 @@ impl ReadLock {
         true
     }
 
+    /// Keeps the lock until another client asks for it, although this client has not written.
+    pub(crate) fn keep(&self) {
+        self.is_kept.store(true, Ordering::Relaxed);
+        self.is_active.store(false, Ordering::Relaxed);
+    }
+
+    /// Whether [`ReadLock::keep`] was called since the last write.
+    pub(crate) fn is_kept(&self) -> bool {
+        self.is_kept.load(Ordering::Relaxed)
+    }
+
     /// Records that this client changes the image, and so keeps the lock.
     pub(crate) fn end(&self) {
-        // The load keeps the cache line shared among the threads of a busy disk.
-        if self.is_active() {
+        // The loads keep the cache line shared among the threads of a busy disk.
+        if self.is_active() || self.is_kept() {
             self.is_active.store(false, Ordering::Relaxed);
+            self.is_kept.store(false, Ordering::Relaxed);
         }
     }
 

@@ -37,7 +37,6 @@ pub(crate) use walk::{Ancestry, Walk};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use super::state::{ImageState, WriteContext};
 use crate::driver::rbd::cluster::run;
@@ -52,16 +51,12 @@ use crate::errno::Errno;
 use crate::host::{spawn_blocking, Buffer, Mutex, Pool, Request};
 use crate::iov::{ReadMemory, Span};
 use crate::range::{ByteRange, Exact};
-use caches::{Lease, ReadCaches, Source, View};
+use caches::{ReadCaches, Source, View};
 use existence::ExistenceCache;
 use read::{Context, Existence, Outcome, OwnObjects, Reader};
 use refused::Refused;
 use unlocked_map::UnlockedMap;
 use walk::Part;
-
-/// How long a confirmation of a lock for reads counts after block status has asked for it. librbd acquires the lock for block status, and
-/// then trusts its map without a limit.
-const STATUS_LEASE: Duration = Duration::from_secs(5);
 
 /// An open image with its parents.
 #[derive(Debug)]
@@ -77,7 +72,6 @@ pub(super) struct Chain {
     refused: Arc<Refused>,
     existence: ExistenceCache,
     unlocked_map: UnlockedMap,
-    status_lease: Lease,
     caches: ReadCaches,
     /// Bounce buffers of reads. A request takes them last: while it has one it only waits for the cluster.
     buffers: Pool<Buffer>,
@@ -135,7 +129,6 @@ impl Chain {
             refused: Arc::default(),
             existence: ExistenceCache::default(),
             unlocked_map: UnlockedMap::default(),
-            status_lease: Lease::new(|begun, _| begun.checked_add(STATUS_LEASE).unwrap_or(begun)),
             buffers: Pool::default(),
         }
     }
@@ -393,10 +386,7 @@ impl Chain {
         let (ancestry, layout) = (self.ancestry(), self.state.layout());
         let by_map = |map: &ObjectMap, part| status::by_map(layout, map, part);
         let find = async |own: OwnMap<'_>| self.find_status(rq, &ancestry, want_zero, range, own).await;
-        let owner = self.state.owner();
-        if self.state.is_lock_owner()
-            && self.trusts_lock(|tenure| self.status_lease.is_valid(owner, tenure, || true))
-        {
+        if self.state.is_lock_owner() && self.trusts_lock() {
             let own = |part| {
                 self.with_own_map(|context| context.valid_map().map(|map| by_map(&map.states(), part)))?
             };
@@ -475,19 +465,17 @@ impl Chain {
 
     /// Whether the map that this client has as the lock's owner lacks an object.
     fn is_absent_by_own_map(&self, object: u64) -> bool {
-        let owner = self.state.owner();
-        let is_leased = |tenure| {
-            self.status_lease.is_valid(owner, tenure, || false) || self.read_ahead().is_leased(owner, tenure)
-        };
-        self.with_own_map(|context| context.is_absent(object)) == Some(true) && self.trusts_lock(is_leased)
+        self.with_own_map(|context| context.is_absent(object)) == Some(true) && self.trusts_lock()
     }
 
     /// Whether the owner of the lock may use its object map instead of a round trip.
     ///
     /// A client that is cut off does not learn that its lock was broken. A writer trusts its map all the same, as librbd does. A lock for
     /// reads counts only under a lease, as librbd may have no lock then, and wait for the cluster.
-    fn trusts_lock(&self, is_leased: impl FnOnce(u64) -> bool) -> bool {
-        let for_reads = &self.state.owner().lock.for_reads;
+    fn trusts_lock(&self) -> bool {
+        let owner = self.state.owner();
+        let (for_reads, is_leased) =
+            (&owner.lock.for_reads, |tenure| self.read_ahead().is_leased(owner, tenure));
         let is_trusted = !for_reads.is_active() || self.state.tenure().is_some_and(is_leased);
         if is_trusted {
             for_reads.count_saved();
@@ -500,16 +488,9 @@ impl Chain {
         self.state.data().snapshot.is_none() && !unlocked_map::lacks_valid_map(&self.state)
     }
 
-    /// Records that block status has tried to acquire the lock, beginning at `begun`.
-    pub(super) fn grant_status_lease(&self, begun: Instant) {
-        self.state.tenure().inspect(|tenure| self.status_lease.grant(*tenure, begun));
-    }
-
     /// Cancels the operations that belong to no request, and blocks until they have ended. No request may be in flight.
     pub(super) fn cancel(&self) {
-        let pool = &self.state.header().pool;
-        self.read_ahead().cancel(pool);
-        pool.cancel_all(|| self.status_lease.in_flight().into_iter().collect());
+        self.read_ahead().cancel(&self.state.header().pool);
     }
 
     /// Looks at the write context for its object map; `None` unless this client owns the lock before and after.

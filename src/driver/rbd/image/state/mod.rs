@@ -245,9 +245,10 @@ impl ImageState {
         !readiness.has(Reason::NotLocked) && !readiness.has(Reason::WatchLost)
     }
 
-    /// Whether this client runs operations for other clients. A reader gives them the lock instead: it may lack the image's key.
+    /// Whether this client runs operations for other clients. As with librbd, a read-only node does so too, unless it would have to replay
+    /// the journal. A lock that only the read-ahead wants goes to the requester instead.
     pub(crate) fn is_serving(&self) -> bool {
-        self.access() == Access::Write && self.owner.lock.is_held_for_changes()
+        self.owner.lock.is_held_for_good() && (self.access() == Access::Write || !self.needs_replay())
     }
 
     /// See [`ManagedLock::tenure`](crate::driver::rbd::owner::lock::ManagedLock::tenure).

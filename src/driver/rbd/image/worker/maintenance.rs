@@ -29,7 +29,14 @@ const LOG_PERIOD: Duration = Duration::from_secs(60);
 
 /// Begins to serve a request, and returns the result for its acknowledgement. Does not block.
 pub(super) fn accept(image: Arc<Image>, id: RequestId, operation: Operation) -> Result<(), Errno> {
-    let needs_key = image.state.data().crypto.is_some()
+    let has_key = image.state.data().crypto.is_some();
+    let may_need_key =
+        matches!(operation, Operation::Flatten | Operation::Resize { .. } | Operation::Migrate);
+    // A client that has never written may be reading an encrypted image without the key, which the requester has.
+    if may_need_key && !has_key && image.state.owner().lock.for_reads.is_kept() {
+        return Err(Errno::ENOTSUP);
+    }
+    let needs_key = has_key
         && match operation {
             Operation::Flatten | Operation::Resize { .. } => true,
             // Source and target have one key, but a parent may have another one.

@@ -39,7 +39,7 @@ use crate::driver::rbd::cluster::share::Connection;
 use crate::driver::rbd::error::{is_full, Error};
 use crate::driver::rbd::jobs::{Closing, Job, RETRY};
 use crate::driver::rbd::owner::lock::State as Lock;
-use crate::driver::rbd::refusal::Access;
+use crate::driver::rbd::refusal::{self, Access};
 use crate::errno::{Errno, ToErrno};
 use crate::host::qemu::Bs;
 use crate::host::{spawn_thread, Request, Ticker};
@@ -112,6 +112,7 @@ impl Image {
         };
         run(async |rq| self.make_durable(rq).await).map_err(failed("writing what was acknowledged"))?;
         if access == Access::Write && self.state.access() == Access::Read {
+            self.state.context().peek(|context| refusal::check_writable(context.features)).transpose()?;
             self.watch().map_err(|errno| failed("watching it")(errno.into()))?;
             // A writer has to understand more features than a reader. The access comes first, as the refresh goes by it.
             self.state.set_access(access);
@@ -157,6 +158,7 @@ impl Image {
         let owner = self.state.owner();
         self.state.stats().event("the node is inactivated");
         self.node.was_active.store(true, Ordering::Release);
+        self.node.had_lock.store(owner.lock.is_held_for_good(), Ordering::Release);
         self.begin_inactive();
         owner.lock.set_wanted(false);
         let (done, released) = channel();
@@ -204,6 +206,11 @@ impl Image {
     pub(crate) fn invalidate_cache(&self) -> Result<(), Error> {
         self.state.stats().event("the node is activated");
         self.operations.replay().set_inactive(false);
+        if self.node.had_lock.swap(false, Ordering::AcqRel) && self.node.was_active.load(Ordering::Acquire) {
+            // The migration has failed. With librbd the lock would have protected the disk from a rollback all along.
+            self.state.owner().lock.set_wanted(true);
+            self.state.owner().jobs.add(Job::AcquireFree);
+        }
         // A notification may arrive during the probe.
         if self.can_resume() && self.is_header_away() && self.can_resume() {
             return Ok(());

@@ -17,7 +17,6 @@ mod read_ahead;
 mod source;
 mod table;
 
-pub(super) use lease::Lease;
 pub(crate) use read_ahead::{ReadAhead, Reading};
 pub(super) use source::{Source, View};
 

@@ -17,7 +17,6 @@ use std::iter;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard};
-use std::time::Duration;
 
 use super::block::Block;
 use super::lease::Lease;
@@ -26,7 +25,6 @@ use super::source::{Object, Source};
 use super::table::{Found, Grid, Key, Table};
 use crate::backend::rados::PoolHandle;
 use crate::driver::rbd::format::striping::ObjectRange;
-use crate::driver::rbd::image::chain::revalidation::deadline;
 use crate::driver::rbd::owner::Owner;
 use crate::errno::Errno;
 use crate::host::stats::Count;
@@ -34,29 +32,14 @@ use crate::host::{clock, Buffer, Mutex, Request};
 use crate::iov::{ReadMemory, Span};
 use crate::range::{as_len, Exact};
 
-/// The longest lease.
-const LONGEST_LEASE: Duration = Duration::from_secs(1);
-
 /// The read-ahead of a node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ReadAhead {
     table: Mutex<Table>,
     lease: Lease,
     /// Whether the table may have blocks of the image's own data, which spares other writes the mutex. Changed under the mutex.
     has_own_data: AtomicBool,
     pace: Pace,
-}
-
-impl Default for ReadAhead {
-    fn default() -> Self {
-        let (table, has_own_data, pace) = Default::default();
-        Self {
-            table,
-            lease: Lease::new(|begun, ended| deadline(begun, ended, LONGEST_LEASE)),
-            has_own_data,
-            pace,
-        }
-    }
 }
 
 /// The part of a read that lies in one block.
@@ -114,7 +97,7 @@ impl ReadAhead {
 
     /// Whether the cluster has just confirmed the lock. Starts the next confirmation if it is due, and the pace of the reads pays for it.
     pub(crate) fn is_leased(&self, owner: &Owner, tenure: u64) -> bool {
-        self.lease.is_valid(owner, tenure, || self.pace.pay())
+        self.lease.is_valid(owner, tenure, &self.pace)
     }
 
     /// Reads a range of an object through its blocks. Returns the number of bytes, or `-ENOENT`; `None` if the caller has to ask the cluster.
