@@ -49,7 +49,8 @@ mod tests {
     fn every_divergence_has_its_row() {
         let document = read("docs/divergences.md");
         let mut rows: Vec<(&str, &str)> = Vec::new();
-        for row in rows_of(&document, 4) {
+        let (_, sources) = document.split_once("\n## Source files and tests\n").unwrap();
+        for row in rows_of(sources, 4) {
             let (path, words) = row[0].split_once(": ").unwrap_or_else(|| panic!("no words in {:?}", row[0]));
             rows.push((path.trim_matches('`'), words));
         }
