@@ -323,7 +323,7 @@ static void *release_when_not_served(void *opaque)
     return opaque;
 }
 
-enum interruption { BY_CLOSE, BY_MIGRATION, BY_REOPEN };
+enum interruption { BY_CLOSE, BY_MIGRATION };
 
 static void check_flatten_is_interrupted(enum interruption how)
 {
@@ -337,15 +337,10 @@ static void check_flatten_is_interrupted(enum interruption how)
     CHECK(!pthread_create(&cluster, NULL, release_when_not_served, NULL));
     if (is_closed) {
         rbd_close(&bs);
-    } else if (how == BY_MIGRATION) {
-        CHECK_INT(rbd.inactivate(&bs), 0);
     } else {
-        BDRVReopenState state = { .bs = &bs };
-
-        CHECK_INT(rbd.reopen_prepare(&state, NULL, NULL), 0);
-        rbd.reopen_commit(&state);
+        CHECK_INT(rbd.inactivate(&bs), 0);
     }
-    CHECK_INT(ceph_lock_holder(IMAGE), how == BY_REOPEN ? ceph_last_client() : 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
     pthread_join(cluster, NULL);
     CHECK_INT(order_result(&order, 1), -ERESTART);
     CHECK_INT(ceph_image_overlap(IMAGE), SIZE);
@@ -364,9 +359,20 @@ TEST(rbd_flatten_ends_when_the_node_closes)
     check_flatten_is_interrupted(BY_CLOSE);
 }
 
-TEST(rbd_flatten_ends_when_the_node_becomes_read_only)
+TEST(rbd_flatten_continues_when_the_node_becomes_read_only)
 {
-    check_flatten_is_interrupted(BY_REOPEN);
+    BlockDriverState bs = { 0 };
+    BDRVReopenState state = { .bs = &bs };
+    struct order order;
+
+    owner_of_clone(&bs, FAST);
+    order = start_slow_flatten();
+    CHECK_INT(rbd.reopen_prepare(&state, NULL, NULL), 0);
+    rbd.reopen_commit(&state);
+    release_reads();
+    CHECK_INT(order_result(&order, 1), 0);
+    CHECK_INT(ceph_lock_holder(IMAGE), ceph_last_client());
+    rbd_close(&bs);
 }
 
 /* --- Resize ----------------------------------------------------------------------------------------------------------------- */

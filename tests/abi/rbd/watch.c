@@ -868,7 +868,6 @@ TEST(rbd_nodes_share_the_timeouts_of_a_migration)
 {
     enum { NODES = 8 };
     BlockDriverState nodes[NODES] = { 0 };
-    char name[16];
     double begun;
     int i;
 
@@ -888,8 +887,7 @@ TEST(rbd_nodes_share_the_timeouts_of_a_migration)
     ceph_mode(CEPH_WRITE_OP, CEPH_ON_THREAD);
     ceph_release_all();
     for (i = 0; i < NODES; i++) {
-        snprintf(name, sizeof(name), "disk%d", i);
-        WAIT_UNTIL(!ceph_lock_holder(name));
+        CHECK_INT(rbd_zero(&nodes[i], 0, 512, 0), 0);
     }
     for (i = 1; i < NODES; i++) {
         rbd.close(&nodes[i]);
