@@ -548,7 +548,7 @@ impl File {
     }
 
     /// A descriptor for a zerofill that runs beside other zerofills. `None` if no more can be opened.
-    pub async fn spare(self: &Arc<Self>, request: &Request) -> Option<Spare<'_>> {
+    async fn spare(self: &Arc<Self>, request: &Request) -> Option<Spare<'_>> {
         let mut spare = self.spares.take()?;
         if spare.descriptor.is_none() {
             let file = Arc::clone(self);
@@ -579,23 +579,43 @@ impl File {
         None
     }
 
-    /// Writes zeroes to a range, through `spare` or else through the main descriptor.
+    /// Writes zeroes to a range through the main descriptor.
     ///
     /// # Errors
     /// The server's; `ENOTSUP` where a brick can't.
-    pub async fn zerofill(
-        &self,
-        request: &Request,
-        spare: Option<&Spare<'_>>,
-        range: ByteRange,
-    ) -> Result<(), Errno> {
+    pub async fn zerofill(&self, request: &Request, range: ByteRange) -> Result<(), Errno> {
         let _call = self.begin_changing_call();
-        let zeroed = self.submit(request, |main, data| {
-            let fd = spare.and_then(|spare| spare.descriptor).map_or(main, |spare| spare.0.as_ptr());
+        self.completed(self.submit_zerofill(request, None, range)).await.map(drop)
+    }
+
+    /// As [`File::zerofill`], through a spare descriptor, and so beside other zerofills. Returns false if no
+    /// spare descriptor can do it.
+    ///
+    /// # Errors
+    /// As for [`File::zerofill`].
+    pub async fn try_zerofill(self: &Arc<Self>, request: &Request, range: ByteRange) -> Result<bool, Errno> {
+        let Some(mut spare) = self.spare(request).await else { return Ok(false) };
+        let Some(descriptor) = spare.descriptor else { return Ok(false) };
+        let _call = self.begin_changing_call();
+        match self.submit_zerofill(request, Some(descriptor), range).await.and_then(Errno::check) {
+            // A descriptor is not open on a brick that was down at its open. The client may fail to open it
+            // there while another brick is down, although the main descriptor works.
+            Err(errno) if DISCONNECTED.contains(&errno.code()) => {
+                spare.descriptor = None;
+                self.spares.reject(descriptor);
+                Ok(false)
+            }
+            result => result.map(|_| true),
+        }
+    }
+
+    /// Submits a zerofill, through one of `spares` or else through the main descriptor.
+    fn submit_zerofill(&self, request: &Request, spare: Option<Descriptor>, range: ByteRange) -> Completion {
+        self.submit(request, |main, data| {
+            let fd = spare.map_or(main, |spare| spare.0.as_ptr());
             // SAFETY: both descriptors are valid (type invariant).
             unsafe { glfs_zerofill_async(fd, range.offset(), range.bytes(), COMPLETED, data) }
-        });
-        self.completed(zeroed).await.map(drop)
+        })
     }
 
     /// Checks the result of a request's synchronous call; must directly follow the call.

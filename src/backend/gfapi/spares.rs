@@ -21,7 +21,7 @@ unsafe impl Send for Descriptor {}
 #[derive(Debug, Default)]
 struct Pool {
     idle: Vec<Descriptor>,
-    /// Descriptors that may belong to another file.
+    /// Descriptors that may belong to another file, or have failed for lack of a connection.
     rejected: Vec<Descriptor>,
     /// How many descriptors are in use or being opened.
     busy: usize,
@@ -55,7 +55,7 @@ impl Spares {
 
 /// The exclusive use of a spare descriptor, until it is dropped.
 #[derive(Debug)]
-pub struct Spare<'a> {
+pub(super) struct Spare<'a> {
     spares: &'a Spares,
     /// `None` until the descriptor has been opened.
     pub(super) descriptor: Option<Descriptor>,

@@ -82,12 +82,10 @@ impl Gluster {
         // a range, the brick seeks on its descriptor and then writes. A concurrent zerofill or search would
         // move the position in between.
         if let Some(_guard) = self.data_after_hole.try_write() {
-            self.file.zerofill(rq, None, range).await?;
-        } else if let Some(spare) = self.file.spare(rq).await {
-            self.file.zerofill(rq, Some(&spare), range).await?;
-        } else {
+            self.file.zerofill(rq, range).await?;
+        } else if !self.file.try_zerofill(rq, range).await? {
             let _guard = self.data_after_hole.write(rq).await?;
-            self.file.zerofill(rq, None, range).await?;
+            self.file.zerofill(rq, range).await?;
         }
         self.end_change(rq, &change, self.record_fua(fua)).await
     }
