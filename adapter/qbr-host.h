@@ -343,6 +343,8 @@ QBR_HOST_API bool qbr_host_child_allow_reads(BdrvChild *child);
 QBR_HOST_API bool qbr_host_child_is_remote(BdrvChild *child);
 /* Whether the child's image is on an NBD node with a reconnect-delay. With the graph locked. */
 QBR_HOST_API bool qbr_host_child_hides_reconnects(BdrvChild *child);
+/* Whether the child's image is on a Gluster volume. With the graph locked. */
+QBR_HOST_API bool qbr_host_child_is_on_gluster(BdrvChild *child);
 /*
  * Ends the connection of the NBD node that has the child's image for good, so that its requests fail, and the kernel sends no more
  * of them. False if there is no such node. Main loop, outside of coroutines.

@@ -524,6 +524,11 @@ bool qbr_host_child_hides_reconnects(BdrvChild *child)
     return delay && qdict_get_try_int(bs->options, "reconnect-delay", 0) > 0;
 }
 
+bool qbr_host_child_is_on_gluster(BdrvChild *child)
+{
+    return qbr_has_driver(qbr_protocol_node(child), "gluster");
+}
+
 /* The socket of the NBD node that has the child's image, or -1. */
 static int qbr_nbd_socket(BdrvChild *child)
 {

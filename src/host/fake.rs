@@ -93,6 +93,7 @@ absent! {
     qbr_host_quorum_release(node: *mut QbrQuorumNode);
     qbr_host_child_is_remote(child: *mut BdrvChild) -> bool;
     qbr_host_child_hides_reconnects(child: *mut BdrvChild) -> bool;
+    qbr_host_child_is_on_gluster(child: *mut BdrvChild) -> bool;
     qbr_host_child_reset_at_close(child: *mut BdrvChild);
     qbr_host_child_yank(child: *mut BdrvChild) -> bool;
     qbr_host_quorum_schedule_resync(node: *mut QbrQuorumNode, delay_ms: u32);

@@ -10,7 +10,7 @@ from lib.harness import check, check_equal, test, wait_for
 from lib.nbd import Client
 from lib.nbd_server import Server
 from lib.qmp import Daemon, QmpError
-from lib.quorum import answer, error_rule, quorum_node, same_with_both
+from lib.quorum import answer, error_rule, our_cell, quorum_node, same_with_both
 
 MIB = 1 << 20
 FIFO = {"read-pattern": "fifo"}
@@ -146,3 +146,44 @@ def guest_continues_after_it_has_read_a_bad_sector_of_the_only_child(t):
         a.kill()
         a.start(bad_sector=1000, is_lasting=True)
         check_equal(same_with_both(t, lambda cell, _: guest_continues(t, cell, [a], read)), (True, b"n"))
+
+
+@test()
+def server_whose_crash_is_hidden_does_not_overwrite_the_only_copy_of_a_write(t):
+    """Both servers are killed. The first keeps the write, and is away for longer than the delay."""
+    def work(cell, name):
+        with Server(t, f"a{name}", 4 * MIB, b"d") as a, \
+                Server(t, f"b{name}", 4 * MIB, b"d", image_format="qcow2") as b, Daemon(cell, t.work) as daemon:
+            daemon.add(quorum_node([{**server.node(), "reconnect-delay": 4} for server in (a, b)], 1, **FIFO))
+            with Client(t.work, daemon.export("q"), "q") as guest:
+                guest.write(2 * MIB, b"n" * 4096)
+                a.kill()
+                b.kill()
+                b.start()
+                guest.flush()
+                a.start()
+                wait_for(lambda: name == "c" or "whole again" in daemon.output(), 60, "the first child")
+                wait_for(lambda: answer(guest.read, 2 * MIB, 1) == (0, b"n"), 30, "the write")
+            return a.content()[2 * MIB:2 * MIB + 1]
+
+    check_equal(same_with_both(t, work), b"n")
+
+
+@test()
+def children_that_disagree_after_all_have_failed_are_evened_out_by_a_resync(t):
+    """The first misses the write, the second loses it in a crash, and the third keeps it."""
+    with Server(t, "a", 4 * MIB, b"d") as a, Server(t, "b", 4 * MIB, b"d", image_format="qcow2") as b, \
+            Server(t, "c", 4 * MIB, b"d") as c, Daemon(our_cell(t), t.work) as daemon:
+        daemon.add(quorum_node([a.node(), b.node(), c.node()], 2))
+        with Client(t.work, daemon.export("q"), "q") as guest:
+            a.kill()
+            guest.write(2 * MIB, b"n" * 4096)
+            b.kill()
+            c.kill()
+            for server in (a, b, c):
+                server.start()
+            when_connected(guest.flush)
+            wait_for(lambda: "resync" in daemon.output(), 60, "the advice")
+            check(answer(guest.read, 2 * MIB, 1)[0], "one of two versions is guessed")
+            daemon.command("qom-set", path="/quorum/q", property="resync", value="b")
+            check_equal(when_connected(guest.read, 2 * MIB, 1), b"n")

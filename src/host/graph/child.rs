@@ -169,11 +169,19 @@ impl Child {
         unsafe { raw::qbr_host_child_is_remote(self.as_raw()) }
     }
 
-    /// Whether an NBD node below the child repeats requests after it has reconnected, in place of failing them. Main loop.
+    /// Whether an NBD node below the child repeats requests after it has reconnected, in place of failing them. Main loop,
+    /// or in a request.
     #[must_use]
     pub fn hides_reconnects(self) -> bool {
         // SAFETY: valid by the constructor's contract.
         unsafe { raw::qbr_host_child_hides_reconnects(self.as_raw()) }
+    }
+
+    /// Whether the child's server can lose its cache without any request failing. Main loop, or in a request.
+    #[must_use]
+    pub fn hides_crashes(self) -> bool {
+        // SAFETY: valid by the constructor's contract.
+        self.hides_reconnects() || unsafe { raw::qbr_host_child_is_on_gluster(self.as_raw()) }
     }
 
     /// Ends the child's NBD connection for good, so that its operations in flight fail. Returns false if the child has no such

@@ -49,6 +49,7 @@ struct disk {
     bool is_remote, is_nbd, is_yanked;
     /* Whether it has a reconnect-delay. */
     bool hides_reconnects;
+    bool is_on_gluster;
     /* Reads fail that touch these bytes, until they are written. */
     int64_t bad_offset, bad_bytes;
     /* Its server has crashed, and no operation has failed since. The next one to end fails, as on a connection that is gone. */

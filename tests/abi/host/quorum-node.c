@@ -145,6 +145,11 @@ bool qbr_host_child_hides_reconnects(BdrvChild *child)
     return child_disk(child)->hides_reconnects;
 }
 
+bool qbr_host_child_is_on_gluster(BdrvChild *child)
+{
+    return child_disk(child)->is_on_gluster;
+}
+
 void qbr_host_child_reset_at_close(BdrvChild *child)
 {
     CHECK(qbr_host_in_coroutine() && child_disk(child));

@@ -194,6 +194,24 @@ TEST(reset_of_all_connections_fails_one_flush_with_a_warning_and_needs_no_operat
     }
 }
 
+TEST(server_that_may_have_crashed_unnoticed_does_not_overwrite_one_whose_connection_was_reset)
+{
+    struct voters voters;
+
+    open_servers(&voters, 2, LENGTH, FIFO);
+    quorum.close(&voters.bs);
+    voters.disk[1]->is_on_gluster = true;
+    CHECK_INT(quorum_open(&voters.bs, "children.0=disk0,children.1=disk1," FIFO, NULL), 0);
+    CHECK_INT(quorum_write_news(&voters.bs, BYTES, BYTES), 0);
+    restart(voters.disk[1]);
+    voters.disk[1]->has_lost_connection = false;
+    voters.disk[0]->has_lost_connection = true;
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    CHECK(quorum_rounds(&voters.bs, ENOUGH) < ENOUGH);
+    CHECK_INT(read_news(&voters, BYTES), 0);
+    end(&voters);
+}
+
 TEST(bad_sector_of_the_only_child_fails_no_other_request)
 {
     static const enum quorum_op ops[] = { Q_WRITE, Q_FLUSH };

@@ -35,6 +35,8 @@
 //! flushed data, all children become sources. So nothing is copied over a child that may be the last with the
 //! newest data, or with the flushed data. [`Ledger::take_losses`] reports it.
 //!
+//! A plain child whose server can crash unnoticed may have lost whatever another child may have lost.
+//!
 //! Nothing proves that plain children were equal at the open, so only ranges that were written may be copied
 //! between them. The ledger drops unflushed or failed writes that are too many to record exactly.
 //!
@@ -115,6 +117,8 @@ pub(crate) struct Losses {
 pub(crate) struct Ledger {
     rules: Rules,
     caches: Caches,
+    /// The children whose servers can lose their caches without any operation failing.
+    hiding: Vec<ChildId>,
     losses: Losses,
     /// The children, in the order in which they vote.
     accounts: Vec<Account>,
@@ -157,6 +161,7 @@ impl Ledger {
         Self {
             rules,
             caches: Caches::Doubted,
+            hiding: Vec::new(),
             losses: Losses::default(),
             accounts: Vec::new(),
             absent: Vec::new(),
@@ -178,6 +183,11 @@ impl Ledger {
         if caches == Caches::Kept {
             self.accounts.iter_mut().for_each(|account| account.doubts = None);
         }
+    }
+
+    /// Sets the children whose servers can lose their caches without any operation failing.
+    pub(crate) fn set_hiding(&mut self, children: Vec<ChildId>) {
+        self.hiding = children;
     }
 
     /// The losses since the last call.
@@ -206,15 +216,20 @@ impl Ledger {
         let has_succeeded = self.are_enough(began, failed);
         if has_succeeded {
             self.note_settled(range);
+            let mut is_doubted = false;
             for account in &mut self.accounts {
                 if account.has_kept(began, failed) {
                     account.receive(self.period, range);
                 } else if account.doubts.is_some() && !failed.contains(&account.id) {
                     account.receive(self.period, range);
                     account.doubt(&Ranges::from_iter([range]));
+                    is_doubted = true;
                 } else {
                     account.lack(range);
                 }
+            }
+            if is_doubted {
+                self.doubt_hiding(&Ranges::from_iter([range]));
             }
             self.restore_sources(Ranges::from_iter([range]), None);
         } else {
@@ -411,7 +426,16 @@ impl Ledger {
         self.losses.children.extend(has_forgotten.then_some(child));
         if !lost.is_empty() {
             self.revise(child);
+            self.doubt_hiding(&lost);
             self.restore_sources(lost, None);
+        }
+    }
+
+    /// Keeps a plain child that may have crashed unnoticed from overwriting `ranges` on a child that only may have lost them.
+    fn doubt_hiding(&mut self, ranges: &Ranges) {
+        for child in self.ids(|account| account.doubts.is_some() && self.hiding.contains(&account.id)) {
+            self.change(child, |account| account.doubt(ranges));
+            self.revise(child);
         }
     }
 

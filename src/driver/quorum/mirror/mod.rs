@@ -434,6 +434,8 @@ impl Mirror {
             _ if self.members().iter().any(|member| member.child.is_replication()) => Caches::Trusted,
             _ => Caches::Doubted,
         });
+        let hiding = self.members().iter().filter(|member| member.child.hides_crashes());
+        state.ledger.set_hiding(hiding.map(|member| member.id).collect());
     }
 
     /// Records the removal of a child that has left the list. The ledger remembers a member, and the latest plain children. Main loop.
