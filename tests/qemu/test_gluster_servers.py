@@ -9,7 +9,7 @@ import time
 from lib.gluster import Gluster
 from lib.harness import cases, check, check_equal, test, wait_for
 from lib.nbd import NO_HOLE, ZEROES, Client
-from lib.qmp import Daemon
+from lib.qmp import Daemon, QmpError
 
 MIB = 1 << 20
 
@@ -59,6 +59,20 @@ def backing_file_on_dead_server(t, is_silent):
 cases("gluster_servers", [("overlay opens whose header names a dead server", backing_file_on_dead_server, False)],
       core=True)
 cases("gluster_servers", [("overlay opens whose header names a silent server", backing_file_on_dead_server, True)])
+
+
+@test()
+def second_writer_of_an_image_that_names_only_a_silent_server_does_not_hang_the_monitor(t):
+    t.img("create", "-q", "-f", "raw", t.url(), "1M")
+    with socket.create_server(("127.0.0.1", 0)) as silent, Daemon(t.cell, t.work) as daemon:
+        daemon.add(t.node())
+        server = {"type": "inet", "host": "127.0.0.1", "port": str(silent.getsockname()[1])}
+        try:
+            daemon.raw("blockdev-add", {**t.node(node="second"), "server": [server]}, 30)
+        except QmpError as error:
+            check("timed out" in str(error), error)
+        else:
+            check(False, "it was opened through another server")
 
 
 @test(alone=True)

@@ -49,13 +49,13 @@ impl Connection {
         }
         // A second writer of an open path suggests a copy on another cluster, as in a mirror or a quorum.
         if to_change.is_some_and(|path| is_open(spec, path)) {
-            return Self::connect(spec);
+            return Self::connect_in_time(spec);
         }
         let other = match Self::in_use(spec, |entry| names_one_of(&entry.stands_in_for)) {
             Some(other) => other,
             None => {
                 let Some(other) = Self::in_use(spec, |_| true) else { return Self::connect(spec) };
-                if let Some(own) = Self::connect_in_time(spec) {
+                if let Ok(own) = Self::connect_in_time(spec) {
                     return Ok(own);
                 }
                 other.update(|entry| entry.stands_in_for.extend_from_slice(&spec.servers));
@@ -85,13 +85,15 @@ impl Connection {
 
     /// As [`Connection::connect`], but gives up after [`OTHER_SERVERS_TIMEOUT`]. A connection that is
     /// established later becomes idle.
-    fn connect_in_time(spec: &VolumeSpec) -> Option<Self> {
+    fn connect_in_time(spec: &VolumeSpec) -> Result<Self, Error> {
         let (send, connected) = mpsc::channel();
         let own = spec.clone();
         if spawn_thread("qbr-gluster-init", move || drop(send.send(Self::connect(&own)))).is_err() {
-            return Self::connect(spec).ok();
+            return Self::connect(spec);
         }
-        connected.recv_timeout(OTHER_SERVERS_TIMEOUT).ok()?.ok()
+        connected
+            .recv_timeout(OTHER_SERVERS_TIMEOUT)
+            .unwrap_or(Err(Error { op: "glfs_init", errno: Errno::ETIMEDOUT }))
     }
 
     /// Returns a connection that matches `spec` exactly, or makes a new one.
