@@ -5,8 +5,8 @@ import json
 
 from lib.harness import LONG_PAUSE, cases, check, check_equal, test, wait_for
 from lib.model import Load, Model, compare
-from lib.nbd import NbdError
-from lib.qmp import Daemon, QmpError
+from lib.nbd import WRITE, Client, NbdError
+from lib.qmp import Daemon
 from lib.rbd import DATA_POOL, MIB, POOL, SPACE, Served, c_cell, create, exported, info, io, listing, make, node, plain, some_bytes, spec, url
 from lib.rbd_lock import DEFAULT
 from lib.rbd_operator import PASSPHRASE, WITH_KEY, Guest, Tool, librbd
@@ -205,12 +205,12 @@ def demoted_image_is_read_only_until_it_is_promoted(t):
         with Daemon(t.cell, t.work) as daemon:
             daemon.add(node(t, pool=pool, **{"auto-read-only": True}))
             check(all(entry["ro"] for entry in daemon.command("query-named-block-nodes")), "the node is writable")
-            try:
-                daemon.raw("blockdev-reopen", {"options": [node(t, pool=pool, **{"read-only": False})]})
-            except QmpError as error:
-                check("promote" in str(error), error)
-            else:
-                check(False, "it was reopened for writing")
+            # As with QEMU's driver, a reopen doesn't ask the cluster.
+            daemon.raw("blockdev-reopen", {"options": [node(t, pool=pool, **{"read-only": False})]})
+            with Client(t.work, daemon.export("r"), "r") as second:
+                second.read(0, 512)
+                second.submit(WRITE, 0, data=bytes(512))
+                check(second.receive()[1], "the demoted image was written")
         Tool(t, "mirror", "image", "promote", image).succeed()
         wait_for(lambda: guest.errors.clear() or guest.go_on() or not guest.errors, 30, "writes after the promotion")
     compare(guest.content(), exported(t, pool=pool)[:MIB], "what librbd reads")
