@@ -400,6 +400,9 @@ def manual_has_the_exceptions(_):
     check(len(EXCEPTIONS) <= 3, "there are more than three exceptions")
 
 
-CELLS = [(f"{row} [{column}]", column, *work) for row, *work in ROWS for column in COLUMNS] + [("an idle minute [all]", None, idle_minute)]
+# Without an object map both drivers read all of a thin disk, which takes minutes. The scattered disk shows the same.
+CELLS = [(f"{row} [{column}]", column, *work) for row, *work in ROWS for column in COLUMNS
+         if not (row.startswith("convert of a thin disk") and column == "layering")]
+CELLS.append(("an idle minute [all]", None, idle_minute))
 cases("rbd_costs", [("the manual has the exceptions", manual_has_the_exceptions),
                     *((cell, judge, slack_of(cell), *rest) for cell, *rest in CELLS)], alone=True, only_in=NO_CELL)
