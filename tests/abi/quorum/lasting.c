@@ -96,6 +96,9 @@ static void check_cost_of(bool are_members, const struct fault faults[3], bool f
             disk_free(voters.disk[i]);
         }
     } else {
+        if (faults[0].flush == EIO) {
+            CHECK_CONTAINS(warning_take(), "may be lost");
+        }
         voters_close(&voters);
     }
 }

@@ -687,10 +687,10 @@ TEST(rbd_snapshot_gives_up_on_a_node_of_this_process_that_keeps_the_lock)
 
     ceph_configure("osd_op_complaint_time", "1000");
     locked_node(&owner);
+    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     ceph_hold_object(ceph_data(IMAGE, 0));
     write = rbd_start_write(&owner, 0, qiov);
     ceph_wait_for_held(1);
-    rbd_open_ok(&bs, IMAGE_OPTIONS, QBR_O_RDWR);
     CHECK_INT(rbd_snapshot(&bs, "one"), -EBUSY);
     CHECK_INT(ceph_image_snapshots(IMAGE), 0);
     ceph_hold_object("");
