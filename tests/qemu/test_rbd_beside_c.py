@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from lib.ceph import quick_keys
 from lib.costs import operations
-from lib.harness import LONG_PAUSE, Skip, cases, check, check_equal, check_latency, test, wait_for
+from lib.harness import LONG_PAUSE, Environment, Skip, cases, check, check_equal, check_latency, test, wait_for
 from lib.model import compare
 from lib.nbd import READ, WRITE, StatusClient
 from lib.rbd import MIB, Served, c_cell, info, make, plain, snapshots, some_bytes, spec
@@ -286,6 +286,13 @@ def open_waits_for_a_busy_monitor(t):
     check_equal([str(done) for done in opens if done.status], [])
 
 
+def last_looks(pid):
+    """When each node's statistics were last read."""
+    paths = [entry.path for entry in os.scandir(f"/proc/{pid}/fd")]
+    return [os.stat(path).st_atime_ns for path in paths
+            if os.path.exists(path) and "memfd:qemu-block-rs" in os.readlink(path)]
+
+
 @test(alone=True)
 def read_that_waits_for_an_inactive_pool_costs_the_cluster_next_to_nothing(t):
     """The pool is the parent's, so the clone's own pool would answer samples. Nobody runs top."""
@@ -296,6 +303,7 @@ def read_that_waits_for_an_inactive_pool_costs_the_cluster_next_to_nothing(t):
     for name, cell in (("c", c_cell(t)), ("ours", t.cell)):
         ceph.rbd("clone", "--rbd-default-clone-format", "2", f"{parent}@s", spec(t, name))
         with Served(t, name, cell=cell, ceph=ceph, **DIRECT) as guest:
+            looks = last_looks(guest.daemon.pid)
             ceph.set_pool("parents", "min_size", 2)
             try:
                 wait_for_osds(ceph)
@@ -306,6 +314,8 @@ def read_that_waits_for_an_inactive_pool_costs_the_cluster_next_to_nothing(t):
             finally:
                 ceph.set_pool("parents", "min_size", 1)
             compare(content[MIB // 2:], guest.receive()[2], "the read")
+            if last_looks(guest.daemon.pid) != looks:
+                raise Environment("another test has run top, which reads all processes")
             check(cell is not t.cell or "too few OSDs" in guest.daemon.output(), guest.daemon.output())
     t.note(f"operations and commands in {STALL_SECONDS} s: C {costs[0]}, ours {costs[1]}")
     check(costs[1][0] <= costs[0][0] + 30 and costs[1][1] <= costs[0][1] + 3, costs)
