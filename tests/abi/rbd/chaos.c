@@ -604,9 +604,19 @@ static void create_snapshot(void)
     }
 }
 
+/* Only the owner of the lock may roll back. A refusal changes nothing. */
+static int roll_back(const char *name)
+{
+    int ret;
+
+    do {
+        ret = rbd.snapshot_goto(&any_node()->bs, name);
+    } while (ret == -EROFS && strstr(last_error_reported(), "can't be rolled back"));
+    return ret;
+}
+
 static void goto_snapshot(void)
 {
-    struct node *node = any_node();
     struct snapshot *snapshot = &snapshots[chaos_below(snapshot_count + 1)];
     unsigned cut;
     uint64_t begun, begun_cut;
@@ -617,7 +627,7 @@ static void goto_snapshot(void)
     hold_all();
     if (is_migrating) {
         calm();
-        CHECK_INT(rbd.snapshot_goto(&node->bs, snapshot->name), -EBUSY);
+        CHECK_INT(roll_back(snapshot->name), -EBUSY);
         go_on();
         let_all_go();
         return;
@@ -625,9 +635,9 @@ static void goto_snapshot(void)
     cut = picture_sectors(snapshot->picture) < sectors ? sectors - picture_sectors(snapshot->picture) : 0;
     begun_cut = history_begin(sectors - cut, cut, 0);
     begun = picture_begin(snapshot->picture);
-    if (!succeeded("going to a snapshot", rbd.snapshot_goto(&node->bs, snapshot->name))) {
+    if (!succeeded("going to a snapshot", roll_back(snapshot->name))) {
         calm();
-        CHECK_INT(rbd.snapshot_goto(&node->bs, snapshot->name), 0);
+        CHECK_INT(roll_back(snapshot->name), 0);
         go_on();
     }
     history_end(0, picture_sectors(snapshot->picture), begun, true);
