@@ -179,6 +179,18 @@ TEST(rbd_rollback_is_refused_beside_a_live_owner)
     rbd_close(&one);
 }
 
+TEST(rbd_rollback_to_a_missing_snapshot_says_so_also_beside_a_live_owner)
+{
+    BlockDriverState one = { 0 }, two = { 0 };
+
+    locked_node(&one);
+    CHECK_INT(write_one(&one), 0);
+    rbd_open_ok(&two, IMAGE_OPTIONS, QBR_O_RDWR);
+    CHECK_INT(rbd.snapshot_goto(&two, "none"), -ENOENT);
+    rbd.close(&two);
+    rbd_close(&one);
+}
+
 TEST(rbd_rollback_breaks_the_lock_of_a_dead_owner)
 {
     BlockDriverState bs = { 0 };
