@@ -83,7 +83,7 @@ brick_store() {
     if mount -o loop,noatime "$dir/bricks.img" "$bricks" 2> /dev/null; then return; fi
     # No loop devices (a container): keep the bricks in memory. They are gone after stop, and so are the volumes.
     rm -rf "$dir/bricks.img" "$dir/work"
-    mount -t tmpfs -o mode=755 private-bricks "$bricks" ||
+    mount -t tmpfs -o "mode=755${QBR_BRICK_SIZE:+,size=$QBR_BRICK_SIZE}" private-bricks "$bricks" ||
         die "bricks need a file system with trusted.* extended attributes: $bricks has none, and nothing can be mounted there"
 }
 

@@ -2,7 +2,7 @@
 """libgfapi without QEMU: runs inside a tree, `python3 gfapi.py HOST PORT VOLUME COMMAND PATH [ARGUMENT]`.
 
 mkdir PATH; truncate PATH SIZE (makes the file); write PATH TEXT; read PATH (to standard output);
-rename PATH PATH.
+rename PATH PATH; unlink PATH[,PATH...]; upload PATH FILE (zeroes become holes).
 """
 
 import ctypes
@@ -38,6 +38,11 @@ def main(host, port, volume, command, path, argument=""):
         if api.glfs_rename(fs, name, argument.encode()):
             checked(-1)
         return
+    if command == "unlink":
+        for one in name.split(b","):
+            if api.glfs_unlink(fs, one):
+                checked(-1)
+        return
     if command == "read":
         file = checked(api.glfs_open(fs, name, O_RDONLY))
         buffer = ctypes.create_string_buffer(1 << 20)
@@ -50,6 +55,15 @@ def main(host, port, volume, command, path, argument=""):
             data = argument.encode()
             if api.glfs_write(file, data, ctypes.c_size_t(len(data)), 0) != len(data):
                 checked(-1)
+        elif command == "upload":
+            with open(argument, "rb") as source:
+                while data := source.read(1 << 16):
+                    place = ctypes.c_size_t(len(data)), ctypes.c_int64(source.tell() - len(data))
+                    if data != bytes(len(data)) and api.glfs_pwrite(file, data, *place, 0, None, None) != len(data):
+                        checked(-1)
+                # QEMU's driver reads only whole sectors.
+                if api.glfs_ftruncate(file, ctypes.c_int64(-(-source.tell() // 512) * 512), None, None):
+                    checked(-1)
         elif api.glfs_ftruncate(file, ctypes.c_int64(int(argument)), None, None):
             checked(-1)
     if api.glfs_close(file):

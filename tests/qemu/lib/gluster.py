@@ -12,11 +12,11 @@ SCRIPT = os.path.join(TOP, "scripts", "servers", "gluster.sh")
 
 
 class Gluster:
-    """One instance of gluster.sh."""
+    """One instance of gluster.sh. `variables` are added to the environment of the script."""
 
-    def __init__(self, name, suite):
+    def __init__(self, name, suite, variables=()):
         self.name, self.suite = name, suite
-        self._env = {**os.environ, "QBR_GLUSTER": name, "QBR_GLUSTER_SUITE": suite}
+        self._env = {**os.environ, "QBR_GLUSTER": name, "QBR_GLUSTER_SUITE": suite, **dict(variables)}
         self._lock = threading.Lock()
         self._bricks = {}
         self.missing = None

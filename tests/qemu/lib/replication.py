@@ -31,6 +31,8 @@ def raw_image(t, name, content):
     return path
 
 
+# From here on, the private Ceph and Gluster reserve blocks of ports.
+SERVER_PORTS = 10000
 taken_ports = set()
 
 
@@ -39,7 +41,7 @@ def free_port():
     with open("/proc/sys/net/ipv4/ip_local_port_range", encoding="ascii") as file:
         lowest = int(file.read().split()[0])
     while True:
-        port = random.randrange(1024, lowest)
+        port = random.randrange(1024, min(lowest, SERVER_PORTS))
         with socket.socket() as sock:
             try:
                 sock.bind(("127.0.0.1", port))

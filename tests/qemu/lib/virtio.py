@@ -44,7 +44,6 @@ class Disk:
         self._guest, self._slots, self._count = guest, slots, queues * slots
         self._ports, self._first = PORTS + number * 0x100, number * self._count
         self._free = [list(range(slots)) for _ in range(queues)]
-        self._available, self._seen = [0] * queues, [0] * queues
         self._requests = {}
         address = SLOT + number
         self._device = {"driver": "virtio-blk-pci", "id": f"disk{number}", "drive": node, "addr": f"{address:02x}", "disable-modern": True,
@@ -54,14 +53,21 @@ class Disk:
         guest.raw("device_add", self._device)
         guest.configure(address, 0x10, self._ports)
         guest.configure(address, 0x04, 5)
+        self.reset()
+
+    def reset(self):
+        """Start the guest's driver anew, with empty queues. No request may be in flight."""
+        guest, queues, slots = self._guest, self.queues(), self._slots
+        self._available, self._seen = [0] * queues, [0] * queues
         for state in (0, 1, 3):
             self._out("b", 18, state)
-        features = MQ | CAN_DISCARD | CAN_ZERO | (WRITE_CACHE if "write-cache" in options else 0)
+        features = MQ | CAN_DISCARD | CAN_ZERO | (WRITE_CACHE if "write-cache" in self._device else 0)
         self._out("l", 4, guest.ask(f"inl {self._ports:#x}") & features)
         for queue in range(queues):
             self._out("w", 14, queue)
             self._size = guest.ask(f"inw {self._ports + 12:#x}")
             check(3 * slots <= self._size <= 1024, f"a queue has {self._size} entries")
+            guest.memory[self._ring(queue):self._ring(queue) + RING] = bytes(RING)
             self._out("l", 8, self._ring(queue) >> 12)
             struct.pack_into("<H", guest.memory, self._ring(queue) + 16 * self._size, NO_INTERRUPT)
         self._out("b", 18, 7)
@@ -84,9 +90,9 @@ class Disk:
     def in_flight(self):
         return len(self._requests)
 
-    def plug_into(self, guest):
+    def plug_into(self, guest, **changes):
         """The guest is going to move to this emulator: attach the same device there."""
-        guest.raw("device_add", self._device)
+        guest.raw("device_add", self._device | changes)
 
     def move_to(self, guest):
         """The guest has moved there, with its memory and all that is in the queues."""
@@ -129,7 +135,8 @@ class Disk:
             number = self._first + queue * self._slots + slot
             request = self._requests.pop((queue, slot))
             self._free[queue].append(slot)
-            data = bytes(memory[BUFFERS + number * BUFFER:][:request.length]) if request.kind == READ else b""
+            buffer = BUFFERS + number * BUFFER
+            data = memory[buffer:buffer + request.length] if request.kind == READ else b""
             yield request, memory[HEADERS + number * HEADER + 16], data
 
 
