@@ -6,7 +6,7 @@ top := $(patsubst %/,%,$(dir $(abspath $(lastword $(MAKEFILE_LIST)))))
 # Variables given on make's command line or in the environment reach the scripts.
 $(foreach v,QEMU BUILTIN SYSTEM QEMU_SOURCE DRIVER STEPS VERSION $(filter QBR_%,$(.VARIABLES)),$(if $(value $v),$(eval export $v)))
 
-commands := demo quick check check-all modules qemu servers servers-stop bench deb audit release
+commands := demo quick check check-all differential modules qemu servers servers-stop bench deb audit release
 
 .PHONY: help $(commands)
 
@@ -17,6 +17,7 @@ help:
 	@echo 'make check-all     every test, spread over the supported QEMUs and servers; 3.5 hours of CPU time'
 	@echo '                   For all three, DRIVER=rbd: one driver; STEPS="NAME ...": these steps (STEPS=list names them, STEPS=failed'
 	@echo '                   repeats). The last line is "N passed, N failed" (and ", N skipped")'
+	@echo 'make differential  an hour of random scenarios, with the C drivers as the judge; DRIVER=rbd, QBR_MINUTES=10'
 	@echo 'make modules       build the drop-in modules and their loader for the installed distribution QEMU into build/modules/'
 	@echo 'make qemu          build a QEMU with our drivers into build/qemu-VERSION/'
 	@echo '                   QEMU=7.2, 10.0 (default), 10.2 or 11.1; BUILTIN=1: without modules, into build/qemu-VERSION-builtin/;'
@@ -33,7 +34,7 @@ help:
 	@echo 'They run on Debian 12 and 13, from any folder (make -C FOLDER), twice in a row, and install what they need. What'
 	@echo 'stays is in build/ (or the folder that QBR_BUILD names). Other variables: docs/testing.md.'
 	@echo
-	@echo 'Rights: demo, servers, bench and deb need root, or sudo, and may mount file systems; a container has that with'
+	@echo 'Rights: demo, differential, servers, bench and deb need root, or sudo, and may mount file systems; a container has that with'
 	@echo '--privileged. quick, modules and qemu need root only to install packages. check and check-all take what they get: they'
 	@echo 'skip what cannot run, say why, and succeed if all that ran has passed.'
 

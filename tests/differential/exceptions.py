@@ -1,0 +1,93 @@
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""The findings that "Where we are worse, and why" in docs/divergences.md admits, by the name of the row.
+
+Each function gets the Evidence of a finding. No row admits wrong data or a crash.
+"""
+
+from verdict import SECONDS, excess_operations
+
+ERRORS = ("retried", "failed", "fatal")
+# The faults that make requests fail.
+FAILURES = ("reset", "crashed", "down", "full")
+
+
+class Evidence:
+    """`past` has our Outcomes up to the finding. `now` is the last of them, and `theirs` its twin in `c`."""
+
+    def __init__(self, scenario, c, ours, finding):
+        self.layout, self.c, self.ours, self.rule = scenario.disk["layout"], c, ours, finding.rule
+        self.past = [one for one in ours.outcomes.values() if one.step.number <= (finding.step or one.step).number]
+        self.now = self.past[-1]
+        self.theirs = c.outcomes.get(self.now.step.number)
+        self.fault_seconds = sum(one.step.fault.seconds for one in self.past if one.step.fault)
+
+    def is_later_by_at_most(self, seconds):
+        return self.rule == "slow" and self.now.seconds - self.theirs.seconds < seconds + SECONDS
+
+
+def has_fault(outcome, *kinds, seconds=0):
+    fault = outcome.step.fault
+    return bool(fault) and fault.kind in kinds and fault.seconds >= seconds
+
+
+def lock_for_reads(e):
+    """The lock of a reader refuses a rollback, outlives a kill, and gets a frozen VM blocklisted."""
+    readers = [one for one in e.past if one.has_fresh_reader and e.layout != "layering"]
+    if e.rule in ERRORS:
+        return ((e.now in readers and e.now.step.arguments.get("action") == "apply")
+                or any(has_fault(one, "frozen", seconds=30) and one.vm == e.now.vm for one in readers))
+    return e.is_later_by_at_most(30) and any(one.step.arguments.get("how") == "SIGKILL" or has_fault(one, "frozen")
+                                             for one in readers)
+
+
+def handover(e):
+    """An exit gives up after 60 s and leaves the lock. A snapshot command waits only 30 s for the lock."""
+    if e.rule == "failed" and e.now.step.kind in ("img_snapshot", "internal_snapshot"):
+        if has_fault(e.now, "locked", "frozen", seconds=30) and e.now.seconds >= 30:
+            return True
+    has_left_lock = any("is not closed after 60 s" in line for line in e.ours.commands)
+    return has_left_lock and (e.is_later_by_at_most(30)
+                              or (e.rule == "failed" and e.now.step.arguments.get("action") == "apply"))
+
+
+def extra_work_of_gluster(e):
+    """Five operations for each spare descriptor, two more searches for a hole, an fstat a second in a stall."""
+    if e.rule != "operations":
+        return False
+    ours, theirs = e.ours.cost.operations, e.c.cost.operations
+    extra = ours - theirs
+    return excess_operations(e.c, e.ours) <= (5 * min(extra["open"], ours["zerofill"])
+                                              + min(extra["seek"], 2 * theirs["seek"])
+                                              + min(extra["fstat"], 3 * e.fault_seconds))
+
+
+def resync(e):
+    """A child that has failed is probed, and gets the writes that QEMU's driver leaves out."""
+    if not any(has_fault(one, *FAILURES) or one.step.kind == "replace_child" for one in e.past):
+        return False
+    if e.rule == "operations":
+        # Each copy asks for the block status, reads, and writes.
+        changes = e.c.cost.operations["write"] + e.c.cost.operations["write zeroes"]
+        return excess_operations(e.c, e.ours) <= 3 * changes + 3 * e.layout[2] * e.fault_seconds
+    return e.rule == "space" and any(one.wrong for one in e.c.outcomes.values())
+
+
+def error_instead_of_old_data(e):
+    """QEMU's driver returns wrong data. Or it acknowledges a write that only a broken secondary has got."""
+    failed = {server for one in e.past if has_fault(one, *FAILURES) for server in one.step.fault.servers.split()}
+    return e.rule in ERRORS and bool(e.theirs.wrong or (e.layout[0] == "primary" and failed == {"nbd0", "nbd1"}))
+
+
+ROWS = {
+    "1. rbd: read-ahead": lock_for_reads,
+    "4. rbd: handing the lock over": handover,
+    "9. gluster: extra work": extra_work_of_gluster,
+    "11. quorum: the resync": resync,
+    "12. quorum and replication: errors instead of old data": error_instead_of_old_data,
+}
+
+
+def row_of(scenario, c, ours, finding):
+    """The name of the row that admits a finding of the Run `ours`, or None."""
+    evidence = Evidence(scenario, c, ours, finding)
+    return next((name for name, admits in ROWS.items() if scenario.driver in name and admits(evidence)), None)

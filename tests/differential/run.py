@@ -1,0 +1,239 @@
+#!/usr/bin/env python3
+# SPDX-License-Identifier: GPL-2.0-or-later
+"""The differential test: random scenarios on real servers, with QEMU's drivers as the judge.
+
+Each scenario runs with QEMU's drivers, with ours, and with a random driver for each process. A finding is
+repeated, shrunk, and printed as shell commands. Needs root, and `scripts/test/cell.sh --prepare-only debian13`.
+See docs/testing.md.
+"""
+
+import argparse
+import collections
+import itertools
+import os
+import queue
+import random
+import signal
+import sys
+import tempfile
+import threading
+import time
+import traceback
+from concurrent.futures import ThreadPoolExecutor
+
+sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "qemu"))
+sys.dont_write_bytecode = True
+
+from exceptions import row_of  # noqa: E402
+from lib.cell import BUILD, Cell, Tree, kill_all  # noqa: E402
+from lib.harness import Environment  # noqa: E402
+from play import play  # noqa: E402
+from scenario import generate  # noqa: E402
+from storage import STORAGES  # noqa: E402
+from verdict import verdict  # noqa: E402
+from world import World  # noqa: E402
+
+# Rounds of further runs: how many with QEMU's drivers, how many with the suspect drivers, and how many of the
+# latter so far must be worse than all of the former. QEMU's drivers have races too.
+CONFIRMATION, SHRINKING = ((1, 2, 1), (5, 2, 2)), ((1, 1, 1), (1, 1, 2))
+# The files of an OSD only grow, so servers are replaced after this many runs.
+RUNS_PER_SERVER = 60
+CELL = "debian13"
+STOPPED = threading.Event()
+
+# A finding, and the Run that shows it.
+Case = collections.namedtuple("Case", "scenario sides run finding")
+
+
+def say(*lines):
+    print("\n".join(lines) + "\n", end="", flush=True)
+
+
+def in_parallel(function, items):
+    with ThreadPoolExecutor(max(1, len(items))) as threads:
+        return list(threads.map(function, items))
+
+
+class Lab:
+    """Runs scenarios of one driver, each on servers that no other run uses meanwhile."""
+
+    def __init__(self, driver, args):
+        self._args, self._idle, self._runs = args, queue.LifoQueue(), collections.Counter()
+        self._storages = [STORAGES[driver](f"differential-{os.getpid()}-{number}", Cell(CELL).suite)
+                          for number in range(args.jobs)]
+        for storage in self._storages:
+            self._idle.put(storage)
+        self._directory = os.path.join(BUILD, "tests", "differential")
+        os.makedirs(self._directory, exist_ok=True)
+
+    def run(self, scenario, sides, judge=None):
+        storage = self._idle.get()
+        try:
+            try:
+                return self._run_on(storage, scenario, sides, judge)
+            except Environment as error:
+                if STOPPED.is_set():
+                    raise
+                say(f"# {scenario.driver} {scenario.seed} gets new servers: {' '.join(str(error).split())}")
+                return self._run_on(storage, scenario, sides, judge)
+        finally:
+            self._idle.put(storage)
+
+    def judge(self, scenario):
+        """The Run with QEMU's drivers. They get a second try after a crash."""
+        run = self.run(scenario, "c")
+        return self.run(scenario, "c") if run.is_void() else run
+
+    def _run_on(self, storage, scenario, sides, judge):
+        ours = Cell(CELL, driver=scenario.driver)
+        ours.folder = os.path.abspath(self._args.modules or ours.folder)
+        self._runs[storage] += 1
+        is_reusable = False
+        with tempfile.TemporaryDirectory(dir=self._directory) as directory:
+            world = World(scenario, "c" if self._args.control else sides, {"c": ours.stock(), "ours": ours},
+                          storage, directory)
+            try:
+                run = play(world, scenario, judge)
+                storage.release()
+                is_reusable = self._runs[storage] % RUNS_PER_SERVER
+            finally:
+                for vm in world.vms:
+                    vm.kill()
+                if not is_reusable:
+                    storage.destroy()
+        if self._args.logs:
+            with open(f"{self._args.logs}/{scenario.driver}-{scenario.seed}-{sides}", "a", encoding="utf-8") as log:
+                log.write("\n".join(script(scenario, run)) + "\n\n")
+        return run
+
+    def destroy(self):
+        in_parallel(lambda storage: storage.destroy(), self._storages)
+
+
+def script(scenario, run):
+    return [f"# {scenario.disk}", "source tests/differential/commands.sh; begin", *run.commands]
+
+
+def describe(sides, finding):
+    return " ".join(f"{sides}: {finding.rule}: {finding.step or 'in total'}: {finding.detail}".split())
+
+
+def repeat(lab, case, scenario, rounds):
+    """The Case in new runs of a scenario; None if its finding is rare, or if QEMU's drivers have it too."""
+    def again(c, run):
+        return next((one for one in verdict(c, run)
+                     if one.key() == case.finding.key() and not row_of(scenario, c, run, one)), None)
+
+    judges, runs = [], []
+    for judge_count, run_count, needed in rounds:
+        judges += in_parallel(lambda _: lab.judge(scenario), range(judge_count))
+        runs += in_parallel(lambda _: lab.run(scenario, case.sides, judges[0]), range(run_count))
+        worse = [run for run in runs if all(again(c, run) for c in judges)]
+        if len(worse) < needed:
+            return None
+    return Case(scenario, case.sides, worse[0], again(judges[0], worse[0]))
+
+
+def shrink(lab, case):
+    """Removes parts until the finding needs each part that is left."""
+    def without(*parts):
+        return repeat(lab, case, case.scenario.only(set(case.scenario.parts()) - set(parts)), SHRINKING)
+
+    while True:
+        parts = [part for part in case.scenario.parts() if part != str(case.finding.key()[1])]
+        spare = {part: smaller for part, smaller in zip(parts, in_parallel(without, parts)) if smaller}
+        if not spare:
+            return case
+        # Of two parts that can replace each other, one has to stay.
+        parts = list(spare)
+        while len(parts) > 1 and not (smaller := without(*parts)):
+            parts = parts[len(parts) // 2:]
+        case = smaller if len(parts) > 1 else spare[parts[0]]
+
+
+def examine(lab, scenario, args):
+    """Prints the result of one scenario. Returns whether it has passed."""
+    name, c = f"{scenario.driver} {scenario.seed}", lab.judge(scenario)
+    for sides in args.sides:
+        run, rare_rules = lab.run(scenario, sides, c), set()
+        for finding in verdict(c, run):
+            if row := row_of(scenario, c, run, finding):
+                say(f'# {name}: admitted by "{row}": {describe(sides, finding)}')
+                continue
+            short = scenario._replace(steps=[step for step in scenario.steps if step.number in run.outcomes
+                                             and step.number <= (finding.step or step).number])
+            case = Case(short, sides, run, finding)
+            # One crash is proof enough.
+            if args.effort != "once" and finding.rule != "crashed":
+                if finding.rule in rare_rules or not (case := repeat(lab, case, short, CONFIRMATION)):
+                    say(f"# {name}: not repeatable: {describe(sides, finding)}")
+                    rare_rules.add(finding.rule)
+                    continue
+            if args.effort == "shrink":
+                say(f"# {name}: shrinking: {describe(sides, finding)}")
+                case = shrink(lab, case)
+            say(f"not ok - differential {name}: {describe(sides, case.finding)}",
+                f"# tests/differential/run.py {scenario.driver} --seed {scenario.seed} --sides {sides} "
+                f"--only {' '.join(case.scenario.parts())}",
+                *(f"#     {line}" for line in script(scenario, case.run)))
+            return False
+    say(f"ok - differential {name}" + " (until QEMU's driver crashed)" * c.is_void())
+    return True
+
+
+def arguments():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("drivers", nargs="+", choices=STORAGES)
+    parser.add_argument("--seed", type=int, default=random.randrange(10**9), help="the first seed; default: random")
+    parser.add_argument("--count", type=int, default=1, help="scenarios for each driver")
+    parser.add_argument("--minutes", type=float, help="start new scenarios for this long, instead of --count")
+    parser.add_argument("--jobs", type=int, default=8, help="runs at the same time, for each driver")
+    parser.add_argument("--only", nargs="*", metavar="PART", help="the parts of the scenario, as a finding names them")
+    parser.add_argument("--sides", nargs="+", choices=("ours", "mixed"), default=("ours", "mixed"))
+    parser.add_argument("--effort", choices=("once", "repeat", "shrink"), default="shrink",
+                        help="what to do with a finding before it is reported")
+    parser.add_argument("--modules", metavar="DIRECTORY", help="other modules of ours, below the build directory")
+    parser.add_argument("--control", action="store_true", help="compare QEMU's drivers with themselves")
+    parser.add_argument("--logs", metavar="DIRECTORY", help="write the commands and results of every run there")
+    return parser.parse_args()
+
+
+def main():
+    args, results = arguments(), []
+    labs = {driver: Lab(driver, args) for driver in args.drivers}
+    seeds = {driver: itertools.count(args.seed) for driver in labs}
+    end = time.monotonic() + 60 * (args.minutes or 0)
+    if args.logs:
+        os.makedirs(args.logs, exist_ok=True)
+
+    def work(driver):
+        for seed in seeds[driver]:
+            if STOPPED.is_set() or (time.monotonic() > end if args.minutes else seed >= args.seed + args.count):
+                return
+            scenario = generate(driver, seed)
+            try:
+                results.append(examine(labs[driver], scenario if args.only is None else scenario.only(args.only), args))
+            except Exception:  # The other scenarios still run.
+                if not STOPPED.is_set():
+                    say(f"not ok - differential {driver} {seed}: the test itself has failed",
+                        *(f"# {line}" for line in traceback.format_exc().splitlines()))
+                    results.append(False)
+
+    def stop(*_):
+        STOPPED.set()
+        kill_all()
+
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, stop)
+    try:
+        in_parallel(work, list(labs) * args.jobs)
+    finally:
+        kill_all()
+        in_parallel(Lab.destroy, labs.values())
+        Tree.close_all()
+    say(f"{results.count(True)} passed, {results.count(False)} failed")
+    return 0 if all(results) and not STOPPED.is_set() else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
