@@ -118,6 +118,14 @@ def fail_a_migration(t, name, guest):
     wait_for(lambda: lockers(t, name), 30, "the lock")
 
 
+def flush_after_a_tool_has_had_the_lock(t, name, guest):
+    guest.write(0, b"w" * BLOCK)
+    plain(t).rbd("object-map", "check", "--no-progress", spec(t, name))
+    check_equal(lockers(t, name), [])
+    guest.flush()
+    wait_for(lambda: lockers(t, name), 30, "the lock")
+
+
 def rollback_is_refused(t, cell, name, before):
     """Also after a backup script's snapshot."""
     image = make(t, name, SIZE, wanted=DEFAULT)
@@ -260,6 +268,8 @@ cases("rbd_beside_c", [
      ask_for_status),
     ("the source of a copy is not rolled back", with_both, rollback_is_refused, stay_idle_after_status),
     ("the source of a failed migration is not rolled back", with_both, rollback_is_refused, fail_a_migration),
+    ("a disk that was flushed after a handover is not rolled back", with_both, rollback_is_refused,
+     flush_after_a_tool_has_had_the_lock),
 ])
 cases("rbd_beside_c", [
     ("a reader that is cut off waits for a hole", with_both, reader_is_cut_off, False),

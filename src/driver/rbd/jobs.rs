@@ -46,7 +46,7 @@ pub(crate) enum Job {
     Refresh,
     /// One writer: acquire the exclusive lock again after another client has released it.
     Reacquire,
-    /// Acquire the exclusive lock for the read-ahead, if it is free.
+    /// Acquire the exclusive lock if it is free, and this client wants it.
     AcquireFree,
     /// Follow changes of the client's settings, add the background jobs that are due, and release a lock that reads no longer use.
     Poll,

@@ -531,6 +531,22 @@ TEST(rbd_flush_that_waits_for_a_hand_over_does_not_take_the_lock_back)
     rbd_close(&bs);
 }
 
+/* Without the lock, another client could roll the image back under the guest. */
+TEST(rbd_flush_of_a_guest_takes_a_free_lock_back)
+{
+    BlockDriverState bs = { 0 };
+
+    locked_node(&bs);
+    rbd.set_perm(&bs, QBR_PERM_CONSISTENT_READ | QBR_PERM_WRITE, 0);
+    CHECK_INT(write_one(&bs), 0);
+    CHECK_INT(tell(REQUEST), 1);
+    wait_until_free();
+    /* The cluster knows of the release a moment before the node does. */
+    WAIT_UNTIL(!rbd_run((struct rbd_request) { .op = R_FLUSH, .bs = &bs }) && ceph_lock_holder(IMAGE));
+    rbd_close(&bs);
+    CHECK_INT(ceph_lock_holder(IMAGE), 0);
+}
+
 /* An owner that lives is waited for, whether it answers or not. */
 static void check_waits(const void *answer, size_t length)
 {

@@ -167,21 +167,25 @@ impl Image {
     /// Has the worker acquire a free lock, if the read-ahead could have served a read with it. Does not wait.
     // DIVERGES: quick small reads of a writable disk acquire a free lock. A boot makes most of its reads before its first write.
     fn lock_for_read_ahead(&self, range: ByteRange, config: &Config, reading: &Reading<'_>) {
-        let (state, owner) = (&self.state, self.state.owner());
+        let owner = self.state.owner();
         let would_help =
             config.reads_own_data_ahead && range.bytes().unsigned_abs() <= config.read_ahead_block;
-        let may_write = || state.access() == Access::Write && owner.lock.has_writer();
         if would_help
-            && may_write()
-            && self.may_lock_for_reads(config)
+            && self.may_write()
+            && self.may_take_free_lock(config)
             && owner.lock.want_for_reads(|| reading.pay())
         {
             owner.jobs.add(Job::AcquireFree);
         }
     }
 
-    /// Whether reads may acquire a free lock. With `exclusive` only the claim acquires it.
-    fn may_lock_for_reads(&self, config: &Config) -> bool {
+    /// Whether a device, an export or a job may write to the node.
+    fn may_write(&self) -> bool {
+        self.state.access() == Access::Write && self.state.owner().lock.has_writer()
+    }
+
+    /// Whether a request that changes nothing may acquire a free lock. With `exclusive` only the claim acquires it.
+    fn may_take_free_lock(&self, config: &Config) -> bool {
         !config.is_exclusive
             && self.state.header().readiness.is_ready_but_for(Reason::NotLocked)
             && !self.operations.replay().is_inactive()
@@ -308,7 +312,19 @@ impl Image {
     pub(crate) async fn flush(&self, rq: &Request) -> Result<(), Error> {
         let _tracked = self.state.requests().track(Io::FLUSH);
         self.cache.saw_flush();
+        if self.state.header().readiness.has(Reason::NotLocked) {
+            self.lock_for_flush();
+        }
         self.make_durable(rq).await
+    }
+
+    /// Has the worker acquire a free lock, which protects the flushed writes from a rollback. Does not wait.
+    // DIVERGES: a flush acquires only a free lock. A request for it would take the lock from a VM after `qemu-img resize`.
+    fn lock_for_flush(&self) {
+        let owner = self.state.owner();
+        if self.may_write() && self.may_take_free_lock(&self.state.config()) && owner.lock.want_to_keep() {
+            owner.jobs.add(Job::AcquireFree);
+        }
     }
 
     /// Makes all acknowledged writes durable.
@@ -419,7 +435,7 @@ impl Image {
         let suits =
             |features: Features| features.contains(Features::FAST_DIFF) && refusal::allows_writes(features);
         let is_allowed = || {
-            self.may_lock_for_reads(&state.config())
+            self.may_take_free_lock(&state.config())
                 && state.context().peek(|context| suits(context.features)) == Some(true)
         };
         if self.chain.has_map_for_status() {

@@ -118,7 +118,7 @@ impl ExclusiveLock {
         }
         if lock.state() == State::Locked && lock.for_reads.is_active() {
             self.keep(rq).await?;
-        } else if last.is_none_or(|last| last.elapsed() >= STATUS_RETRY) && lock.want_for_status() {
+        } else if last.is_none_or(|last| last.elapsed() >= STATUS_RETRY) && lock.want_to_keep() {
             *last = Some(Instant::now());
             self.acquire_free(rq).await?;
         }

@@ -176,8 +176,8 @@ impl ManagedLock {
         is_due
     }
 
-    /// Has block status want the lock, unless this client has it or is acquiring it. True if the caller has to try it.
-    pub(crate) fn want_for_status(&self) -> bool {
+    /// Has block status or a flush want the lock, unless this client has it or is acquiring it. True if the caller has to try it.
+    pub(crate) fn want_to_keep(&self) -> bool {
         let mut inner = self.inner.lock();
         let is_due = inner.state == State::Unlocked;
         if is_due {

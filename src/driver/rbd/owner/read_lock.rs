@@ -25,7 +25,7 @@ const PAUSE: Duration = Duration::from_secs(60);
 pub(crate) struct ReadLock {
     /// Only reads want the lock: this client has changed nothing since it tried to acquire it.
     is_active: AtomicBool,
-    /// Block status wants the lock, and this client has written nothing since.
+    /// Block status or a flush wants the lock, and this client has written nothing since.
     is_kept: AtomicBool,
     /// The round trips that the lock has saved since reads tried to acquire it.
     saved: AtomicU64,
