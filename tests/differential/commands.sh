@@ -98,7 +98,7 @@ fill() {
     local bricks=$QBR_BUILD/servers/gluster/${QBR_GLUSTER:-}/bricks
     case $1 in
     osd) set_osd_full full ;;
-    brick*) mountpoint -q "$bricks" && { fallocate -l 2G "$bricks/filler" 2> /dev/null || true; } ;;
+    brick*) mountpoint -q "$bricks" && { fallocate -l 2G "$bricks/filler" || cat /dev/zero >> "$bricks/filler" || true; } ;;
     nbd*) prlimit --pid "$(pid_of "$1")" --fsize=0: ;;
     esac
 }

@@ -30,24 +30,38 @@ def has_fault(outcome, *kinds, seconds=0):
     return bool(fault) and fault.kind in kinds and fault.seconds >= seconds
 
 
-def lock_for_reads(e):
-    """The lock of a reader refuses a rollback, outlives a kill, and gets a frozen VM blocklisted."""
-    readers = [one for one in e.past if one.has_fresh_reader and e.layout != "layering"]
+def is_price_of_lock(e, holders):
+    """A lock refuses a rollback, outlives a kill, and gets a frozen VM blocklisted.
+
+    `holders` are the Outcomes of the steps at whose start only our VM may have had the lock.
+    """
+    if e.layout == "layering":
+        return False
     if e.rule in ERRORS:
-        return ((e.now in readers and e.now.step.arguments.get("action") == "apply")
-                or any(has_fault(one, "frozen", seconds=30) and one.vm == e.now.vm for one in readers))
+        return ((e.now in holders and e.now.step.arguments.get("action") == "apply")
+                or any(has_fault(one, "frozen", seconds=30) and one.vm == e.now.vm for one in holders))
     return e.is_later_by_at_most(30) and any(one.step.arguments.get("how") == "SIGKILL" or has_fault(one, "frozen")
-                                             for one in readers)
+                                             for one in holders)
+
+
+def lock_for_reads(e):
+    return is_price_of_lock(e, [one for one in e.past if one.has_fresh_reader])
 
 
 def handover(e):
-    """An exit gives up after 60 s and leaves the lock. A snapshot command waits only 30 s for the lock."""
+    """A VM keeps its lock after `qemu-img resize`. A snapshot command waits only 30 s for the lock. An exit
+    gives up after 60 s, and leaves the lock."""
+    holders, resized_vm = [], None
+    for one in e.past:
+        holders += [one] * bool(one.vm and one.vm == resized_vm)
+        if one.step.kind == "img_resize" or one.step.arguments.get("kind") == "write":
+            resized_vm = one.vm if one.step.kind == "img_resize" else None
     if e.rule == "failed" and e.now.step.kind in ("img_snapshot", "internal_snapshot"):
         if has_fault(e.now, "locked", "frozen", seconds=30) and e.now.seconds >= 30:
             return True
-    has_left_lock = any("is not closed after 60 s" in line for line in e.ours.commands)
-    return has_left_lock and (e.is_later_by_at_most(30)
-                              or (e.rule == "failed" and e.now.step.arguments.get("action") == "apply"))
+    if any("is not closed after 60 s" in line for line in e.ours.commands):
+        return e.is_later_by_at_most(30) or is_price_of_lock(e, [e.now])
+    return is_price_of_lock(e, holders)
 
 
 def extra_work_of_gluster(e):

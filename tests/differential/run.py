@@ -10,6 +10,7 @@ See docs/testing.md.
 import argparse
 import collections
 import itertools
+import math
 import os
 import queue
 import random
@@ -86,7 +87,7 @@ class Lab:
 
     def _run_on(self, storage, scenario, sides, judge):
         ours = Cell(CELL, driver=scenario.driver)
-        ours.folder = os.path.abspath(self._args.modules or ours.folder)
+        ours.folder = self._args.modules
         self._runs[storage] += 1
         is_reusable = False
         with tempfile.TemporaryDirectory(dir=self._directory) as directory:
@@ -184,31 +185,41 @@ def examine(lab, scenario, args):
 def arguments():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("drivers", nargs="+", choices=STORAGES)
-    parser.add_argument("--seed", type=int, default=random.randrange(10**9), help="the first seed; default: random")
-    parser.add_argument("--count", type=int, default=1, help="scenarios for each driver")
-    parser.add_argument("--minutes", type=float, help="start new scenarios for this long, instead of --count")
+    seeds = parser.add_mutually_exclusive_group(required=True)
+    seeds.add_argument("--seed", type=int, nargs="+", help="run the scenarios of these seeds")
+    seeds.add_argument("--minutes", type=float, help="start scenarios with fresh seeds for this long")
     parser.add_argument("--jobs", type=int, default=8, help="runs at the same time, for each driver")
     parser.add_argument("--only", nargs="*", metavar="PART", help="the parts of the scenario, as a finding names them")
-    parser.add_argument("--sides", nargs="+", choices=("ours", "mixed"), default=("ours", "mixed"))
+    parser.add_argument("--sides", nargs="+", choices=("ours", "mixed"), default=("ours", "mixed"),
+                        help="the runs that are compared with QEMU's drivers")
     parser.add_argument("--effort", choices=("once", "repeat", "shrink"), default="shrink",
                         help="what to do with a finding before it is reported")
     parser.add_argument("--modules", metavar="DIRECTORY", help="other modules of ours, below the build directory")
     parser.add_argument("--control", action="store_true", help="compare QEMU's drivers with themselves")
     parser.add_argument("--logs", metavar="DIRECTORY", help="write the commands and results of every run there")
-    return parser.parse_args()
+    args = parser.parse_args()
+    if os.geteuid():
+        parser.error("this needs root")
+    args.modules = os.path.realpath(args.modules or Cell(CELL).folder)
+    # Without our module, QEMU would load its own driver, and every scenario would pass.
+    for driver in args.drivers:
+        module = f"{args.modules}/block-{driver}.so"
+        if not os.path.exists(module) or Cell(CELL).run("test", "-f", module).status:
+            parser.error(f"{module} is missing, or is outside the build directory; `make differential` builds it")
+    return args
 
 
 def main():
     args, results = arguments(), []
     labs = {driver: Lab(driver, args) for driver in args.drivers}
-    seeds = {driver: itertools.count(args.seed) for driver in labs}
-    end = time.monotonic() + 60 * (args.minutes or 0)
+    seeds = {driver: iter(args.seed or itertools.count(random.randrange(10**9))) for driver in labs}
+    end = time.monotonic() + 60 * (math.inf if args.seed else args.minutes)
     if args.logs:
         os.makedirs(args.logs, exist_ok=True)
 
     def work(driver):
         for seed in seeds[driver]:
-            if STOPPED.is_set() or (time.monotonic() > end if args.minutes else seed >= args.seed + args.count):
+            if STOPPED.is_set() or time.monotonic() > end:
                 return
             scenario = generate(driver, seed)
             try:
