@@ -25,6 +25,9 @@ CORE = {"rbd": ("debian12", "debian13-forky", "debian13-backports", "qemu-10.0-b
         **dict.fromkeys(("quorum", "replication"), ("debian13", "qemu-11.1", "qemu-10.0-builtin"))}
 # The versions of QEMU, with the tiers in which the adapters are compiled against them.
 VERSIONS = {"10.0": CHECK, "7.2": ALL, "11.1": ALL, "10.2": ALL}
+# Seeds of the differential test. Most have found a defect of version 0.4.0.
+SEEDS = {"gluster": "42308124 42308134 440755713", "quorum": "944627991 944628002 944628036",
+         "rbd": "317101297 317101302 432228144", "replication": "1 2"}
 
 # The archive is a step of its own. Asking cargo again would wait for its lock.
 ABI = "QBR_ABI_NO_ARCHIVE=1 tests/abi/run.sh"
@@ -122,6 +125,10 @@ def others(driver, host):
     yield Step("iotests-quorum@qemu-10.0", ALL, 1, "scripts/test/iotests.sh 10.0 quorum", qemu, drivers=("quorum",))
     yield Step("iotests-rbd@qemu-10.0", ALL, 1, "scripts/test/iotests.sh 10.0 rbd", qemu + tree, drivers=("rbd",))
     yield Step("oracle@qemu-10.0", ALL, 1.5, "scripts/test/oracle.sh --short", qemu + tree, drivers=("rbd",))
+    for name, seeds in SEEDS.items():
+        yield Step(f"differential-{name}@debian13", ALL, 0.3,
+                   f"python3 tests/differential/run.py {name} --jobs 2 --effort repeat --seed {seeds}",
+                   ("build@debian13",), drivers=(name,))
     yield Step("unit-replication@qemu-10.0", ALL, 1, "scripts/test/unit-replication.sh 10.0", qemu, drivers=("replication",))
     yield abi("abi-asan", CHECK, "-v asan", driver, "archive")
     yield abi("abi", ALL, "-v plain", driver, "archive")

@@ -12,48 +12,6 @@ SIZE = 8 << 20
 SECRET = "secret,id=key,data=passphrase"
 
 
-@test()
-def image_made_by_the_c_driver_is_ours_to_use(t):
-    with Daemon(t.stock, t.work) as daemon:
-        error = daemon.create({"volume": "plain", "path": t.image(), "server": [t.gluster.server()]}, SIZE)
-        check(error is None, error)
-    t.io(t.url(), "read -P 0 0 8M", "write -P 1 0 8M", "read -P 1 0 8M")
-
-
-@test()
-def image_made_by_us_is_the_c_drivers_to_use(t):
-    t.img("create", "-q", "-f", "raw", "-o", "preallocation=full", t.url(), str(SIZE))
-    with Daemon(t.stock, t.work) as daemon:
-        daemon.add(t.node())
-        with Client(t.work, daemon.export()) as client:
-            check(client.size == SIZE, client.size)
-            client.write(12345, b"abc" * 1000)
-            client.flush()
-    t.img("convert", "-f", "raw", "-O", "raw", t.url(), t.path("copy"))
-    with open(t.path("copy"), "rb") as copy:
-        check(copy.read() == bytes(12345) + b"abc" * 1000 + bytes(SIZE - 12345 - 3000), "the bytes differ")
-
-
-@test()
-def qcow2_written_alternately_stays_sound(t):
-    t.img("create", "-q", "-f", "qcow2", t.url("a.qcow2"), str(SIZE))
-    source, expected = random.Random(3), bytearray(SIZE)
-    for turn in range(4):
-        with Daemon(t.stock if turn % 2 else t.cell, t.work) as daemon:
-            daemon.add(t.node("a.qcow2", node="file"))
-            daemon.add({"driver": "qcow2", "node-name": "g", "file": "file"})
-            with Client(t.work, daemon.export()) as client:
-                for _ in range(40):
-                    offset, data = source.randrange(SIZE - 70000), source.randbytes(source.randrange(1, 70000))
-                    client.write(offset, data)
-                    expected[offset:offset + len(data)] = data
-                client.flush()
-                check(client.read_all() == bytes(expected), f"turn {turn}")
-            if not turn % 2:
-                check(daemon.quit() == 0, daemon.output())
-    t.img("check", "-q", "-f", "qcow2", t.url("a.qcow2"))
-
-
 def read_with_c_driver(t, form, **more):
     """The disk, as the C driver reads it. The C driver must also read every sector of the file."""
     with Daemon(t.stock, t.work, "--object", SECRET) as daemon:

@@ -13,26 +13,16 @@ SEED = int(os.environ.get("QBR_SEED", "20250805"))
 REQUESTS = int(os.environ.get("QBR_REQUESTS", "1500"))
 
 
-def mix(t, cell, volume, model, requests, *daemon_args, export=None, **node):
-    with Daemon(cell, t.work, *daemon_args) as daemon:
-        daemon.add(t.node(volume=volume, **{"discard": "unmap", **node}))
-        if export:
-            daemon.raw("nbd-server-start", {"addr": {"type": "unix", "data": {"path": "nbdx"}}})
-            daemon.raw("block-export-add", {"type": "nbd", "id": "e", "node-name": "g", "name": "g", "writable": True, **export})
-            name = "nbdx"
-        else:
-            name = daemon.export()
-        with Client(t.work, name) as client:
+def mix(t, volume, model, requests):
+    with Daemon(t.cell, t.work) as daemon:
+        daemon.add(t.node(volume=volume, discard="unmap"))
+        with Client(t.work, daemon.export()) as client:
             slowest = model.run(client, requests)
             model.check_all(client)
             client.flush()
-            if export and cell.version < (8, 0):
-                # That NBD server aborts when a client of an export in an iothread leaves, whatever the driver is.
-                daemon.kill()
         t.note(f"seed {model.seed}, {model.counts}, slowest reply {slowest * 1000:.0f} ms")
-        if not cell.is_stock and daemon.process.poll() is None:
-            check(daemon.quit() == 0, daemon.output())
-            check(daemon.output() == "", daemon.output())
+        check(daemon.quit() == 0, daemon.output())
+        check(daemon.output() == "", daemon.output())
 
 
 def read_through(t, cell, volume):
@@ -45,31 +35,12 @@ def read_through(t, cell, volume):
 def ours_then_c_driver(t, volume):
     t.img("create", "-q", "-f", "raw", t.url(volume=volume), str(SIZE))
     model = Model(SIZE, SEED)
-    mix(t, t.cell, volume, model, REQUESTS)
+    mix(t, volume, model, REQUESTS)
     compare(bytes(model.data), read_through(t, t.stock, volume), "what the C driver reads")
-
-
-def c_driver_then_ours(t, volume):
-    t.img("create", "-q", "-f", "raw", t.url(volume=volume), str(SIZE))
-    model = Model(SIZE, SEED + 1)
-    mix(t, t.stock, volume, model, REQUESTS // 2)
-    compare(bytes(model.data), read_through(t, t.cell, volume), "what our driver reads")
-
-
-def variant(t, daemon_args, export, node):
-    t.img("create", "-q", "-f", "raw", t.url(), str(SIZE))
-    model = Model(SIZE, SEED + 2)
-    mix(t, t.cell, "plain", model, REQUESTS, *daemon_args, export=export, **node)
-    compare(bytes(model.data), t.gluster_bytes(), "the file on the brick")
 
 
 cases("nbd_model", [
     (f"random mix on {volume} is what the C driver reads", ours_then_c_driver, volume) for volume in ("plain", "replica3", "shard")
-] + [
-    (f"random mix of the C driver on {volume} is what we read", c_driver_then_ours, volume) for volume in ("plain", "replica3", "shard")
-] + [
-    ("random mix in an iothread", variant, ("--object", "iothread,id=io"), {"iothread": "io"}, {}),
-    ("random mix with cache.direct", variant, (), None, {"cache": {"direct": True}}),
 ])
 
 
@@ -77,7 +48,7 @@ cases("nbd_model", [
 def random_mix_on_replica3_is_what_a_new_process_reads(t):
     t.img("create", "-q", "-f", "raw", t.url(volume="replica3"), str(SIZE))
     model = Model(SIZE, SEED + 3)
-    mix(t, t.cell, "replica3", model, REQUESTS // 3)
+    mix(t, "replica3", model, REQUESTS // 3)
     compare(bytes(model.data), read_through(t, t.cell, "replica3"), "what a new process reads")
 
 

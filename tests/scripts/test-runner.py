@@ -129,7 +129,7 @@ def test_that_every_cell_skips_is_named(folder):
 
 def named_steps_bring_only_what_they_need(_):
     names = chosen("check-all", ["*@debian13"], "gluster")
-    assert names == ["tree-trixie", "source-10.0", "build@debian13", "gluster-alone@debian13", "gluster@debian13", "gluster-software@debian13"], names
+    assert names == ["tree-trixie", "source-10.0", "build@debian13", "differential-gluster@debian13", "gluster-alone@debian13", "gluster@debian13", "gluster-software@debian13"], names
 
 
 def cells_on_request_run_only_when_named(_):
