@@ -7,7 +7,7 @@
 # that were built before from this version of the project are kept.
 # Variables: QBR_REFRESH=1 (look for a newer QEMU in the archive first), DEB_BUILD_OPTIONS (default: nocheck, as `make check` runs
 # the unit tests), QBR_ARCHIVE (a ready archive, to try the packaging), QBR_BUILD, QBR_SRC.
-# Each is built in a private tree of its release, with the release's own Rust, by a user without rights, and without network:
+# Each is built in a private tree of its release, with the release's own Rust, by a user id of its own, and without network:
 # the crates are in the source package.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
@@ -118,10 +118,10 @@ END
     step "building it for Debian $number (minutes)"
     # The user of the build may not enter a home directory.
     [[ -z ${QBR_ARCHIVE:-} ]] || cp "$QBR_ARCHIVE" "$work/archive.a"
-    chown -R nobody:nogroup "$work"
+    hand_to_builder "$work"
     # shellcheck disable=SC2016
     run_logged "deb-$suite" unshare --net "$QBR_TOP/scripts/servers/in-root" "$suite" "DEB_BUILD_OPTIONS=${DEB_BUILD_OPTIONS-nocheck}" "cross=$cross" \
-        "QBR_ARCHIVE=${QBR_ARCHIVE:+${work#"$tree"}/archive.a}" setpriv --reuid=nobody --regid=nogroup --clear-groups --no-new-privs \
+        "QBR_ARCHIVE=${QBR_ARCHIVE:+${work#"$tree"}/archive.a}" "${AS_BUILDER[@]}" \
         env -C "${work#"$tree"}" sh -ec 'dpkg-source -x ./*.dsc source; cd source; dpkg-buildpackage $cross -us -uc -b; dpkg-genchanges -S > ../source.changes' ||
         die "the packages for $suite could not be built"
     chown -R root:root "$work"

@@ -8,6 +8,7 @@
 #   need_root "$@"                         re-run the calling script with sudo when not root: for what starts servers or mounts
 #   need_build "$@"                        the same, but only where files in the build folder are root's: for all that just builds
 #   need_mounts                            end with a clear message where file systems can't be mounted
+#   hand_to_builder DIRECTORY              give it to a user id that nothing else has; "${AS_BUILDER[@]}" CMD runs CMD with that id
 #   need_packages PACKAGE...               install the packages that are missing, and only those; nothing with QBR_NO_INSTALL=1
 #   debian_mirror main|security [REGEX]    print the URL of Debian's archive: QBR_MIRROR or QBR_SECURITY_MIRROR, else apt's; or nothing
 #   apt_transport_settings                 print the part of apt's configuration that says how to reach a mirror
@@ -107,6 +108,21 @@ need_build() {
 need_mounts() {
     unshare --mount --propagation private true 2> /dev/null ||
         cannot "this needs to mount file systems, and may not do so here; in a container: --privileged"
+}
+
+# Any process with the id of a build could change its files through /proc/PID/cwd, and so the scripts that root runs at
+# the installation. `nobody` is shared with daemons.
+hand_to_builder() {
+    local id
+    id=$(python3 -I -B -c '
+import os, sys
+sys.path.insert(0, sys.argv[1])
+from qemu_block_rs import privileges
+privileges.become(privileges.STRANGER)
+print(os.getuid())' "$QBR_TOP/packaging/tools") || die "there is no free user id for the build"
+    chown -R "$id:$id" "$1"
+    # shellcheck disable=SC2034
+    AS_BUILDER=(setpriv "--reuid=$id" "--regid=$id" --clear-groups --no-new-privs)
 }
 
 host_suite() {

@@ -89,14 +89,14 @@ build() {
     [[ $ARCHITECTURE != "$(dpkg --print-architecture)" ]] ||
         need_packages debhelper $(qemu_packages "$(< "$source/VERSION")") $(blkio_packages "$(< "$source/VERSION")")
 
-    # The user nobody may have no access to the checkout.
+    # The user of the build may have no access to the checkout.
     mkdir -p /build/qemu /build/modules/source
     mount --bind "$source" /build/qemu
     cd /build/modules/source
     for package in "${kit[@]}"; do dpkg-deb -x "$package" kit; done
     write_packaging "$qemu" "${kit[0]}"
-    chown -R nobody:nogroup /build/modules
-    run_logged "modules-$suite" unshare --net setpriv --reuid=nobody --regid=nogroup --clear-groups --no-new-privs \
+    hand_to_builder /build/modules
+    run_logged "modules-$suite" unshare --net "${AS_BUILDER[@]}" \
         env QEMU_SOURCE=/build/qemu dpkg-buildpackage "-a$ARCHITECTURE" -us -uc -b -nc || die "the modules for QEMU $qemu could not be built"
     run_logged "lintian-modules-$suite" lintian --allow-root --fail-on error ../*.deb || die "lintian finds errors in the package for QEMU $qemu"
     # An interrupted copy must not count as a package.

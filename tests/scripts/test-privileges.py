@@ -14,6 +14,7 @@ from qemu_block_rs import privileges
 from qemu_block_rs.privileges import STRANGER, call, controllers, safe_user
 
 OTHER = 65533
+LIB = os.path.abspath(os.path.join(__file__, "../../../scripts/lib.sh"))
 
 
 def make(path, user=0, mode=0o755, is_directory=False, group=OTHER):
@@ -86,11 +87,23 @@ def file_is_read_with_the_rights_of_the_user(folder):
     assert "not a regular file" in failure_of(privileges.read_as, 0, f"{folder}/fifo")
 
 
+def only_the_build_of_the_packages_can_change_its_files(folder):
+    script = 'source "$0"; hand_to_builder .; exec "${AS_BUILDER[@]}" sh -c "echo own > postinst; echo; read line"'
+    with subprocess.Popen(["bash", "-ec", script, LIB], cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as build:
+        build.stdout.readline()
+        subprocess.run(["sh", "-c", f"echo foreign >> /proc/{build.pid}/cwd/postinst"], user=NOBODY, group=NOBODY,
+                       extra_groups=[], stderr=subprocess.DEVNULL, check=False)
+    with open(f"{folder}/postinst", encoding="ascii") as file:
+        assert file.read() == "own\n", "another process has changed the file"
+        assert os.fstat(file.fileno()).st_uid not in [account.pw_uid for account in pwd.getpwall()]
+
+
 def main():
     failed = 0
     for test in (stranger_has_no_account_no_group_and_no_capability, child_has_neither_the_terminal_nor_other_files_of_the_caller,
                  programs_of_a_child_get_only_the_variables_that_they_need, child_that_hangs_or_dies_is_a_failure,
-                 path_belongs_to_whoever_can_change_a_part_of_it, file_is_read_with_the_rights_of_the_user):
+                 path_belongs_to_whoever_can_change_a_part_of_it, file_is_read_with_the_rights_of_the_user,
+                 only_the_build_of_the_packages_can_change_its_files):
         name = f"privileges: {test.__name__.replace('_', ' ')}"
         if os.geteuid():
             print(f"skip - {name} # needs root")
