@@ -16,10 +16,14 @@ class Evidence:
 
     def __init__(self, scenario, c, ours, finding):
         self.layout, self.c, self.ours, self.rule = scenario.disk["layout"], c, ours, finding.rule
+        self.format = scenario.disk["format"]
         self.past = [one for one in ours.outcomes.values() if one.step.number <= (finding.step or one.step).number]
         self.now = self.past[-1]
         self.theirs = c.outcomes.get(self.now.step.number)
         self.fault_seconds = sum(one.step.fault.seconds for one in self.past if one.step.fault)
+
+    def has_logged(self, text):
+        return any(text in line for line in self.ours.commands)
 
     def is_later_by_at_most(self, seconds):
         return self.rule == "slow" and self.now.seconds - self.theirs.seconds < seconds + SECONDS
@@ -59,19 +63,35 @@ def handover(e):
     if e.rule == "failed" and e.now.step.kind in ("img_snapshot", "internal_snapshot"):
         if has_fault(e.now, "locked", "frozen", seconds=30) and e.now.seconds >= 30:
             return True
-    if any("is not closed after 60 s" in line for line in e.ours.commands):
+    if e.has_logged("is not closed after 60 s"):
         return e.is_later_by_at_most(30) or is_price_of_lock(e, [e.now])
     return is_price_of_lock(e, holders)
 
 
+def other_clients(e):
+    """A blocklisted VM asks once for each request. A second writer of a qcow2 image grows it."""
+    if e.rule == "operations":
+        return (e.has_logged("blocklisted")
+                and excess_operations(e.c, e.ours) <= sum(one.failed_requests for one in e.past))
+    if e.format != "qcow2":
+        return False
+    second_writers = [one for one in e.past if one.vm and one.step.kind.startswith("img_") and one.changes_data]
+    if e.rule == "space":
+        return bool(second_writers) and any(one.wrong or one.status for one in e.c.outcomes.values())
+    return (e.rule == "changes data where C refuses" and e.now in second_writers
+            and "Invalid argument" in e.theirs.message)
+
+
 def extra_work_of_gluster(e):
-    """Five operations for each spare descriptor, two more searches for a hole, an fstat a second in a stall."""
+    """Five operations for each spare descriptor, two more searches for a hole, an fstat a second in a stall,
+    and reads of the backing image of a node that has lost writes."""
     if e.rule != "operations":
         return False
     ours, theirs = e.ours.cost.operations, e.c.cost.operations
     extra = ours - theirs
     return excess_operations(e.c, e.ours) <= (5 * min(extra["open"], ours["zerofill"])
                                               + min(extra["seek"], 2 * theirs["seek"])
+                                              + extra["read"] * e.has_logged("takes no more requests")
                                               + min(extra["fstat"], 3 * e.fault_seconds))
 
 
@@ -95,6 +115,7 @@ def error_instead_of_old_data(e):
 ROWS = {
     "1. rbd: read-ahead": lock_for_reads,
     "4. rbd: handing the lock over": handover,
+    "5. rbd: blocklisting and other writers": other_clients,
     "9. gluster: extra work": extra_work_of_gluster,
     "11. quorum: the resync": resync,
     "12. quorum and replication: errors instead of old data": error_instead_of_old_data,

@@ -42,6 +42,8 @@ class Outcome:
     vm: str = None
     # At the start of the step, the guest has just read, and has not written yet.
     has_fresh_reader: bool = False
+    # How often a guest request has failed, retries included.
+    failed_requests: int = 0
     # For each image with wrong data, a description.
     wrong: dict = dataclasses.field(default_factory=dict)
 

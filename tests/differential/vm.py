@@ -118,6 +118,7 @@ class Vm:
                     world.content = world.content.uncached() if status else world.content.flushed()
                 if status:
                     failed.append(request)
+                    world.outcome.failed_requests += 1
                 elif request.kind == READ:
                     self._last_read = time.monotonic()
                     world.note_wrong("guest", world.content.violation(request.offset, data))
