@@ -34,7 +34,7 @@ typedef struct QemuOpts QemuOpts;
 typedef struct ReplicationState ReplicationState;
 
 /* Raised whenever a declaration below changes; an adapter and an archive with different numbers do not register. */
-#define QBR_HOST_VERSION 33u
+#define QBR_HOST_VERSION 34u
 
 /* Modules and built-in drivers alike keep these services to themselves. */
 #ifndef QBR_HOST_API
@@ -284,6 +284,8 @@ QBR_HOST_API void qbr_host_quorum_schedule_watch(QbrQuorumNode *node, uint32_t d
  * thread.
  */
 QBR_HOST_API void qbr_host_quorum_schedule_resync(QbrQuorumNode *node, uint32_t delay_ms);
+/* Likewise for qbr_quorum_co_probe(), as a periodic probe. */
+QBR_HOST_API void qbr_host_quorum_schedule_probe(QbrQuorumNode *node, uint32_t delay_ms);
 /* Lets this process take the migration of a VM that has a set. Once, when the driver is registered. */
 QBR_HOST_API void qbr_host_quorum_accept_migrations(void);
 /* Until the node is unregistered, a migration fails unless its target has called that function. Once, in the open. */
@@ -291,7 +293,10 @@ QBR_HOST_API void qbr_host_quorum_guard_migrations(QbrQuorumNode *node);
 /* Asks .bdrv_child_perm for each child again. 0, or -errno with *errp set. In the open, and in qbr_quorum_co_prepare_resync(). */
 QBR_HOST_API int qbr_host_quorum_refresh_perms(QbrQuorumNode *node, Error **errp);
 typedef void (*QbrWorkFn)(void *opaque);
-/* Calls @work in a coroutine of the node's event loop, as a request of the node, and waits for it. Main loop. */
+/*
+ * Calls @work in a coroutine of the node's event loop, as a request of the node, and waits for it. Unless it
+ * @is_in_open, then drains the node: @work may have left operations or probes in flight. Main loop.
+ */
 QBR_HOST_API void qbr_host_quorum_run(QbrQuorumNode *node, bool is_in_open, QbrWorkFn work, void *opaque);
 /* Whether a drain of the node itself has begun and not ended. Any thread. */
 QBR_HOST_API bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node);
@@ -303,6 +308,8 @@ QBR_HOST_API void qbr_host_quorum_hold(QbrQuorumNode *node);
 QBR_HOST_API void qbr_host_quorum_release(QbrQuorumNode *node);
 /* Starts a flush of the node as a request of its own, whose result nobody gets. It may run before this returns. In a request of the node. */
 QBR_HOST_API void qbr_host_quorum_start_flush(QbrQuorumNode *node);
+/* Likewise for qbr_quorum_co_probe(), also during a drain. */
+QBR_HOST_API void qbr_host_quorum_start_probe(QbrQuorumNode *node);
 
 /* What the monitor shows of one child. */
 typedef struct QbrChildReport {
@@ -352,9 +359,10 @@ QBR_HOST_API bool qbr_host_child_is_on_gluster(BdrvChild *child);
 QBR_HOST_API bool qbr_host_child_yank(BdrvChild *child);
 /*
  * Has the kernel discard what the server of an NBD child has not received, when the current connection is closed or the process dies.
+ * Turns TCP keepalive on, without which a request that a dead host had received would wait for ever.
  * Does nothing for other children. In a request, while the child has no other operation that could make it reconnect.
  */
-QBR_HOST_API void qbr_host_child_reset_at_close(BdrvChild *child);
+QBR_HOST_API void qbr_host_child_set_socket_options(BdrvChild *child);
 /* The absolute file name, or the URI, of the child's image; never NULL. Main loop. */
 QBR_HOST_API char *qbr_host_child_filename(BdrvChild *child);
 

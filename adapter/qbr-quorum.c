@@ -22,19 +22,20 @@
 #include "qbr-host.h"
 #include "qemu-block-rs.h"
 
-/* How often a resync looks whether a drain has ended. */
+/* How often a resync or a probe looks whether a drain has ended. */
 #define QBR_DRAIN_POLL_MS 100
 
 struct QbrQuorumNode {
     /* NULL once the node is unregistered. */
     BlockDriverState *bs;
     Object *object;
-    /* The registration, and a resync that waits for the lock of the graph. Main loop only. */
+    /* The registration, and each resync or probe that waits for the lock of the graph. Main loop only. */
     unsigned references;
     ReplicationState *replication;
     /* Timers run in the main loop, so they don't race with a close or with a move to another event loop. */
     QEMUTimer *watch_timer;
     QEMUTimer *resync_timer;
+    QEMUTimer *probe_timer;
     /* The value of the property. */
     uint64_t resync_speed;
     bool guards_migrations;
@@ -133,7 +134,7 @@ void qbr_host_quorum_schedule_watch(QbrQuorumNode *node, uint32_t delay_ms)
     qbr_timer_schedule(node->watch_timer, delay_ms);
 }
 
-/* --- Resync --------------------------------------------------------------------------------------------------------------- */
+/* --- Resync and probes ---------------------------------------------------------------------------------------------------- */
 
 static void qbr_node_unref(QbrQuorumNode *node)
 {
@@ -142,38 +143,79 @@ static void qbr_node_unref(QbrQuorumNode *node)
     }
 }
 
+/*
+ * Begins the request of a @timer that has expired, and drops the timer's reference. Returns NULL if the node is
+ * closed, or is drained; the timer then expires again. With the graph locked: a writer may drain or close the
+ * node, and would wait for a request in flight.
+ */
+static BlockDriverState *qbr_begin_timed_request(QbrQuorumNode *node, QEMUTimer *timer)
+{
+    BlockDriverState *bs = node->bs;
+
+    if (bs && qbr_host_quorum_is_quiesced(node)) {
+        qbr_timer_schedule(timer, QBR_DRAIN_POLL_MS);
+        bs = NULL;
+    }
+    qbr_node_unref(node);
+    if (bs) {
+        bdrv_inc_in_flight(bs);
+    }
+    return bs;
+}
+
 static void coroutine_fn qbr_resync_entry(void *opaque)
 {
     QbrQuorumNode *node = opaque;
     BlockDriverState *bs;
 
-    /* The lock comes first: whoever holds it for writing may drain or close the node, and would wait for a request in flight. */
     bdrv_graph_co_rdlock();
-    bs = node->bs;
-    if (bs && qbr_host_quorum_is_quiesced(node)) {
-        qbr_timer_schedule(node->resync_timer, QBR_DRAIN_POLL_MS);
-        bs = NULL;
-    }
-    qbr_node_unref(node);
-    if (!bs) {
-        bdrv_graph_co_rdunlock();
-        return;
-    }
-    bdrv_inc_in_flight(bs);
-    if (qbr_quorum_co_prepare_resync(bs)) {
+    bs = qbr_begin_timed_request(node, node->resync_timer);
+    if (bs && qbr_quorum_co_prepare_resync(bs)) {
         aio_co_reschedule_self(bdrv_get_aio_context(bs));
         qbr_quorum_co_resync(bs);
     }
     bdrv_graph_co_rdunlock();
-    bdrv_dec_in_flight(bs);
+    if (bs) {
+        bdrv_dec_in_flight(bs);
+    }
+}
+
+static void coroutine_fn qbr_periodic_probe_entry(void *opaque)
+{
+    QbrQuorumNode *node = opaque;
+    BlockDriverState *bs;
+
+    bdrv_graph_co_rdlock();
+    bs = qbr_begin_timed_request(node, node->probe_timer);
+    if (bs) {
+        aio_co_reschedule_self(bdrv_get_aio_context(bs));
+        qbr_quorum_co_probe(bs, true);
+    }
+    bdrv_graph_co_rdunlock();
+    if (bs) {
+        bdrv_dec_in_flight(bs);
+    }
+}
+
+static void qbr_enter_for_timer(QbrQuorumNode *node, CoroutineEntry *entry)
+{
+    node->references++;
+    qemu_aio_coroutine_enter(qemu_get_aio_context(), qemu_coroutine_create(entry, node));
 }
 
 static void qbr_resync_timer_cb(void *opaque)
 {
-    QbrQuorumNode *node = opaque;
+    qbr_enter_for_timer(opaque, qbr_resync_entry);
+}
 
-    node->references++;
-    qemu_aio_coroutine_enter(qemu_get_aio_context(), qemu_coroutine_create(qbr_resync_entry, node));
+static void qbr_probe_timer_cb(void *opaque)
+{
+    qbr_enter_for_timer(opaque, qbr_periodic_probe_entry);
+}
+
+void qbr_host_quorum_schedule_probe(QbrQuorumNode *node, uint32_t delay_ms)
+{
+    qbr_timer_schedule(node->probe_timer, delay_ms);
 }
 
 void qbr_host_quorum_schedule_resync(QbrQuorumNode *node, uint32_t delay_ms)
@@ -252,6 +294,9 @@ void qbr_host_quorum_run(QbrQuorumNode *node, bool is_in_open, QbrWorkFn fn, voi
     /* QEMU 7.2 opens and closes nodes in coroutines too. */
     if (qemu_in_coroutine()) {
         fn(opaque);
+        if (!is_in_open) {
+            bdrv_drain(node->bs);
+        }
         return;
     }
     /* A child may have pulled the new node into its iothread, whose lock nobody holds yet. */
@@ -262,6 +307,8 @@ void qbr_host_quorum_run(QbrQuorumNode *node, bool is_in_open, QbrWorkFn fn, voi
     AIO_WAIT_WHILE(ctx, !qatomic_load_acquire(&work.has_ended));
     if (is_in_open) {
         qbr_context_unlock(ctx);
+    } else {
+        bdrv_drain(node->bs);
     }
 }
 
@@ -428,6 +475,18 @@ void coroutine_fn qbr_host_quorum_start_flush(QbrQuorumNode *node)
     qemu_coroutine_enter(qemu_coroutine_create(qbr_flush_entry, node->bs));
 }
 
+static void coroutine_fn qbr_probe_entry(void *opaque)
+{
+    qbr_quorum_co_probe(opaque, false);
+    qbr_release_entry(opaque);
+}
+
+void coroutine_fn qbr_host_quorum_start_probe(QbrQuorumNode *node)
+{
+    qbr_host_quorum_hold(node);
+    qemu_coroutine_enter(qemu_coroutine_create(qbr_probe_entry, node->bs));
+}
+
 /* --- The node ------------------------------------------------------------------------------------------------------------- */
 
 QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs)
@@ -440,6 +499,7 @@ QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs)
     node->replication = replication_new(bs, &qbr_colo_ops);
     node->watch_timer = qbr_timer_new(qbr_watch_timer_cb, node);
     node->resync_timer = qbr_timer_new(qbr_resync_timer_cb, node);
+    node->probe_timer = qbr_timer_new(qbr_probe_timer_cb, node);
     return node;
 }
 
@@ -451,6 +511,7 @@ void qbr_host_quorum_unregister(QbrQuorumNode *node)
     replication_remove(node->replication);
     timer_free(node->watch_timer);
     timer_free(node->resync_timer);
+    timer_free(node->probe_timer);
     object_unparent(node->object);
     object_unref(node->object);
     node->bs = NULL;
@@ -541,13 +602,22 @@ static int qbr_nbd_socket(BdrvChild *child)
     return object_dynamic_cast(channel, TYPE_QIO_CHANNEL_SOCKET) ? ((QIOChannelSocket *) channel)->fd : -1;
 }
 
-void qbr_host_child_reset_at_close(BdrvChild *child)
+void qbr_host_child_set_socket_options(BdrvChild *child)
 {
     const struct linger at_once = { .l_onoff = 1, .l_linger = 0 };
+    /* A host that has rebooted answers the next probe with a reset. Any other outage may last ten minutes. */
+    const int on = 1, seconds = 5, probes = 127;
     int fd = qbr_nbd_socket(child);
 
     if (fd >= 0 && setsockopt(fd, SOL_SOCKET, SO_LINGER, &at_once, sizeof(at_once)) < 0) {
         warn_report("node '%s': the kernel may send requests after their connection was closed: %s", child->bs->node_name, strerror(errno));
+    }
+    /* A Unix socket refuses the first option, and needs none of them. */
+    if (fd >= 0 && setsockopt(fd, IPPROTO_TCP, TCP_KEEPCNT, &probes, sizeof(probes)) == 0 &&
+        (setsockopt(fd, IPPROTO_TCP, TCP_KEEPIDLE, &seconds, sizeof(seconds)) < 0 ||
+         setsockopt(fd, IPPROTO_TCP, TCP_KEEPINTVL, &seconds, sizeof(seconds)) < 0 ||
+         setsockopt(fd, SOL_SOCKET, SO_KEEPALIVE, &on, sizeof(on)) < 0)) {
+        warn_report("node '%s': TCP keepalive can't be turned on: %s", child->bs->node_name, strerror(errno));
     }
 }
 

@@ -591,6 +591,17 @@ bool qbr_quorum_co_prepare_resync(BlockDriverState *bs);
 void qbr_quorum_co_resync(BlockDriverState *bs);
 
 /*
+ Checks that the members of a set answer, and identifies those that have failed. `is_periodic` is true for
+ the call that `qbr_host_quorum_schedule_probe()` has asked for. In a coroutine that counts as a request of the
+ node; several calls may be in flight.
+
+ # Safety
+ `bs` is NULL or a quorum node.
+ */
+void qbr_quorum_co_probe(BlockDriverState *bs,
+                         bool is_periodic);
+
+/*
  Calls `qbr_host_quorum_report_child()` with @list for each child. Main loop. On failure @errp is set.
 
  # Safety

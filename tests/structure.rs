@@ -101,7 +101,7 @@ mod tests {
 
     const QUORUM: &str = "src/driver/quorum/";
     /// The layers of a quorum, the lowest first.
-    const QUORUM_LAYERS: [&str; 16] = [
+    const QUORUM_LAYERS: [&str; 17] = [
         "vote",
         "ledger",
         "superblock",
@@ -115,6 +115,7 @@ mod tests {
         "requests",
         "report",
         "colo",
+        "probe",
         "resync",
         "commands",
         "node",

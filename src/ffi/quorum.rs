@@ -535,6 +535,22 @@ pub unsafe extern "C" fn qbr_quorum_co_resync(bs: *mut BlockDriverState) {
     unsafe { guard::request(c"qbr_quorum_co_resync", bs, body) };
 }
 
+/// Checks that the members of a set answer, and identifies those that have failed. `is_periodic` is true for
+/// the call that `qbr_host_quorum_schedule_probe()` has asked for. In a coroutine that counts as a request of the
+/// node; several calls may be in flight.
+///
+/// # Safety
+/// `bs` is NULL or a quorum node.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qbr_quorum_co_probe(bs: *mut BlockDriverState, is_periodic: bool) {
+    let body = async |rq: &_, quorum: &Quorum| -> Result<c_int, Errno> {
+        quorum.probe(rq, is_periodic).await;
+        Ok(0)
+    };
+    // SAFETY: the caller's promise.
+    unsafe { guard::request(c"qbr_quorum_co_probe", bs, body) };
+}
+
 /// Calls `qbr_host_quorum_report_child()` with @list for each child. Main loop. On failure @errp is set.
 ///
 /// # Safety

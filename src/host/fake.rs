@@ -89,12 +89,14 @@ absent! {
     qbr_host_quorum_is_quiesced(node: *mut QbrQuorumNode) -> bool;
     qbr_host_quorum_guard_migrations(node: *mut QbrQuorumNode);
     qbr_host_quorum_hold(node: *mut QbrQuorumNode);
+    qbr_host_quorum_schedule_probe(node: *mut QbrQuorumNode, delay_ms: u32);
+    qbr_host_quorum_start_probe(node: *mut QbrQuorumNode);
     qbr_host_quorum_start_flush(node: *mut QbrQuorumNode);
     qbr_host_quorum_release(node: *mut QbrQuorumNode);
     qbr_host_child_is_remote(child: *mut BdrvChild) -> bool;
     qbr_host_child_hides_reconnects(child: *mut BdrvChild) -> bool;
     qbr_host_child_is_on_gluster(child: *mut BdrvChild) -> bool;
-    qbr_host_child_reset_at_close(child: *mut BdrvChild);
+    qbr_host_child_set_socket_options(child: *mut BdrvChild);
     qbr_host_child_yank(child: *mut BdrvChild) -> bool;
     qbr_host_quorum_schedule_resync(node: *mut QbrQuorumNode, delay_ms: u32);
     qbr_host_quorum_report_scrub(answer: *mut c_void, report: *const QbrScrubReport);

@@ -11,6 +11,7 @@
 //! | `node` | [`Quorum`]: the other layers, and one method for each callback |
 //! | `commands` | the operator's commands: add, remove and resync a child |
 //! | `resync` | the rounds of the resync, their pace, and their permission to write |
+//! | `probe` | the heartbeats and identifications of members, once a second |
 //! | `colo`, `report` | COLO's checkpoints; messages and the status |
 //! | `requests` | reads, writes, flushes, block status and resize |
 //! | `metadata` | the superblocks of members, and the writes that are kept until they are durable |
@@ -34,6 +35,7 @@ mod ledger;
 mod metadata;
 mod mirror;
 mod node;
+mod probe;
 mod report;
 mod requests;
 mod resync;

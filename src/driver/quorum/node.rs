@@ -10,6 +10,7 @@ use super::fanout::Fanout;
 use super::metadata::{self, Metadata};
 use super::mirror::{Children, Mirror, Removed};
 use super::options::{Action, Options, ReadPattern};
+use super::probe::{self, Probes};
 use super::report::{self, Report};
 use super::requests::{BlockStatus, Requests};
 use super::resync::Resync;
@@ -32,6 +33,7 @@ const IN_USE: [&str; 3] = ["\" lock", "Failed to lock byte", "Permission conflic
 pub struct Quorum {
     commands: Commands,
     resync: Resync,
+    probes: Probes,
     colo: Colo,
     report: Report,
     /// Owns the layers below it.
@@ -45,6 +47,7 @@ impl Quorum {
         Self {
             commands: Commands::default(),
             resync: Resync::default(),
+            probes: Probes::default(),
             colo: Colo::default(),
             report: Report::default(),
             requests: Requests::new(Metadata::new(Fanout::new(Mirror::new(bs, options, stats), settings))),
@@ -79,7 +82,7 @@ impl Quorum {
         let is_declared = !can_read || (action.is_none() && self.requests.fanout().settings().is_plain);
         mirror.decide(if is_declared { Kind::Declared } else { Kind::Plain });
         mirror.note_open();
-        self.metadata().set_loaded(is_declared && can_read);
+        self.mirror().set_loaded(is_declared && can_read);
         if action.is_some_and(|action| (action == Action::Examine) == mirror.bs().is_writable()) {
             return Err(Error::WrongMode);
         }
@@ -105,6 +108,7 @@ impl Quorum {
             node.refresh_permissions().map_err(Error::Child)?;
             node.run_in_open(async |rq| metadata::open(self.metadata(), rq, action).await)?;
             self.announce_set();
+            node.schedule_probe(probe::INTERVAL);
         } else {
             self.requests.check_lengths()?;
         }
@@ -133,7 +137,7 @@ impl Quorum {
 
     /// Says at once that a set is degraded: a short-lived process never gets to a round of the resync.
     fn announce_set(&self) {
-        if self.metadata().is_ready() {
+        if self.mirror().is_ready() {
             self.report.announce_changes(self.metadata(), false);
         }
     }
@@ -160,8 +164,6 @@ impl Quorum {
     pub fn inactivate(&self) -> Result<(), Error> {
         let _drained = self.mirror().bs().drain();
         self.close();
-        // The close may have abandoned operations of its own.
-        drop(self.mirror().bs().drain());
         self.metadata().kept().is_empty().then_some(()).ok_or(Errno::EIO.into())
     }
 
@@ -269,7 +271,7 @@ impl Quorum {
     pub fn permissions(&self, child: Option<Child>, parents: Permissions) -> Permissions {
         // The block layer also asks when an inactivation has succeeded.
         if self.mirror().has_superblocks() && self.mirror().bs().is_inactive() {
-            self.metadata().set_loaded(false);
+            self.mirror().set_loaded(false);
         }
         // The block layer asks after a block job has replaced the child's node.
         if let Some(member) = child.and_then(|child| self.mirror().member(child)) {
@@ -353,14 +355,26 @@ impl Quorum {
 
     /// One tick of the timer that looks for silent children. Main loop.
     pub fn watch(&self) {
-        self.requests.fanout().tick();
+        // The round of the resync, which otherwise reports the states, may be waiting too.
+        if self.requests.fanout().tick() && self.mirror().is_ready() {
+            self.report.announce_changes(self.metadata(), self.resync.is_searching());
+            self.publish();
+        }
+    }
+
+    /// Probes the members. A probe that `is_periodic` schedules the next one. In a coroutine.
+    pub async fn probe(&self, rq: &Request, is_periodic: bool) {
+        if is_periodic {
+            self.mirror().node().schedule_probe(probe::INTERVAL);
+        }
+        self.probes.run(rq, self.metadata(), is_periodic).await;
     }
 
     /// Begins a round of the resync, and announces changes. Returns whether [`Quorum::resync`] has to follow. In a coroutine of the
     /// main loop.
     pub fn prepare_resync(&self) -> bool {
         let metadata = self.metadata();
-        if metadata.is_ready() || !self.mirror().has_superblocks() {
+        if metadata.mirror().is_ready() || !self.mirror().has_superblocks() {
             self.report.announce_changes(metadata, self.resync.is_searching());
         }
         self.publish();
@@ -368,7 +382,7 @@ impl Quorum {
             return true;
         }
         self.resync.stop(metadata);
-        if metadata.is_ready() && self.report.has_news(metadata) {
+        if metadata.mirror().is_ready() && self.report.has_news(metadata) {
             self.mirror().wake_resync();
         }
         false

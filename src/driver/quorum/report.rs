@@ -72,6 +72,7 @@ pub(super) fn status(metadata: &Metadata, resynced: impl Fn(&Member) -> Resynced
         let state = match (role, ledger.health(member.id, whole)) {
             (Shown::Foreign, _) => "foreign",
             (Shown::Unidentified, _) => "unidentified",
+            _ if member.is_overdue() => "silent",
             // Nothing shows that plain children were equal at the open.
             (Shown::Plain, Health::InSync) => "assumed-equal",
             (Shown::Seat(Some((_, true))), Health::InSync) if unreconciled == 0 => "in-sync",
@@ -143,6 +144,7 @@ fn problem(metadata: &Metadata, member: &Member) -> Option<String> {
     let (error, ledger) = (metadata.mirror().error(member.id), metadata.mirror().ledger());
     match (role, ledger.health(member.id, whole)) {
         (Shown::Foreign, _) => Some("is no member".to_owned()),
+        _ if member.is_overdue() => Some("does not answer".to_owned()),
         (Shown::Unidentified, _) | (_, Health::InSync) => None,
         (_, Health::Stale) => ledger.lacks(member.id, whole).then(|| "is stale".to_owned()),
         (_, Health::Failed(_) | Health::Excluded) => error.map(|errno| format!("has failed ({errno})")),
@@ -154,6 +156,7 @@ fn problem(metadata: &Metadata, member: &Member) -> Option<String> {
 fn is_in_sync(metadata: &Metadata, member: &Member) -> bool {
     let mirror = metadata.mirror();
     matches!(shown(metadata, member), Shown::Plain | Shown::Seat(Some((_, true))))
+        && !member.is_overdue()
         && mirror.ledger().health(member.id, mirror.whole()) == Health::InSync
 }
 

@@ -193,10 +193,10 @@ impl Child {
     }
 
     /// Has the kernel discard the requests that the server of an NBD child has not received, when the current connection is closed or the
-    /// process dies. In a request, while the child has no other operation that could make it reconnect.
-    pub fn reset_at_close(self) {
+    /// process dies, and turns TCP keepalive on. In a request, while the child has no other operation that could make it reconnect.
+    pub fn set_socket_options(self) {
         // SAFETY: valid by the constructor's contract.
-        unsafe { raw::qbr_host_child_reset_at_close(self.as_raw()) }
+        unsafe { raw::qbr_host_child_set_socket_options(self.as_raw()) }
     }
 
     /// The alignment in bytes that the child's node needs for fast write-zeroes, if it supports them.

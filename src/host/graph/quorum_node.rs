@@ -51,6 +51,18 @@ impl QuorumNode {
         unsafe { raw::qbr_host_quorum_schedule_resync(self.0, milliseconds(delay)) }
     }
 
+    /// Has the main loop begin a periodic probe after `delay`, or later if the node is drained then. Any thread.
+    pub fn schedule_probe(&self, delay: Duration) {
+        // SAFETY: the node is registered.
+        unsafe { raw::qbr_host_quorum_schedule_probe(self.0, milliseconds(delay)) }
+    }
+
+    /// Starts a probe, also during a drain, and doesn't wait for it. Only in a request that holds no mutex.
+    pub fn start_probe(&self) {
+        // SAFETY: the node is registered.
+        unsafe { raw::qbr_host_quorum_start_probe(self.0) }
+    }
+
     /// Starts a flush of the node, and doesn't wait for it. Only in a request that holds no mutex, as the flush runs until it has to wait.
     pub fn start_flush(&self) {
         // SAFETY: the node is registered.
@@ -81,12 +93,12 @@ impl QuorumNode {
         }
     }
 
-    /// Runs `work` as a request of the node, and waits for it. Main loop, outside of coroutines; not in the open. A panic is resumed here.
+    /// Runs `work` as a request of the node, and drains the node. Main loop, outside of coroutines; not in the open. A panic is resumed here.
     pub fn run<T>(&self, work: impl AsyncFnOnce(&Request) -> T) -> T {
         self.run_as_request(false, work)
     }
 
-    /// Like [`QuorumNode::run`], in the node's open.
+    /// Like [`QuorumNode::run`], in the node's open, and without the drain.
     pub fn run_in_open<T>(&self, work: impl AsyncFnOnce(&Request) -> T) -> T {
         self.run_as_request(true, work)
     }

@@ -627,6 +627,9 @@ static int begin(const QbrChildIo *io)
     unsigned number = disk->calls[io->op]++;
 
     disk->last[io->op] = *io;
+    if (io->op == QBR_CHILD_WRITE && disk->on_write) {
+        disk->on_write(io);
+    }
     disk->repairs += io->op == QBR_CHILD_WRITE && !io->qiov;
     disk->began_at[io->op] = ++now;
     busy++;

@@ -97,6 +97,8 @@ struct disk {
     unsigned ended[CHILD_OPS];
     unsigned began_at[CHILD_OPS];
     unsigned ended_at[CHILD_OPS];
+    /* If not NULL, it is called at the beginning of each write. */
+    void (*on_write)(const QbrChildIo *io);
     /* Writes from memory of the driver's own. */
     unsigned repairs;
     /* The rest belongs to child.c. */

@@ -88,6 +88,8 @@ struct BlockDriverState {
     /* Whether a round of its resync is scheduled, and with which delay in milliseconds. */
     _Atomic bool has_round;
     _Atomic unsigned round_delay;
+    /* Whether a periodic probe is scheduled. */
+    _Atomic bool has_probe;
     /* How many flushes it has asked for. The test runs them. */
     _Atomic unsigned started_flushes;
     /* Whether it is open for reading only; whether none of its parents writes, so that it has to ask for that permission. */

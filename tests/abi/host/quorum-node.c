@@ -27,7 +27,7 @@ QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs)
 void qbr_host_quorum_unregister(QbrQuorumNode *node)
 {
     CHECK_INT(node->bs->holds, 0);
-    node->bs->is_registered = node->bs->is_watched = node->bs->has_round = false;
+    node->bs->is_registered = node->bs->is_watched = node->bs->has_round = node->bs->has_probe = false;
     free(node);
 }
 
@@ -44,6 +44,12 @@ void qbr_host_quorum_schedule_resync(QbrQuorumNode *node, uint32_t delay_ms)
     CHECK(!node->bs->has_round);
     node->bs->round_delay = delay_ms;
     node->bs->has_round = true;
+}
+
+void qbr_host_quorum_schedule_probe(QbrQuorumNode *node, uint32_t delay_ms)
+{
+    CHECK_INT(delay_ms, 1000);
+    node->bs->has_probe = true;
 }
 
 void qbr_host_quorum_guard_migrations(QbrQuorumNode *node)
@@ -125,6 +131,20 @@ void qbr_host_quorum_start_flush(QbrQuorumNode *node)
     node->bs->started_flushes++;
 }
 
+static void probe(void *opaque)
+{
+    BlockDriverState *bs = opaque;
+
+    qbr_quorum_co_probe(bs, false);
+    bs->holds--;
+}
+
+void qbr_host_quorum_start_probe(QbrQuorumNode *node)
+{
+    qbr_host_quorum_hold(node);
+    co_start_here(probe, node->bs);
+}
+
 bool qbr_host_child_is_replication(BdrvChild *child)
 {
     return child_disk(child)->is_replication;
@@ -150,7 +170,7 @@ bool qbr_host_child_is_on_gluster(BdrvChild *child)
     return child_disk(child)->is_on_gluster;
 }
 
-void qbr_host_child_reset_at_close(BdrvChild *child)
+void qbr_host_child_set_socket_options(BdrvChild *child)
 {
     CHECK(qbr_host_in_coroutine() && child_disk(child));
 }

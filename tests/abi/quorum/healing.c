@@ -12,6 +12,10 @@
  * again. The open must succeed, and show all flushed data. Faults may come before the members were reconciled. The guest changes the
  * buffers of its writes in flight.
  *
+ * The trials `quorum_progress` have members and the default timeout, and check the rule of progress. At a random
+ * moment the faults stop for as many members as the threshold, one of which is current. The other members stay as
+ * they are for ever. Each request must then end within DEADLINE, and after that all requests must succeed.
+ *
  * All runs in one thread, and the trial chooses which operation of a child ends next. So a seed repeats a trial.
  */
 
@@ -29,7 +33,16 @@
 /* No request waits that many ticks for children that can be abandoned. */
 #define PATIENCE 200
 
-enum fault { NONE, FULL, DOWN, CRASHED, HUNG };
+/* In ticks: 60 s. */
+#define DEADLINE 600
+/* Offsets in a header; see docs/quorum-format.md. */
+#define LABEL_MEMBER 36
+#define RECORD_WRITTEN 32
+#define RECORD_MEMBERS 4178
+#define RECORD_BYTES 8192
+
+/* A host that is DARK has lost power: its operations wait, and fail when it returns. */
+enum fault { NONE, FULL, DOWN, CRASHED, HUNG, DARK };
 
 struct member {
     struct disk *disk;
@@ -40,6 +53,8 @@ struct member {
     /* It is local and has lost its cache, and no flush has shown that to the quorum yet. */
     bool has_hidden_loss;
     bool is_removed;
+    /* A removal ends its being current, before any record says so. */
+    bool was_removed;
 };
 
 /* A request of the guest. Requests in flight don't overlap, unless both read. */
@@ -84,6 +99,10 @@ static struct trial {
     /* Ticks since all operations of working children had ended. Fewer than the timeout, so none of these children seems silent. */
     unsigned early_ticks;
     int64_t reach;
+    unsigned ticks;
+    bool checks_progress, must_succeed;
+    /* The last two records that the driver has begun to write. */
+    unsigned char records[2][RECORD_BYTES];
 } t;
 
 /* --- The guest ------------------------------------------------------------------------------------------------------------- */
@@ -189,7 +208,7 @@ static void end_job(struct job *job)
 
     if (t.is_dead || t.has_lost) {
         job->rq->ret = -EIO;
-    } else if (job->rq->ret < 0 && !t.is_reckless) {
+    } else if (job->rq->ret < 0 && (t.must_succeed || !t.is_reckless)) {
         test_fail(__FILE__, __LINE__, "request %u of sectors %u+%u ends with %d; %s", job->rq->op, job->begin, job->count,
                   (int)job->rq->ret, quorum_query(&t.bs)->text);
     }
@@ -248,6 +267,9 @@ static bool step(void)
     t.early_ticks = is_idle ? 0 : t.early_ticks;
     if (is_idle || (chaos_one_in(10) && t.early_ticks++ < 2)) {
         quorum_tick(&t.bs, 1);
+        if (++t.ticks % 10 == 0) {
+            quorum_probe(&t.bs);
+        }
     }
     turn();
     return is_idle;
@@ -272,15 +294,13 @@ static bool may_lose(const struct member *member)
     return others >= t.threshold || t.is_reckless;
 }
 
-static void break_one(void)
+static void break_one(struct member *member, enum fault fault)
 {
-    struct member *member = &t.members[chaos_below(t.count)];
-
     if (member->fault || member->is_removed || !may_lose(member)) {
         return;
     }
     member->is_trusted = false;
-    member->fault = FULL + chaos_below(4);
+    member->fault = fault;
     if (member->fault == FULL) {
         disk_fail(member->disk, QBR_CHILD_WRITE, ENOSPC);
         disk_fail(member->disk, QBR_CHILD_WRITE_ZEROES, ENOSPC);
@@ -288,7 +308,7 @@ static void break_one(void)
         member->disk->is_stuck = true;
     } else {
         /* Nothing shows the loss of a local disk but a failed flush, and the reads in between would give old data. */
-        bool loses_cache = member->fault == CRASHED && (member->disk->is_remote || !t.is_reckless);
+        bool loses_cache = fault != DOWN && (member->disk->is_remote || !t.is_reckless);
         unsigned sector;
 
         for (sector = 0; sector < SECTORS && loses_cache; sector += 1 + chaos_below(8)) {
@@ -296,6 +316,7 @@ static void break_one(void)
         }
         member->has_hidden_loss = loses_cache && !member->disk->is_remote;
         disk_crash(member->disk, loses_cache);
+        member->disk->is_stuck = fault == DARK && member->disk->is_remote;
     }
 }
 
@@ -320,7 +341,7 @@ static void settle(bool all)
             CHECK(t.is_reckless || !t.offset || !t.are_all_remote || !turn());
             CHECK(ticks < 2 * PATIENCE);
             for (i = 0; i < t.count; i++) {
-                if (t.members[i].fault == HUNG) {
+                if (t.members[i].disk->is_stuck) {
                     mend(&t.members[i]);
                 }
             }
@@ -368,6 +389,17 @@ static void renew_trust(void)
 
 /* --- The operator ---------------------------------------------------------------------------------------------------------- */
 
+static void note_record(const QbrChildIo *io)
+{
+    const unsigned char *record = io->buffer;
+
+    if (io->offset < t.offset && io->bytes == RECORD_BYTES &&
+        memcmp(record + RECORD_WRITTEN, t.records[0] + RECORD_WRITTEN, 16)) {
+        memcpy(t.records[1], t.records[0], RECORD_BYTES);
+        memcpy(t.records[0], record, RECORD_BYTES);
+    }
+}
+
 static void new_disk(struct member *member, bool is_blank)
 {
     struct disk *disk;
@@ -381,6 +413,7 @@ static void new_disk(struct member *member, bool is_blank)
     for (sector = 0; sector < SECTORS; sector++) {
         sector_fill(disk->content + t.offset + sector * SECTOR, is_blank ? ~1u : t.sectors[sector].readable.value[0]);
     }
+    disk->on_write = note_record;
     disk_add_cache(disk);
     disk_hang(disk);
 }
@@ -417,7 +450,7 @@ static void remove_child(struct member *member)
         return;
     }
     CHECK(!member->disk->attached);
-    member->is_removed = true;
+    member->is_removed = member->was_removed = true;
     member->is_trusted = member->has_hidden_loss = false;
     reconnect(member);
 }
@@ -478,7 +511,7 @@ static void exchange(void)
 
     for (i = 0; i < t.count; i++) {
         if (t.members[i].is_removed) {
-            add_child(&t.members[i], chaos_one_in(3));
+            add_child(&t.members[i], chaos_one_in(3) && !t.checks_progress);
             return;
         }
     }
@@ -622,6 +655,7 @@ static void reopen(void)
         struct member *member = &t.members[i];
 
         member->is_removed = member->is_trusted = member->has_hidden_loss = member->disk->has_lost_connection = false;
+        member->was_removed = false;
         reconnect(member);
         mend(member);
     }
@@ -653,7 +687,7 @@ static void do_something(void)
     } else if (choice < 120) {
         start_round();
     } else if (choice < 126) {
-        break_one();
+        break_one(&t.members[chaos_below(t.count)], FULL + chaos_below(5));
     } else if (choice < 134) {
         mend(&t.members[chaos_below(t.count)]);
     } else if (choice < 137) {
@@ -727,19 +761,18 @@ static void check_healed(void)
     }
 }
 
-void quorum_healing_trial(void)
+static void begin_trial(void)
 {
     char action[100];
     unsigned i, sector;
 
-    setenv("QBR_QUORUM_TIMEOUT", TIMEOUT, 1);
     warnings_watch("on may be lost", &t.has_lost);
     t.count = 2 + chaos_below(MAX_CHILDREN - 1);
-    t.is_reckless = !chaos_one_in(4);
-    t.threshold = 1 + chaos_below(t.count - !t.is_reckless);
+    t.is_reckless = t.checks_progress || !chaos_one_in(4);
+    t.threshold = 1 + chaos_below(t.count - (t.checks_progress || !t.is_reckless));
     t.are_all_remote = chaos_one_in(2);
     t.bs = (BlockDriverState) { .name = "q", .length = SECTORS * SECTOR, .run = run_work };
-    t.offset = chaos_one_in(2) ? DATA_OFFSET : 0;
+    t.offset = t.checks_progress || chaos_one_in(2) ? DATA_OFFSET : 0;
     snprintf(t.options, sizeof(t.options), "vote-threshold=#%u,read-pattern=%s,rewrite-corrupted=?%s", t.threshold,
              chaos_one_in(3) ? "fifo" : "quorum", chaos_one_in(2) ? "on" : "off");
     for (sector = 0; sector < SECTORS; sector++) {
@@ -752,9 +785,10 @@ void quorum_healing_trial(void)
     snprintf(action, sizeof(action), ",superblock=create,superblock-size=%u,superblock-chunk-size=%u", SECTORS * SECTOR, CHUNK);
     open_node(t.offset ? action : "");
     renew_trust();
-    for (i = 300 + chaos_below(1500); i && !t.has_lost; i--) {
-        do_something();
-    }
+}
+
+static void end_trial(void)
+{
     CHECK(t.has_lost || is_flushed_data_safe(NULL));
     bring_all_back();
     CHECK(!t.has_lost || (t.is_reckless && !t.offset));
@@ -764,7 +798,111 @@ void quorum_healing_trial(void)
     close_node();
     CHECK(t.has_lost || !warnings_reported());
     messages_forget();
-    for (i = 0; i < t.count; i++) {
+    for (unsigned i = 0; i < t.count; i++) {
         disk_free(t.members[i].disk);
     }
+}
+
+void quorum_healing_trial(void)
+{
+    setenv("QBR_QUORUM_TIMEOUT", TIMEOUT, 1);
+    begin_trial();
+    for (unsigned i = 300 + chaos_below(1500); i && !t.has_lost; i--) {
+        do_something();
+    }
+    end_trial();
+}
+
+/* --- The rule of progress ------------------------------------------------------------------------------- */
+
+/* Whether the last two records call the member current. One of them is committed. */
+static bool is_current(const struct member *member)
+{
+    unsigned found = 0;
+
+    for (unsigned age = 0; age < 2; age++) {
+        for (unsigned i = 0; i < t.records[age][RECORD_MEMBERS]; i++) {
+            const unsigned char *entry = t.records[age] + RECORD_MEMBERS + 1 + 25 * i;
+
+            found += !memcmp(entry, member->disk->durable + LABEL_MEMBER, 16) && entry[24];
+        }
+    }
+    return found == 2 && !member->was_removed;
+}
+
+/* Ends the faults of just enough members. False if those that chance has picked would need the operator. */
+static bool mend_enough(void)
+{
+    unsigned first = chaos_below(t.count);
+
+    for (unsigned i = 0; i < t.threshold; i++) {
+        const struct member *member = &t.members[(first + i) % t.count];
+
+        if (member->is_removed || member->disk->is_yanked || (i == 0 && !is_current(member))) {
+            return false;
+        }
+    }
+    for (unsigned i = 0; i < t.threshold; i++) {
+        mend(&t.members[(first + i) % t.count]);
+    }
+    return true;
+}
+
+/* A step, with a round of the resync in each second. */
+static void live(void)
+{
+    if (step() && t.ticks % 10 == 5) {
+        start_round();
+        turn();
+    }
+}
+
+static void pass_time(unsigned ticks)
+{
+    for (unsigned end = t.ticks + ticks; t.ticks < end;) {
+        live();
+    }
+}
+
+static void await_requests(void)
+{
+    for (unsigned end = t.ticks + DEADLINE; turn(); live()) {
+        if (t.ticks > end) {
+            test_fail(__FILE__, __LINE__, "the guest stands, threshold %u: %s", t.threshold, quorum_query(&t.bs)->text);
+        }
+    }
+}
+
+CHAOS(quorum_progress)
+{
+    static const enum quorum_op ops[] = { Q_READ, Q_READ, Q_WRITE, Q_ZERO, Q_FLUSH };
+    unsigned steps = 20 + chaos_below(500), mended_at;
+
+    t.checks_progress = true;
+    begin_trial();
+    for (unsigned i = 0; i < steps || !mend_enough(); i++) {
+        bool is_power_cut = chaos_one_in(150);
+
+        for (unsigned j = 0; j < t.count && is_power_cut; j++) {
+            break_one(&t.members[j], chaos_one_in(4) ? CRASHED : DARK);
+        }
+        pass_time(chaos_one_in(100) ? chaos_below(200) : 0);
+        do_something();
+    }
+    mended_at = t.ticks;
+    await_requests();
+    /* Requests may fail until the deadline, and the operator's `cont` repeats them. */
+    for (bool is_idle = chaos_one_in(2); t.ticks < mended_at + DEADLINE; pass_time(50)) {
+        if (!is_idle) {
+            start_job(ops[chaos_below(5)]);
+            await_requests();
+        }
+    }
+    t.must_succeed = true;
+    for (unsigned i = 0; i < 20; i++) {
+        start_job(ops[i % 5]);
+        await_requests();
+    }
+    t.must_succeed = false;
+    end_trial();
 }

@@ -307,20 +307,38 @@ TEST(flush_waits_for_the_resync_if_no_member_has_all_data)
     struct voters voters;
 
     create(&voters, 2, ONE);
-    miss_a_write(&voters, 1);
-    disk_restart(voters.disk[1]);
-    disk_fail(voters.disk[0], QBR_CHILD_WRITE, ENOSPC);
-    CHECK_INT(quorum_write_news(&voters.bs, BYTES, BYTES), 0);
+    write_durably(&voters, 0);
+    write_durably(&voters, BYTES);
+    crash(&voters);
+    OPEN(&voters, AB ONE);
+    /* Each member misses the vote on another range. */
+    for (unsigned i = 0; i < 2; i++) {
+        disk_fail_some(voters.disk[i], QBR_CHILD_READ, 0, 1, EIO);
+        CHECK(reads_news(&voters, i * BYTES));
+        CHECK_INT(quorum_run((struct quorum_request) { .op = Q_PROBE, .bs = &voters.bs }), 0);
+    }
     flush = quorum_start(loop_main(), (struct quorum_request) { .op = Q_FLUSH, .bs = &voters.bs });
     quorum_tick(&voters.bs, 3);
     CHECK(!flush->has_ended);
-    disk_restart(voters.disk[0]);
     quorum_rounds(&voters.bs, ENOUGH);
     quorum_tick(&voters.bs, 1);
     CHECK_INT(quorum_finish(flush), 0);
-    crash(&voters);
-    OPEN(&voters, AB ONE);
-    CHECK(reads_news(&voters, 0) && reads_news(&voters, BYTES));
+    finish(&voters);
+}
+
+TEST(only_current_member_stays_current_while_it_is_down)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    disk_crash(voters.disk[1], true);
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    disk_restart(voters.disk[1]);
+    disk_crash(voters.disk[0], true);
+    CHECK_INT(quorum_flush(&voters.bs), -EIO);
+    disk_restart(voters.disk[0]);
+    disk_crash(voters.disk[1], true);
+    write_durably(&voters, 0);
     finish(&voters);
 }
 
@@ -745,6 +763,188 @@ TEST(flushed_data_that_is_lost_with_a_member_needs_a_new_start)
     OPEN(&voters, "children.0=disk0," ONE ",superblock=choose");
     write_durably(&voters, 0);
     finish(&voters);
+}
+
+TEST(kept_writes_are_not_sent_again_for_each_flush_that_fails)
+{
+    struct voters voters;
+
+    create(&voters, 3, TWO);
+    miss_a_write(&voters, 2);
+    disk_fail(voters.disk[1], QBR_CHILD_FLUSH, EIO);
+    for (unsigned i = 0; i < 50; i++) {
+        unsigned writes = voters_calls(&voters, QBR_CHILD_WRITE);
+
+        CHECK_INT(quorum_write_news(&voters.bs, 1024 * i, 512), 0);
+        CHECK_INT(quorum_flush(&voters.bs), -EIO);
+        CHECK(voters_calls(&voters, QBR_CHILD_WRITE) - writes <= 4);
+    }
+    finish(&voters);
+}
+
+/* --- Progress ------------------------------------------------------------------------------------------- */
+
+static void pass_seconds(struct voters *voters, unsigned seconds)
+{
+    while (seconds--) {
+        quorum_probe(&voters->bs);
+        quorum_tick(&voters->bs, 10);
+    }
+}
+
+static void power_off(struct disk *disk)
+{
+    disk_hang(disk);
+    disk_crash(disk, true);
+}
+
+static void power_on(struct disk *disk)
+{
+    disk_restart(disk);
+    disk_resume(disk);
+}
+
+static struct quorum_request *start(struct voters *voters, enum quorum_op op, int64_t offset)
+{
+    struct quorum_request *rq = quorum_start(loop_main(), (struct quorum_request) {
+        .op = op, .bs = &voters->bs, .offset = offset, .bytes = BYTES });
+
+    loop_main_turn();
+    return rq;
+}
+
+static void check_succeeds_within(struct voters *voters, struct quorum_request *rq, unsigned seconds)
+{
+    pass_seconds(voters, seconds);
+    CHECK(rq->has_ended);
+    CHECK_INT(quorum_finish(rq), 0);
+}
+
+static void power_on_and_finish(struct voters *voters)
+{
+    for (unsigned i = 0; i < voters->count; i++) {
+        power_on(voters->disk[i]);
+    }
+    quorum_tick(&voters->bs, 2);
+    finish(voters);
+}
+
+TEST(write_continues_when_two_of_three_hosts_return_from_a_power_cut)
+{
+    /* A marked chunk, another chunk, and one that makes the disk grow. */
+    static const int64_t offsets[] = { BYTES, CHUNK, LENGTH };
+
+    for (unsigned i = 0; i < 6; i++) {
+        struct quorum_request *write;
+        struct voters voters;
+
+        create(&voters, 3, TWO);
+        CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
+        for (unsigned j = 0; j < 3; j++) {
+            power_off(voters.disk[j]);
+            /* An NBD client answers a resize by itself. */
+            disk_release(voters.disk[j], QBR_CHILD_TRUNCATE);
+            disk_fail(voters.disk[j], QBR_CHILD_TRUNCATE, 0);
+            voters.disk[j]->has_lost_connection = false;
+        }
+        write = start(&voters, Q_ZERO, offsets[i / 2]);
+        voters.bs.draining = i % 2;
+        pass_seconds(&voters, 30);
+        CHECK_TEXT(states(&voters), "disk0:silent:0 disk1:silent:0 disk2:silent:0 ");
+        CHECK_CONTAINS(warnings_keep(0), "(node 'disk2') does not answer");
+        power_on(voters.disk[0]);
+        power_on(voters.disk[1]);
+        check_succeeds_within(&voters, write, 16);
+        CHECK(reads_news(&voters, 0));
+        power_on_and_finish(&voters);
+    }
+}
+
+TEST(write_that_waits_for_a_silent_member_continues_when_another_one_returns)
+{
+    struct quorum_request *write;
+    struct voters voters;
+
+    create(&voters, 3, TWO);
+    disk_hang(voters.disk[2]);
+    check_succeeds_within(&voters, start(&voters, Q_ZERO, 0), 16);
+    disk_crash(voters.disk[0], true);
+    write = start(&voters, Q_ZERO, 0);
+    pass_seconds(&voters, 5);
+    disk_restart(voters.disk[0]);
+    check_succeeds_within(&voters, write, 1);
+    power_on_and_finish(&voters);
+}
+
+TEST(power_cut_between_the_answers_to_a_flush_leaves_both_members_current)
+{
+    struct quorum_request *flush;
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
+    power_off(voters.disk[0]);
+    flush = start(&voters, Q_FLUSH, 0);
+    power_off(voters.disk[1]);
+    pass_seconds(&voters, 3);
+    power_on(voters.disk[0]);
+    check_succeeds_within(&voters, flush, 17);
+    CHECK(reads_news(&voters, 0));
+    power_on_and_finish(&voters);
+}
+
+TEST(current_member_stands_in_for_the_dead_one_that_has_settled_a_failed_write)
+{
+    struct voters voters;
+
+    create(&voters, 3, TWO);
+    write_durably(&voters, BYTES);
+    disk_crash(voters.disk[1], true);
+    disk_crash(voters.disk[2], true);
+    CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), -EIO);
+    CHECK_INT(quorum_flush(&voters.bs), -EIO);
+    disk_crash(voters.disk[0], true);
+    disk_restart(voters.disk[1]);
+    disk_restart(voters.disk[2]);
+    check_succeeds_within(&voters, start(&voters, Q_FLUSH, 0), 1);
+    CHECK(!reads_news(&voters, 0));
+    disk_restart(voters.disk[0]);
+    heal(&voters);
+    finish(&voters);
+}
+
+TEST(state_of_a_member_follows_its_server_while_the_guest_is_idle)
+{
+    struct voters voters;
+
+    create(&voters, 3, TWO);
+    disk_hang(voters.disk[0]);
+    pass_seconds(&voters, 1);
+    disk_crash(voters.disk[1], true);
+    pass_seconds(&voters, 1);
+    CHECK_CONTAINS(states(&voters), "disk1:failed");
+    disk_restart(voters.disk[1]);
+    pass_seconds(&voters, 1);
+    CHECK_CONTAINS(states(&voters), "disk1:in-sync");
+    pass_seconds(&voters, 13);
+    CHECK_CONTAINS(states(&voters), "disk0:silent");
+    power_on_and_finish(&voters);
+}
+
+TEST(resync_continues_without_a_source_that_is_away)
+{
+    for (unsigned is_silent = 0; is_silent < 2; is_silent++) {
+        struct voters voters;
+
+        create(&voters, 3, TWO);
+        miss_a_write(&voters, 2);
+        disk_restart(voters.disk[2]);
+        is_silent ? disk_hang(voters.disk[1]) : disk_crash(voters.disk[1], true);
+        pass_seconds(&voters, 17);
+        quorum_rounds(&voters.bs, 5);
+        CHECK_CONTAINS(states(&voters), "disk2:in-sync");
+        power_on_and_finish(&voters);
+    }
 }
 
 /* --- Crashes --------------------------------------------------------------------------------------------------------------- */
@@ -1758,7 +1958,7 @@ TEST(busy_session_stops_within_seconds_after_another_one_has_opened_the_set)
     struct voters voters;
 
     let_another_session_open(&voters, true, theirs);
-    CHECK(quorum_rounds(&voters.bs, ENOUGH) < 10);
+    quorum_probe(&voters.bs);
     CHECK(quorum_write_news(&voters.bs, 0, BYTES) < 0 && quorum_flush(&voters.bs) < 0);
     CHECK_CONTAINS(states(&voters), "disk0:foreign:");
     quorum.close(&voters.bs);
@@ -1798,6 +1998,7 @@ TEST(older_copy_that_replaces_a_member_without_a_failure_does_not_stop_the_sessi
     restore(voters.disk[0], backup);
     /* The copy gets a record, so only its claim shows its age. */
     write_durably(&voters, CHUNK);
+    quorum_probe(&voters.bs);
     heal(&voters);
     CHECK_CONTAINS(states(&voters), IN_SYNC);
     CHECK(reads_news(&voters, 0));

@@ -156,6 +156,7 @@ static int64_t call_query_scrub(struct scene *scene)
 }
 
 REQUEST(co_resync, Q_RESYNC)
+REQUEST(co_probe, Q_PROBE)
 REQUEST(co_truncate, Q_TRUNCATE)
 REQUEST(getlength, Q_LENGTH)
 REQUEST(co_preadv, Q_READ)
@@ -187,6 +188,7 @@ static const struct export known[] = {
     { "qbr_quorum_co_invalidate_cache", call_co_invalidate_cache, 0, true, POISONED },
     { "qbr_quorum_inactivate", call_inactivate, -EIO, false, POISONED },
     { "qbr_quorum_co_prepare_resync", call_co_prepare_resync, 0, false, POISONED },
+    { "qbr_quorum_co_probe", call_co_probe, 0, false, POISONED },
     { "qbr_quorum_co_resync", call_co_resync, 0, false, POISONED },
     { "qbr_quorum_query", call_query, 0, true, POISONED },
     { "qbr_quorum_request_resync", call_request_resync, 0, true, POISONED },

@@ -25,6 +25,9 @@ static int64_t call(struct quorum_request *rq)
     case Q_RESYNC:
         qbr_quorum_co_resync(rq->bs);
         return 0;
+    case Q_PROBE:
+        qbr_quorum_co_probe(rq->bs, false);
+        return 0;
     }
     return -ENOSYS;
 }
@@ -100,6 +103,31 @@ void quorum_tick(BlockDriverState *bs, unsigned ticks)
     }
 }
 
+static void probe(void *opaque)
+{
+    BlockDriverState *bs = opaque;
+
+    bs->holds++;
+    qbr_quorum_co_probe(bs, true);
+    bs->holds--;
+}
+
+static void start_probe(void *bs)
+{
+    co_start_here(probe, bs);
+}
+
+void quorum_probe(BlockDriverState *bs)
+{
+    if (bs->has_probe && !bs->draining) {
+        struct co *co = co_start(loop_main(), start_probe, bs);
+
+        bs->has_probe = false;
+        loop_main_turn();
+        co_join(co);
+    }
+}
+
 struct quorum_request *quorum_start_round(struct loop *loop, BlockDriverState *bs)
 {
     if (!bs->has_round || bs->draining) {
@@ -107,6 +135,16 @@ struct quorum_request *quorum_start_round(struct loop *loop, BlockDriverState *b
     }
     bs->has_round = false;
     return qbr_quorum_co_prepare_resync(bs) ? quorum_start(loop, (struct quorum_request) { .op = Q_RESYNC, .bs = bs }) : NULL;
+}
+
+/* A probe yields when it has run for a millisecond, and may then outlast the round that has started it. */
+static void let_probes_run(void *opaque)
+{
+    BlockDriverState *bs = opaque;
+
+    for (unsigned turns = 0; turns < 20 && bs->holds; turns++) {
+        co_next_turn();
+    }
 }
 
 unsigned quorum_rounds(BlockDriverState *bs, unsigned rounds)
@@ -118,6 +156,7 @@ unsigned quorum_rounds(BlockDriverState *bs, unsigned rounds)
 
         if (round) {
             quorum_finish(round);
+            co_run(let_probes_run, bs);
         }
     }
     return done;

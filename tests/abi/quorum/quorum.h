@@ -13,7 +13,7 @@
 #include "../host/memory.h"
 #include "../test.h"
 
-enum quorum_op { Q_READ, Q_WRITE, Q_ZERO, Q_FLUSH, Q_STATUS, Q_TRUNCATE, Q_LENGTH, Q_RESYNC };
+enum quorum_op { Q_READ, Q_WRITE, Q_ZERO, Q_FLUSH, Q_STATUS, Q_TRUNCATE, Q_LENGTH, Q_RESYNC, Q_PROBE };
 
 struct quorum_request {
     enum quorum_op op;
@@ -48,6 +48,9 @@ int64_t quorum_write_news(BlockDriverState *bs, int64_t offset, size_t bytes);
 
 /* Lets @ticks tenths of a second pass for the node's watch, and runs what the main loop has to do before and after each. */
 void quorum_tick(BlockDriverState *bs, unsigned ticks);
+
+/* Begins the periodic probe that is scheduled, in the main loop. It has a hold of the node until it ends. */
+void quorum_probe(BlockDriverState *bs);
 
 /* Begins the round of the resync that is scheduled. The rest of it runs in @loop; NULL if there is no round, or no rest. */
 struct quorum_request *quorum_start_round(struct loop *loop, BlockDriverState *bs);

@@ -54,6 +54,7 @@ static void resume_and_close(struct voters *voters)
     quorum_tick(&voters->bs, 2);
     CHECK(!voters->bs.is_watched);
     events_take();
+    messages_forget();
     voters_close(voters);
 }
 
@@ -108,7 +109,6 @@ TEST(silent_child_gets_no_request_until_its_late_write_has_ended)
     CHECK(disk_has_news(voters.disk[1], DATA_OFFSET, BYTES));
     quorum_rounds(&voters.bs, 100);
     CHECK(voters_agree(&voters));
-    messages_forget();
     resume_and_close(&voters);
     qiov_free(qiov);
 }
@@ -172,6 +172,7 @@ TEST(read_waits_for_the_only_child_that_is_in_sync)
     for (i = 0; i < 2; i++) {
         voters_open_set(&voters, 2, LENGTH, options[i]);
         voters_miss(&voters, 1, 0, BYTES);
+        CHECK_INT(quorum_flush(&voters.bs), 0);
         disk_hang(voters.disk[0]);
         rq = start(&voters, Q_READ, qiov);
         quorum_tick(&voters.bs, 2 * TIMEOUT);
@@ -255,7 +256,6 @@ TEST(open_continues_without_a_silent_child_only_if_another_child_has_a_superbloc
         CHECK_INT(quorum_open(&voters.bs, "children.0=disk0,children.1=disk1,children.2=disk2," MAJORITY,
                               NULL), 0);
         CHECK_INT(ticks_of_open, is_set ? TIMEOUT : 2 * TIMEOUT);
-        messages_forget();
         resume_and_close(&voters);
     }
 }
@@ -288,7 +288,7 @@ TEST(drain_ends_the_connection_of_a_silent_nbd_child)
     voters.bs.draining = true;
     quorum_tick(&voters.bs, 2);
     CHECK(!voters.bs.holds && voters.disk[1]->is_yanked && !voters.disk[0]->is_yanked);
-    CHECK_CONTAINS(warning_take(), "children.1 (node 'disk1') is silent, and QEMU has to wait for all requests");
+    CHECK_CONTAINS(warnings_keep(0), "children.1 (node 'disk1') is silent, and QEMU has to wait for all requests");
     resume_and_close(&voters);
 }
 
@@ -401,7 +401,6 @@ TEST(child_that_was_silent_gets_its_unflushed_writes_again)
     quorum_tick(&voters.bs, 1);
     CHECK(quorum_rounds(&voters.bs, 100) < 100);
     CHECK(voters_agree(&voters));
-    messages_forget();
     resume_and_close(&voters);
     qiov_free(qiov);
 }

@@ -271,7 +271,9 @@ impl World<'_> {
     fn update(&mut self) -> bool {
         let begin = |set: &mut Membership, ledger: &mut Ledger| {
             let (record, targets) = set.begin_update(ledger);
-            (Arc::new(record.clone()), targets)
+            let record = Arc::new(record.clone());
+            let with_copy = |child| (child, set.spare_copy(child, ledger).unwrap());
+            (record, targets.into_iter().map(with_copy).collect::<Vec<_>>())
         };
         let (record, targets) = self.change_set(begin).unwrap();
         let asked: Set = targets.iter().map(|(child, _)| 1 << child.0).sum();
@@ -302,6 +304,7 @@ impl World<'_> {
                 Some(_) => self.fail(child, true),
                 None => {
                     self.superblocks().stored[child] = record.written.events;
+                    self.change_set(|set, _| set.note_stored(id(child)));
                     stored.push(id(child));
                 }
             }

@@ -4,27 +4,28 @@
 //! Runs a job on the children, and continues without members that are silent. A job always waits for plain
 //! children.
 //!
-//! A member is silent if it has not answered within the timeout after enough others have. The request then
-//! abandons the member's operation, so members never get guest memory.
+//! The request abandons the operation of a silent member, so members never get guest memory.
 
 mod repair;
+mod silence;
 mod tally;
 mod watch;
 
 use std::time::Duration;
 
+use silence::Silence;
 use watch::{Watch, TICK};
 
 pub(crate) use repair::{Repairs, Tracked, Writing};
 pub(crate) use tally::{Tally, WINNER};
 
-use super::ledger::{ChildId, Event, Stamp};
+use super::ledger::{ChildId, Event};
 use super::mirror::{Member, Mirror};
 use super::settings::Settings;
 use super::superblock::DATA_OFFSET;
 use super::vote;
 use crate::errno::Errno;
-use crate::host::graph::{ChildOperations, Job, Op, Running, Target};
+use crate::host::graph::{ChildOperations, Job, Target};
 use crate::host::{Pool, PoolGuard, Request};
 
 /// The way to the children of a node. Any thread.
@@ -35,15 +36,6 @@ pub(crate) struct Fanout {
     repairs: Repairs,
     watch: Watch,
     mirror: Mirror,
-}
-
-/// How late the children of one job are.
-#[derive(Debug, Default)]
-struct Lateness {
-    /// The ticks since enough children have answered.
-    ticks: u32,
-    /// The operations that have timed out, by the index of their child.
-    overdue: Vec<(usize, ChildId)>,
 }
 
 impl Fanout {
@@ -95,13 +87,14 @@ impl Fanout {
     /// Only superblocks make a timeout safe: nothing else tells the next open that a child was left behind.
     #[inline]
     pub(crate) fn has_timeout(&self) -> bool {
-        self.mirror.has_superblocks() && self.timeout().is_some()
+        self.mirror.has_superblocks() && self.settings.timeout.is_some()
     }
 
-    /// How long a member may be silent; `None` if jobs wait for all members.
+    /// Whether a job needs the ticks of the timer. During an open, plain children may turn out to be members.
     #[inline]
-    fn timeout(&self) -> Option<Duration> {
-        self.settings.timeout.filter(|_| self.mirror.members().len() > self.mirror.options().threshold)
+    fn is_watched(&self) -> bool {
+        let has_spare = self.mirror.members().len() > self.mirror.options().threshold;
+        self.settings.timeout.is_some() && (has_spare || self.mirror.has_superblocks())
     }
 
     /// Runs a job on the children whose index is `wanted`, and waits for them. A child that gets no requests fails at once. Once the
@@ -151,30 +144,29 @@ impl Fanout {
             Some(member) => refusal(member).map_or(Target::Chosen(member.row), Target::Refused),
         };
         // A request that waits for all children anyway runs the last operation in its own coroutine.
-        let needs_all = self.timeout().is_none();
+        let needs_all = !self.is_watched();
         operations.report_to(self.mirror.failures(), self.mirror.stats());
         let mut running =
             operations.start(rq, self.mirror.children().get().list(), job, needs_all, target)?;
         if running.has_ended() {
             return Ok(());
         }
-        let mut lateness = Lateness::default();
+        let mut silence = Silence::default();
         let schedule_tick = || {
             if !needs_all {
                 self.watch.schedule(self.mirror.node());
             }
         };
-        loop {
+        while !running.has_ended() {
             running.wait(&self.watch.waiting, schedule_tick).await;
-            if running.has_ended() {
-                break;
-            }
-            self.look_for_silence(&mut running, job, &wanted, &mut lateness);
-            if running.has_ended() {
-                break;
+            let timeout = self.settings.timeout.filter(|_| !running.has_ended() && self.has_timeout());
+            if timeout.is_some_and(|timeout| silence.tick(&self.mirror, &running, job.event, timeout)) {
+                if let Some(operations) = running.abandon(Errno::ETIMEDOUT) {
+                    self.watch.adopt(self.mirror.node(), operations, std::mem::take(&mut silence.timed_out));
+                }
             }
         }
-        lateness.overdue.iter().for_each(|(_, child)| self.mirror.apply(Event::Answered(*child)));
+        silence.end(&self.mirror);
         Ok(())
     }
 
@@ -201,20 +193,21 @@ impl Fanout {
         vote::on_errors(errors).unwrap_or(Errno::EIO)
     }
 
-    /// Whether a request that has failed is worth another attempt, as a child may stand in that got no operations when the attempt `began`.
-    /// Waits for a silent child, which the node needs now.
-    #[cold]
-    pub(crate) async fn has_stand_in(&self, rq: &Request, began: Stamp) -> bool {
-        loop {
-            // Look at the children first: one may answer at any time.
-            let has_silent = self.mirror.members().iter().any(Member::is_silent);
-            if self.mirror.ledger().has_readmitted(began) {
-                return true;
-            }
-            if !has_silent || self.watch.next_tick(rq, self.mirror.node()).await.is_err() {
-                return false;
-            }
+    /// Waits until `time` has passed, or a tick finds that the wait `is_over`.
+    ///
+    /// # Errors
+    /// `ENOMEM`.
+    pub(crate) async fn wait(
+        &self,
+        rq: &Request,
+        mut time: Duration,
+        is_over: impl Fn() -> bool,
+    ) -> Result<(), Errno> {
+        while !time.is_zero() && !is_over() {
+            self.watch.next_tick(rq, self.mirror.node()).await?;
+            time = time.saturating_sub(TICK);
         }
+        Ok(())
     }
 
     /// Waits for one tick. Returns false at once during a drain, in which the resync doesn't run.
@@ -222,66 +215,12 @@ impl Fanout {
         !self.mirror.node().is_quiesced() && self.watch.next_tick(rq, self.mirror.node()).await.is_ok()
     }
 
-    /// Counts a tick of a job that has not ended. Marks the children that have timed out, and abandons their operations if no
-    /// others are in flight.
-    // DIVERGES: a member that is silent while enough others have answered counts as failed after a timeout;
-    // the C driver waits for it without a limit.
-    #[cold]
-    fn look_for_silence(
-        &self,
-        running: &mut Running<'_>,
-        job: Job<'_>,
-        wanted: &dyn Fn(usize) -> bool,
-        lateness: &mut Lateness,
-    ) {
-        let Lateness { ticks, overdue } = lateness;
-        let (mut late, mut usable) = (Vec::new(), Vec::new());
-        for (index, member) in self.mirror.members().iter().enumerate() {
-            let is_overdue = overdue.contains(&(index, member.id));
-            match running.outcome(index) {
-                None if is_overdue => {}
-                None => late.push((index, member)),
-                Some(_) if is_overdue => {
-                    overdue.retain(|(other, _)| *other != index);
-                    self.mirror.apply(Event::Answered(member.id));
-                }
-                Some(_) if !wanted(index) => usable.extend(member.works().then_some(member.id)),
-                // A refusal of fast zeroes is an answer, after which the child writes slow ones.
-                Some(Err(Errno::ENOTSUP)) if matches!(job.op, Op::WriteZeroes(_)) => usable.push(member.id),
-                // The child was silent or suspended when the job began. It can stand in when the request is repeated.
-                Some(Err(Errno::ETIMEDOUT)) => usable.extend(member.works().then_some(member.id)),
-                Some(result) => usable.extend(result.ok().map(|_| member.id)),
-            }
-        }
-        let ids: Vec<ChildId> =
-            late.iter().map(|(_, member)| member.id).chain(overdue.iter().map(|(_, child)| *child)).collect();
-        let can_go_on = self.mirror.ledger().can_do_without(&ids, &usable, self.mirror.whole());
-        let Some(timeout) = self.timeout().filter(|_| can_go_on && self.has_timeout()) else { return };
-        // The first tick may come right after the last answer.
-        let has_timed_out = TICK.saturating_mul(*ticks) >= timeout;
-        *ticks = ticks.saturating_add(1);
-        let (due, waiting): (Vec<_>, Vec<_>) =
-            late.into_iter().partition(|(_, member)| has_timed_out || member.is_silent());
-        let members: Vec<&Member> = due.iter().map(|(_, member)| *member).collect();
-        if !members.is_empty() && !self.mirror.time_out(&members, &usable, timeout) {
-            return;
-        }
-        for (index, member) in due {
-            overdue.push((index, member.id));
-            job.event.inspect(|event| event.bad(member.child, Some(Errno::ETIMEDOUT)));
-        }
-        if !waiting.is_empty() || overdue.is_empty() {
-            return;
-        }
-        if let Some(operations) = running.abandon(Errno::ETIMEDOUT) {
-            self.watch.adopt(self.mirror.node(), operations, std::mem::take(overdue));
-        }
-    }
-
     /// One tick of the node's timer. If a drain waits for a silent NBD child, ends that child's connection. Main loop.
-    pub(crate) fn tick(&self) {
+    ///
+    /// Returns true once a second while a member doesn't answer. The caller may then use the children.
+    pub(crate) fn tick(&self) -> bool {
         if !self.watch.tick(self.mirror.node(), |child| self.mirror.apply(Event::Answered(child))) {
-            return;
+            return false;
         }
         for member in self.mirror.members() {
             member.refresh_location();
@@ -294,5 +233,7 @@ impl Fanout {
                 ));
             }
         }
+        self.mirror.members().iter().any(|member| member.is_slow() || member.is_silent())
+            && self.watch.count_second()
     }
 }

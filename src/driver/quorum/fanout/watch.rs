@@ -3,7 +3,7 @@
 
 //! The timer that looks for silent children, and the operations that requests have left to them.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use crate::driver::quorum::ledger::ChildId;
@@ -14,6 +14,7 @@ use crate::host::{Mutex, Request, Signal};
 /// The interval of the timer. It runs only while requests wait for children, or abandoned operations are in flight. Timeouts count
 /// ticks instead of time, so they don't expire while the process is suspended.
 pub(super) const TICK: Duration = Duration::from_millis(100);
+pub(super) const TICKS_PER_SECOND: u32 = 10;
 
 /// The operations that one request has abandoned.
 #[derive(Debug)]
@@ -33,6 +34,8 @@ pub(super) struct Watch {
     /// Likewise those that have no operation in flight.
     idle: Mutex<Vec<Signal>>,
     is_scheduled: AtomicBool,
+    /// The calls of [`Watch::count_second`].
+    ticks: AtomicU32,
     /// Bounded, as a silent child gets no new operations.
     orphans: Mutex<Vec<Orphan>>,
 }
@@ -44,6 +47,11 @@ impl Watch {
         if !self.is_scheduled.load(Ordering::SeqCst) && !self.is_scheduled.swap(true, Ordering::SeqCst) {
             node.schedule_watch(TICK);
         }
+    }
+
+    /// Counts a tick, and returns true for one tick of each second.
+    pub(super) fn count_second(&self) -> bool {
+        self.ticks.fetch_add(1, Ordering::Relaxed) % TICKS_PER_SECOND == 0
     }
 
     /// Waits until a tick has ended.

@@ -41,8 +41,8 @@
 //! between them. The ledger drops unflushed or failed writes that are too many to record exactly.
 //!
 //! For members the node *keeps* each write until a flush has succeeded, and such a flush needs a member that lacks nothing. So the node
-//! itself writes unknown bytes again, and to the ledger these are ordinary writes. An unknown byte that is not kept has not changed since
-//! that flush, so each member that was complete then has it: [`Event::Resent`].
+//! itself writes unknown bytes again, and to the ledger these are ordinary writes. A byte that is not kept has had no successful write since
+//! that flush, so each member that was complete then can stand in if no source works: [`Event::Resent`].
 //!
 //! Apart from its data, a child has a link, which [`Health`] shows:
 //!
@@ -394,12 +394,7 @@ impl Ledger {
                 self.distrust(child, ranges, |account| witnesses.contains(&account.id));
                 self.change(child, |account| account.has_flushed_data = false);
             }
-            Event::Resent { kept, whole } => {
-                if let Some(&child) = self.ids(|account| account.works() && account.has_flushed_data).first()
-                {
-                    self.unknown(whole).without(kept).iter().for_each(|range| self.choose(child, range));
-                }
-            }
+            Event::Resent { kept, whole } => self.return_to_flushed(Ranges::from_iter([whole]).without(kept)),
             Event::HandedOver => self.hand_over(),
         }
         self.end_event();
@@ -576,12 +571,20 @@ impl Ledger {
         }
     }
 
-    fn choose(&mut self, child: ChildId, within: ByteRange) {
-        let (period, unknown) = (self.period, self.unknown(within));
-        for range in unknown.iter() {
+    /// Makes a working member with the flushed data the only source of those `ranges` that all working members
+    /// lack. No write to the ranges has succeeded since the last flush.
+    fn return_to_flushed(&mut self, ranges: Ranges) {
+        let Some(&child) = self.ids(|account| account.works() && account.has_flushed_data).first() else {
+            return;
+        };
+        let (period, lacked) = (self.period, self.lacked_by(ranges, Account::works));
+        for range in lacked.iter() {
             self.change(child, |account| account.receive_copy(period, range));
             self.note_settled(range);
             self.absent.iter_mut().for_each(|absent| absent.note_change(range));
+        }
+        for other in self.ids(|account| !account.works()) {
+            self.distrust(other, &lacked, |_| true);
         }
     }
 
@@ -873,10 +876,14 @@ impl Ledger {
                 |children: &[ChildId]| section.sources.iter().any(|source| children.contains(source));
             has_source_in(late) && !has_source_in(&usable)
         };
+        // A member with the flushed data, and the kept writes, are the whole disk.
+        let can_resend =
+            self.caches == Caches::Kept && usable.iter().any(|child| self.has_flushed_data(*child));
         usable.len() >= self.rules.threshold
-            && fullest.is_some_and(|account| {
-                !account.lacks.within(whole).flat_map(|range| self.sections(range)).any(needs_late)
-            })
+            && (can_resend
+                || fullest.is_some_and(|account| {
+                    !account.lacks.within(whole).flat_map(|range| self.sections(range)).any(needs_late)
+                }))
     }
 
     /// The parts of the range for which no other child could stand in. A substitute works if the child does, and has flushed its copies.

@@ -161,13 +161,19 @@ impl Reader {
     }
 }
 
-/// The claims of the members that work: a label and a session.
+/// The claims of the `chosen` members that work: a label and a session.
 pub(super) async fn read_claims(
     rq: &Request,
     fanout: &Fanout,
+    chosen: impl Fn(&Member) -> bool,
 ) -> Result<Vec<(ChildId, (Label, u64))>, Errno> {
-    let working: Vec<ChildId> =
-        fanout.mirror().members().iter().filter(|member| member.works()).map(|member| member.id).collect();
+    let working: Vec<ChildId> = fanout
+        .mirror()
+        .members()
+        .iter()
+        .filter(|member| member.works() && chosen(member))
+        .map(|member| member.id)
+        .collect();
     let decode = |bytes: &[u8]| Label::decode(bytes).ok().zip(Label::claim_in(bytes));
     let claims =
         read(rq, fanout, range(CLAIM, SECTOR), |member| working.contains(&member.id), decode).await?;
@@ -205,6 +211,19 @@ pub(super) async fn write_claim(
     write_padded(rq, fanout, child, range(CLAIM, PAGE), label.claimed_by(session)).await
 }
 
+/// Writes a record to the `copy` with that index.
+pub(super) async fn write_record(
+    rq: &Request,
+    fanout: &Fanout,
+    child: ChildId,
+    copy: usize,
+    record: &[u8],
+) -> Result<(), Errno> {
+    let offset = *COPIES.get(copy).ok_or(Errno::EINVAL)?;
+    write_padded(rq, fanout, child, range(offset, RECORD_BYTES), record.to_vec()).await
+}
+
+/// Writes with FUA.
 async fn write_padded(
     rq: &Request,
     fanout: &Fanout,
@@ -213,28 +232,13 @@ async fn write_padded(
     mut bytes: Vec<u8>,
 ) -> Result<(), Errno> {
     bytes.resize(range.len(), 0);
-    if write(rq, fanout, range, &bytes, &[child]).await?.is_empty() {
-        return Err(fanout.mirror().ledger().error(child).unwrap_or(Errno::EIO));
-    }
-    Ok(())
-}
-
-/// Writes a record to one copy on each target. Returns the children that have stored it durably.
-pub(super) async fn write_record(
-    rq: &Request,
-    fanout: &Fanout,
-    bytes: &[u8],
-    targets: &[(ChildId, usize)],
-) -> Result<Vec<ChildId>, Errno> {
-    let children = |copy| targets.iter().filter(|(_, own)| *own == copy).map(|(child, _)| *child).collect();
-    let groups = COPIES.into_iter().enumerate().map(|(copy, offset)| (offset, children(copy)));
-    let groups: Vec<(i64, Vec<ChildId>)> =
-        groups.filter(|(_, children): &(_, Vec<_>)| !children.is_empty()).collect();
-    let write_copy = async |rq: &Request, (offset, children): &(i64, Vec<ChildId>)| {
-        write(rq, fanout, range(*offset, RECORD_BYTES), bytes, children).await
-    };
-    let stored: Result<Vec<_>, Errno> = rq.join_all(groups.iter(), write_copy).await.into_iter().collect();
-    Ok(stored?.concat())
+    let members = fanout.mirror().members();
+    let index = members.iter().position(|member| member.id == child).ok_or(Errno::EIO)?;
+    let mut operations = ChildOperations::new(members.len(), range.len().next_multiple_of(PAGE))?;
+    operations.store(0, &bytes);
+    let job = Job { op: Op::Copy { from: 0, flags: QBR_REQ_FUA }, range, event: None };
+    fanout.run_on_headers(rq, &mut operations, job, |other| other == index).await?;
+    operations.result(index).map(drop)
 }
 
 fn range(offset: i64, bytes: usize) -> ByteRange {
@@ -256,24 +260,4 @@ async fn read<T>(
         (member.id, operations.result(index).map(|_| decode(operations.bytes(index, range.len()))))
     };
     Ok(members.iter().enumerate().filter(|(_, member)| chosen(member)).map(answer).collect())
-}
-
-async fn write(
-    rq: &Request,
-    fanout: &Fanout,
-    range: ByteRange,
-    bytes: &[u8],
-    children: &[ChildId],
-) -> Result<Vec<ChildId>, Errno> {
-    let members = fanout.mirror().members();
-    let is_chosen = |index: usize| members.get(index).is_some_and(|member| children.contains(&member.id));
-    let mut operations = ChildOperations::new(members.len(), range.len().next_multiple_of(PAGE))?;
-    operations.store(0, bytes);
-    let job = Job { op: Op::Copy { from: 0, flags: QBR_REQ_FUA }, range, event: None };
-    fanout.run_on_headers(rq, &mut operations, job, is_chosen).await?;
-    let stored = members
-        .iter()
-        .enumerate()
-        .filter(|(index, _)| is_chosen(*index) && operations.result(*index).is_ok());
-    Ok(stored.map(|(_, member)| member.id).collect())
 }

@@ -28,7 +28,7 @@ pub(crate) async fn find_members(metadata: &Metadata, rq: &Request) -> Result<bo
     let began = metadata.mirror().now();
     let Some(findings) = metadata.plain.open(rq, metadata.fanout()).await? else { return Ok(true) };
     findings.into_iter().for_each(|(member, finding)| metadata.note_finding(member, finding, began));
-    metadata.set_loaded(true);
+    metadata.mirror().set_loaded(true);
     Ok(false)
 }
 
@@ -36,7 +36,7 @@ pub(crate) async fn find_members(metadata: &Metadata, rq: &Request) -> Result<bo
 pub(crate) async fn open(metadata: &Metadata, rq: &Request, action: Option<Action>) -> Result<(), Error> {
     let mirror = metadata.mirror();
     // No round of the resync may use what an inactive node has read.
-    metadata.set_loaded(false);
+    metadata.mirror().set_loaded(false);
     mirror.decide(Kind::Set);
     let session = u64::try_from(random()? >> 64).unwrap_or_default();
     let bad_labels = match action {
@@ -72,7 +72,7 @@ pub(crate) async fn open(metadata: &Metadata, rq: &Request, action: Option<Actio
         };
         rq.join_all(working.collect::<Vec<_>>().into_iter(), claim).await;
     }
-    metadata.set_loaded(!mirror.bs().is_inactive());
+    metadata.mirror().set_loaded(!mirror.bs().is_inactive());
     mirror.wake_resync();
     Ok(())
 }

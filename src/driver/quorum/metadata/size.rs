@@ -3,7 +3,7 @@
 
 //! Changes the length of a set. The superblocks have the length, and a member that works is never shorter.
 
-use super::store::Metadata;
+use super::store::{Metadata, Retries};
 use crate::abi::{QBR_REQ_MAY_UNMAP, QBR_REQ_ZERO_WRITE};
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::{ChildId, Event};
@@ -20,6 +20,17 @@ const SECTOR: i64 = 512;
 /// A member that can't grow fails.
 #[cold]
 pub(crate) async fn grow(metadata: &Metadata, rq: &Request, end: i64) -> Result<(), Errno> {
+    let mut retries = Retries::default();
+    loop {
+        let began = metadata.mirror().now();
+        match try_to_grow(metadata, rq, end).await {
+            Err(errno) if errno != Errno::ENOSPC && metadata.has_stand_in(rq, began, &mut retries).await => {}
+            result => return result,
+        }
+    }
+}
+
+async fn try_to_grow(metadata: &Metadata, rq: &Request, end: i64) -> Result<(), Errno> {
     let (mirror, _updating) = (metadata.mirror(), metadata.updates.write(rq).await?);
     if end <= mirror.whole().end() {
         return Ok(());
@@ -120,7 +131,11 @@ async fn extend(metadata: &Metadata, rq: &Request, length: NewLength, needs_all:
         .filter(has_zeroes)
         .filter_map(|index| mirror.members().get(index))
         .map(|member| member.id);
-    let done: Vec<ChildId> = done.collect();
+    let mut done: Vec<ChildId> = done.collect();
+    if are_enough(&done) {
+        metadata.check_survivors(rq, &chosen(&|member| !done.contains(&member.id))).await?;
+        done.retain(|child| mirror.ledger().works(*child));
+    }
     if !are_enough(&done) {
         return Err(long.iter().find_map(|child| mirror.ledger().error(*child)).unwrap_or(Errno::EIO).into());
     }
@@ -134,6 +149,7 @@ async fn extend(metadata: &Metadata, rq: &Request, length: NewLength, needs_all:
         });
     }
     set_size(metadata, length.bytes, added, &chosen(&|member| !done.contains(&member.id)));
+    metadata.exclude_short_members();
     Ok(())
 }
 

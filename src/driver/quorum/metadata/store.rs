@@ -11,7 +11,7 @@ use super::header;
 use super::kept::{Kept, Write};
 use super::plain::Plain;
 use crate::driver::quorum::fanout::Fanout;
-use crate::driver::quorum::ledger::{ChildId, Event, Flush, Health, Ledger, Stamp};
+use crate::driver::quorum::ledger::{ChildId, Event, Health, Ledger, Stamp};
 use crate::driver::quorum::mirror::{Member, Mirror};
 use crate::driver::quorum::roster::{Change, Finding, Flaw, Role};
 use crate::driver::quorum::superblock::{Damage, Membership, Standing, Uuid, DATA_OFFSET};
@@ -23,8 +23,8 @@ use crate::range::ByteRange;
 /// The kept writes are flushed at this interval. A chunk loses its mark after one to two intervals without a write.
 const SWEEP: Duration = Duration::from_secs(5);
 
-/// While the node writes, it reads the claims of the members at this interval.
-const CONFIRMATION: Duration = Duration::from_secs(1);
+/// A request that waits for a silent member tries the other members again at this interval.
+const RETRY: Duration = Duration::from_secs(1);
 
 /// How many kept writes are sent again at once: as many as an NBD client sends.
 const BATCH: usize = 16;
@@ -37,15 +37,16 @@ pub(crate) struct Metadata {
     /// One write of a record, or one resize, at a time.
     pub(super) updates: RwLock<()>,
     /// One flush of members at a time: the ledger's last flush has to be the one that is acknowledged. Taken before the lock of `kept`,
-    /// which is taken before `probes` and `updates`.
+    /// which is taken before `updates`.
     flushes: RwLock<()>,
     kept: Kept,
-    /// One identification at a time: a header must not change between its read and its judgement.
-    probes: RwLock<()>,
+    /// The children that are being identified, or get a record: a header must not change between its read and
+    /// its judgement. Taken last. An identification takes no other lock, whose holder could wait for a silent member.
+    busy_headers: RangeLock,
     /// The ranges that are being reconciled. Taken before the other locks.
     pub(super) votes: RangeLock,
-    /// Whether the membership comes from superblocks that no other process has changed since.
-    is_loaded: AtomicBool,
+    /// Whether too few members have done the last flush.
+    has_flush_failed: AtomicBool,
     pub(super) plain: Plain,
     pub(super) headers: header::Reader,
     fanout: Fanout,
@@ -58,7 +59,6 @@ struct State {
     /// The names of the members that were removed, and of their nodes.
     removed: BTreeMap<ChildId, (String, String)>,
     since_sweep: Duration,
-    since_confirmation: Duration,
     /// Whether a warning has said that records can't be committed.
     is_stuck: bool,
 }
@@ -105,15 +105,14 @@ pub(crate) struct Retries {
 /// Requests.
 impl Metadata {
     pub(crate) fn new(fanout: Fanout) -> Self {
-        let (updates, flushes, probes) = (RwLock::new(()), RwLock::new(()), RwLock::new(()));
         Self {
             state: Mutex::default(),
-            updates,
-            flushes,
+            updates: RwLock::new(()),
+            flushes: RwLock::new(()),
             kept: Kept::new(),
-            probes,
+            busy_headers: RangeLock::default(),
             votes: RangeLock::default(),
-            is_loaded: AtomicBool::new(false),
+            has_flush_failed: AtomicBool::new(false),
             plain: Plain::default(),
             headers: header::Reader::default(),
             fanout,
@@ -185,15 +184,31 @@ impl Metadata {
     ) -> Result<(), FlushFailure> {
         let mirror = self.mirror();
         if !mirror.has_superblocks() || !mirror.bs().is_writable() {
-            return self.flush_children(rq, mirror.begin_flush(), event, usize::MAX).await;
+            let flush = mirror.begin_flush();
+            let (failed, errno) = self.flush_children(rq, event).await?;
+            return mirror.end_flush(&flush, &failed).then_some(()).ok_or(FlushFailure::Children(errno));
         }
         let _flushing = self.flushes.write(rq).await.map_err(FlushFailure::Own)?;
         if is_needless() {
             return Ok(());
         }
+        // While flushes fail the kept writes pile up, and sending them before each flush would be wasted.
+        if self.has_flush_failed.load(Ordering::Relaxed) && mirror.ledger().needs_kept_writes(mirror.whole())
+        {
+            let (failed, errno) = self.flush_children(rq, event).await?;
+            self.check_enough(&failed, errno)?;
+        }
         self.resend_alone(rq, mirror.whole()).await.map_err(FlushFailure::Own)?;
-        let covered = self.kept.begin_flush();
-        self.flush_children(rq, mirror.begin_flush_of_members(), event, mirror.options().threshold).await?;
+        let (covered, flush) = (self.kept.begin_flush(), mirror.begin_flush_of_members());
+        let (failed, errno) = self.flush_children(rq, event).await?;
+        let enough = self.check_enough(&failed, errno);
+        if enough.is_ok() && !failed.is_empty() {
+            let _updating = self.updates.write(rq).await.map_err(FlushFailure::Own)?;
+            self.check_survivors(rq, &failed).await.map_err(FlushFailure::Children)?;
+        }
+        if !mirror.end_flush(&flush, &failed) {
+            return enough.and(Err(FlushFailure::NoCompleteMember));
+        }
         self.settle(rq).await.map_err(FlushFailure::Children)?;
         // A member that has lost its data meanwhile has left the record, and may have been the only one.
         if self.ask(Membership::has_complete_member) == Some(false) {
@@ -203,26 +218,39 @@ impl Metadata {
         Ok(())
     }
 
-    /// A flush that fails although `enough` members have done it lacks a complete member.
+    /// Flushes all children. Returns those that have failed, and their most frequent error.
     #[inline]
     async fn flush_children(
         &self,
         rq: &Request,
-        flush: Flush,
         event: Option<QuorumEvent>,
-        enough: usize,
-    ) -> Result<(), FlushFailure> {
+    ) -> Result<(Vec<ChildId>, Errno), FlushFailure> {
         let mut operations = self.fanout.slots().map_err(FlushFailure::Own)?;
         let job = Job { op: Op::Flush, range: ByteRange::EMPTY, event };
         self.fanout.run(rq, &mut operations, job, |_| true).await.map_err(FlushFailure::Own)?;
         let failed = self.fanout.failed_children(&operations);
-        if self.mirror().end_flush(&flush, &failed) {
-            Ok(())
-        } else if self.mirror().members().len().saturating_sub(failed.len()) >= enough {
-            Err(FlushFailure::NoCompleteMember)
-        } else {
-            Err(FlushFailure::Children(self.fanout.error_of(&operations)))
+        let errno = if failed.is_empty() { Errno::EIO } else { self.fanout.error_of(&operations) };
+        Ok((failed, errno))
+    }
+
+    /// Checks that as many members as the threshold have done a flush.
+    #[inline]
+    fn check_enough(&self, failed: &[ChildId], errno: Errno) -> Result<(), FlushFailure> {
+        let mirror = self.mirror();
+        let are_enough = mirror.members().len().saturating_sub(failed.len()) >= mirror.options().threshold;
+        self.has_flush_failed.store(!are_enough, Ordering::Relaxed);
+        are_enough.then_some(()).ok_or(FlushFailure::Children(errno))
+    }
+
+    /// Before a current member that has `failed` becomes stale, checks that the other members can continue without
+    /// it: they have to commit a record that changes nothing. One power cut may have hit all members between two
+    /// answers, and any of them may be the one that returns. The caller holds `updates`.
+    pub(super) async fn check_survivors(&self, rq: &Request, failed: &[ChildId]) -> Result<(), Errno> {
+        if !failed.iter().any(|child| self.mirror().ledger().has_flushed_data(*child)) {
+            return Ok(());
         }
+        self.with_set(Membership::review);
+        self.settle_alone(rq).await
     }
 
     /// Sends the kept writes again, if a read of the range needs them. What fails stays lacked.
@@ -269,30 +297,46 @@ impl Metadata {
         Ok(self.mirror().end_write(write.range, began, &self.fanout.failed_children(&operations)))
     }
 
-    /// Whether a request that has failed is worth another attempt; see [`Fanout::has_stand_in`] and [`Metadata::has_returned`].
+    /// Whether a request that has failed is worth another attempt. While a member is silent the request doesn't
+    /// fail: it waits until that member answers, or enough other members work.
     #[cold]
     pub(crate) async fn has_stand_in(&self, rq: &Request, began: Stamp, retries: &mut Retries) -> bool {
-        if self.has_returned(rq, retries).await {
-            return true;
-        }
-        let has_answered = self.mirror().has_superblocks() && self.fanout.has_stand_in(rq, began).await;
-        // A member that was silent gets no request until it is identified.
-        retries.has_identified &= !has_answered;
-        has_answered
-    }
-
-    /// Once for each request, identifies the children that get no requests until then: the resync may be a second away, and doesn't run
-    /// in a drain. Returns whether one of them works.
-    #[cold]
-    pub(crate) async fn has_returned(&self, rq: &Request, retries: &mut Retries) -> bool {
-        let mut is_back = false;
-        if !std::mem::replace(&mut retries.has_identified, true) {
-            self.mirror().catch_up();
-            for member in self.mirror().members().iter().filter(|member| member.needs_identification()) {
-                is_back |= self.identify(rq, member).await;
+        let mirror = self.mirror();
+        let has_answered = || mirror.ledger().has_readmitted(began);
+        while !self.has_returned(rq, retries).await {
+            if !mirror.has_superblocks() || mirror.is_superseded() {
+                return false;
+            }
+            // Look at the members first: one may answer at any time.
+            let is_hopeful = mirror.members().iter().any(Member::is_silent) || has_answered();
+            if !is_hopeful || self.fanout.wait(rq, RETRY, has_answered).await.is_err() {
+                return false;
+            }
+            retries.has_identified = false;
+            if has_answered() {
+                break;
             }
         }
-        is_back
+        true
+    }
+
+    /// Once for each request, identifies the children that get no requests until then: the next probe may be a
+    /// second away. Returns whether another attempt could succeed.
+    #[cold]
+    pub(crate) async fn has_returned(&self, rq: &Request, retries: &mut Retries) -> bool {
+        let mirror = self.mirror();
+        if std::mem::replace(&mut retries.has_identified, true) {
+            return false;
+        }
+        mirror.catch_up();
+        let failed = mirror.members().iter().filter(|member| member.needs_identification());
+        let are_back = rq.join_all(failed, async |rq, member| self.identify(rq, member).await).await;
+        // A probe may have identified members since the attempt began.
+        if mirror.has_superblocks() {
+            mirror.has_quorum()
+        } else {
+            are_back.contains(&true)
+        }
     }
 
     /// Writes records until they say all that the ledger knows.
@@ -329,7 +373,7 @@ impl Metadata {
         {
             return Err(Errno::EPERM);
         }
-        // Without marks no round runs, so the last confirmation may be old.
+        // An idle node can afford the round trip.
         if self.with_set(|set| set.has_marks()) == Some(false) {
             self.confirm(rq).await;
         }
@@ -338,13 +382,15 @@ impl Metadata {
             (record.encode(), targets)
         });
         let (bytes, targets) = update.ok_or(Errno::EINVAL)?;
-        let stored = header::write_record(rq, &self.fanout, &bytes, &targets).await?;
+        let members = targets.into_iter().filter_map(|child| mirror.member_by_id(child));
+        let results = rq.join_all(members, async |rq, member| self.store(rq, member, &bytes).await).await;
+        let stored: Vec<ChildId> = results.into_iter().flatten().collect();
         let is_committed = self.with_set(|set| set.end_update(&stored)) == Some(true);
         let was_stuck = std::mem::replace(&mut self.state.lock().is_stuck, !is_committed);
         if is_committed {
             return Ok(());
         }
-        if !was_stuck && self.is_ready() {
+        if !was_stuck && mirror.is_ready() {
             let name = mirror.bs().name();
             self.mirror().stats().warning(&format!(
                 "quorum node '{name}': too few members can store their superblock, so writes and flushes fail; bring the others back, or \
@@ -353,6 +399,14 @@ impl Metadata {
         }
         let error = self.ask(|set, ledger| set.members().find_map(|(child, _)| ledger.error(child)));
         Err(error.flatten().unwrap_or(Errno::EIO))
+    }
+
+    /// Writes the current record to one member. Returns the member's id if it has stored the record.
+    async fn store(&self, rq: &Request, member: &Member, record: &[u8]) -> Option<ChildId> {
+        let _busy = self.busy_headers.lock(rq, member.lock_range()).await.ok()?;
+        let copy = self.ask(|set, ledger| set.spare_copy(member.id, ledger))??;
+        header::write_record(rq, &self.fanout, member.id, copy, record).await.ok()?;
+        self.with_set(|set| set.note_stored(member.id)).map(|()| member.id)
     }
 
     pub(super) fn with_set<T>(&self, change: impl FnOnce(&mut Membership) -> T) -> Option<T> {
@@ -366,19 +420,10 @@ impl Metadata {
 
 /// The background, and the end of a session.
 impl Metadata {
-    /// Whether the rounds of the resync may use the children.
-    pub(crate) fn is_ready(&self) -> bool {
-        !self.mirror().bs().is_inactive() && self.is_loaded.load(Ordering::Acquire)
-    }
-
     /// Takes over the membership of a new session. `load` gets the old membership.
     pub(super) fn load(&self, load: impl FnOnce(Option<Membership>, &mut Ledger) -> Option<Membership>) {
         let mut state = self.state.lock();
         state.set = self.mirror().edit(|ledger| load(state.set.take(), ledger));
-    }
-
-    pub(crate) fn set_loaded(&self, is_loaded: bool) {
-        self.is_loaded.store(is_loaded, Ordering::Release);
     }
 
     /// Whether a later [`Metadata::upkeep`] may have something to write.
@@ -394,15 +439,11 @@ impl Metadata {
         if !self.mirror().has_superblocks() || !self.mirror().bs().is_writable() {
             return;
         }
-        let has_passed = |since: &mut Duration, interval| {
-            *since =
-                Some(since.saturating_add(elapsed)).filter(|since| *since < interval).unwrap_or_default();
+        let is_due = {
+            let since = &mut self.state.lock().since_sweep;
+            *since = Some(since.saturating_add(elapsed)).filter(|since| *since < SWEEP).unwrap_or_default();
             since.is_zero() && !elapsed.is_zero()
         };
-        if has_passed(&mut self.state.lock().since_confirmation, CONFIRMATION) {
-            self.confirm(rq).await;
-        }
-        let is_due = has_passed(&mut self.state.lock().since_sweep, SWEEP);
         let sweeps = is_due && self.ask(Membership::can_clear) == Some(true);
         if sweeps || (is_due && !self.kept.is_empty()) || self.ask(is_outdated) == Some(true) {
             let _flushed = self.flush(rq, None).await;
@@ -415,14 +456,24 @@ impl Metadata {
         }
     }
 
+    /// Reads the claim of a member that works, which shows a failure of the member, or another session.
+    pub(crate) async fn heartbeat(&self, rq: &Request, member: &Member) {
+        let claims =
+            header::read_claims(rq, &self.fanout, |other| other.id == member.id).await.unwrap_or_default();
+        let session = self.with_set(|set| set.session());
+        if self.mirror().bs().is_writable() && claims.iter().any(|(_, (_, claim))| Some(*claim) != session) {
+            self.confirm(rq).await;
+        }
+    }
+
     /// Takes all members out of use if another session has claimed one of them. Two sessions overwrite each other's records, so these can't
     /// show which session is the newer one. An earlier session's claim, or another set's, costs only its member, if the session keeps one.
     pub(crate) async fn confirm(&self, rq: &Request) {
         let (mirror, session) = (self.mirror(), self.with_set(|set| set.session()));
-        if session.is_none() || !self.is_ready() {
+        if session.is_none() || !mirror.is_ready() {
             return;
         }
-        let claims = header::read_claims(rq, &self.fanout).await.unwrap_or_default();
+        let claims = header::read_claims(rq, &self.fanout, |_| true).await.unwrap_or_default();
         let (own, others): (Vec<_>, Vec<_>) =
             claims.into_iter().partition(|(_, (_, claim))| Some(*claim) == session);
         let rival = others.iter().find(|(_, (label, claim))| {
@@ -436,7 +487,7 @@ impl Metadata {
             }
             return;
         };
-        self.set_loaded(false);
+        mirror.set_loaded(false);
         if mirror.supersede() {
             mirror.stats().warning(&format!(
                 "quorum node '{}': another process has opened the set, as {} shows, so all requests fail from now on; stop this VM, and \
@@ -493,9 +544,9 @@ impl Metadata {
         if !member.needs_identification() || self.mirror().is_superseded() {
             return member.works();
         }
-        let Ok(_probing) = self.probes.write(rq).await else { return false };
-        // A record that was begun before the failure may still be on its way. No later one goes to the child.
-        drop(self.updates.write(rq).await);
+        // The identification of a plain child may read all children.
+        let children = if self.mirror().has_superblocks() { member.lock_range() } else { 0..u64::MAX };
+        let Ok(_busy) = self.busy_headers.lock(rq, children).await else { return false };
         if member.needs_identification() {
             let began = self.mirror().now();
             let finding = if self.mirror().has_superblocks() {
@@ -503,11 +554,23 @@ impl Metadata {
             } else {
                 self.plain.find(rq, &self.fanout, member).await
             };
-            // No resize may come between the check of the length and the child's return.
-            let _updating = self.updates.write(rq).await;
             self.note_finding(member, finding.unwrap_or(Finding::Nothing), began);
+            self.exclude_short_members();
         }
         member.works()
+    }
+
+    /// Takes the members out of use that have returned while the disk grew. Their next identification makes them
+    /// long enough.
+    pub(super) fn exclude_short_members(&self) {
+        let mirror = self.mirror();
+        self.with_set(|_| {
+            let is_short =
+                |member: &&Member| member.works() && mirror.length_of(member) < mirror.whole().end();
+            for member in mirror.members().iter().filter(is_short) {
+                mirror.note(member.id, Change::Found(Finding::Nothing, mirror.now()));
+            }
+        });
     }
 
     /// What a child is to the set. Makes the child a member if the operator wants that.
@@ -555,7 +618,7 @@ impl Metadata {
         }
         if finding == Finding::Member {
             // Otherwise a write of this session could reach the member in a later session, and overwrite newer data.
-            member.child.reset_at_close();
+            member.child.set_socket_options();
         }
         let old = mirror.note(member.id, Change::Found(finding, began));
         let Finding::Flaw(flaw) = finding else { return };
@@ -598,7 +661,12 @@ impl Metadata {
             return Ok(Finding::Flaw(Flaw::Short));
         }
         header::write_label(rq, &self.fanout, member.id, label).await?;
-        self.with_set(|set| self.mirror().edit(|ledger| set.join(member.id, label.member, ledger)));
+        // Another child may have taken the last place meanwhile.
+        let join = |set: &mut Membership| {
+            set.has_room(Some(member.id))
+                .then(|| self.mirror().edit(|ledger| set.join(member.id, label.member, ledger)))
+        };
+        self.with_set(join).flatten().ok_or(Errno::EPERM)?;
         self.claim(rq, member.id, false).await?;
         Ok(Finding::Member)
     }

@@ -3,7 +3,8 @@
 
 //! One attached child: its handle, its role, and what requests need to know of it without the ledger's mutex.
 
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::driver::quorum::ledger::{ChildId, Health, Ledger, Ranges};
@@ -18,6 +19,10 @@ const UNREADABLE_RANGES: usize = 16;
 
 /// The longest suspension, in timeouts. A child without a timeout for twice as long starts anew.
 const MAX_SUSPENSION: u32 = 256;
+
+/// A member that doesn't work at this many periodic probes in a row is away. A member that only reconnects
+/// after a failed read is back earlier.
+const PROBES_UNTIL_AWAY: u32 = 15;
 
 /// A number that no child has had.
 pub(crate) fn new_id() -> ChildId {
@@ -42,12 +47,27 @@ pub(crate) struct Member {
     is_silent: AtomicBool,
     has_failed: AtomicBool,
     needs_identification: AtomicBool,
+    /// The jobs that have waited for the member for half of the timeout, and for all of it.
+    slow_jobs: AtomicU32,
+    overdue_jobs: AtomicU32,
+    /// The periodic probes since the member last worked.
+    failed_probes: AtomicU32,
     /// Whether COLO has started with this child as a secondary's disk. It stays set after a stop.
     is_secondary: AtomicBool,
     /// The last answer of [`Child::is_remote`], which is too slow to ask in each request.
     is_remote: AtomicBool,
     /// No other lock is taken while this one is held.
     history: Mutex<History>,
+}
+
+/// Counts a job that has waited long for a member, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Delay<'a>(&'a AtomicU32);
+
+impl Drop for Delay<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 /// What a child's failures leave to do.
@@ -77,6 +97,9 @@ impl Member {
             is_silent: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
             needs_identification: AtomicBool::new(false),
+            slow_jobs: AtomicU32::new(0),
+            overdue_jobs: AtomicU32::new(0),
+            failed_probes: AtomicU32::new(0),
             is_secondary: AtomicBool::new(false),
             is_remote: AtomicBool::new(child.is_remote()),
             history: Mutex::default(),
@@ -107,6 +130,9 @@ impl Member {
         self.is_silent.store(health == Health::Silent, Ordering::Release);
         self.has_failed.store(has_failed, Ordering::Release);
         self.needs_identification.store(is_in_doubt || role == Role::Unread, Ordering::Release);
+        if self.works() {
+            self.failed_probes.store(0, Ordering::Relaxed);
+        }
     }
 
     /// The error with which operations fail without reaching the child; `None` if they reach it.
@@ -135,6 +161,38 @@ impl Member {
     /// Whether an operation that has timed out is still in flight.
     pub(crate) fn is_silent(&self) -> bool {
         self.is_silent.load(Ordering::Acquire)
+    }
+
+    /// Records a job that has waited for the member for half of the timeout, or that `is_overdue`.
+    pub(crate) fn delay(&self, is_overdue: bool) -> Delay<'_> {
+        let jobs = if is_overdue { &self.overdue_jobs } else { &self.slow_jobs };
+        jobs.fetch_add(1, Ordering::Relaxed);
+        Delay(jobs)
+    }
+
+    /// Whether a job has waited for the member for at least half of the timeout.
+    pub(crate) fn is_slow(&self) -> bool {
+        self.slow_jobs.load(Ordering::Relaxed) > 0 || self.is_overdue()
+    }
+
+    /// Whether a job still waits for the member after the whole timeout.
+    pub(crate) fn is_overdue(&self) -> bool {
+        self.overdue_jobs.load(Ordering::Relaxed) > 0
+    }
+
+    /// Counts a periodic probe.
+    pub(crate) fn count_probe(&self) {
+        self.failed_probes.fetch_add((!self.works()).into(), Ordering::Relaxed);
+    }
+
+    /// Whether the member has been out of use for so long that the resync of other members doesn't wait for it.
+    pub(crate) fn is_away(&self) -> bool {
+        self.is_silent() || self.failed_probes.load(Ordering::Relaxed) >= PROBES_UNTIL_AWAY
+    }
+
+    /// The range that stands for this child in a [`RangeLock`](crate::host::RangeLock).
+    pub(crate) fn lock_range(&self) -> Range<u64> {
+        self.id.0..self.id.0.saturating_add(1)
     }
 
     /// Whether COLO has started with this child as a secondary's disk.

@@ -19,7 +19,7 @@ use std::time::Duration;
 use vacancies::Vacancies;
 
 pub use children::{Children, Removed};
-pub(crate) use member::{new_id, Member};
+pub(crate) use member::{new_id, Delay, Member};
 pub(crate) use vacancies::Vacancy;
 
 use super::ledger::{Caches, ChildId, Event, Flush, Ledger, Losses, Origin, Ranges, Rules, Stamp};
@@ -51,6 +51,8 @@ pub(crate) struct Mirror {
     has_unread: AtomicBool,
     /// The length of the disk by the superblocks; negative for plain children.
     size: AtomicI64,
+    /// Whether the open has ended, and the node has not been inactive since.
+    is_loaded: AtomicBool,
     /// Whether a round of the resync is scheduled or running.
     has_round: AtomicBool,
     node: QuorumNode,
@@ -102,6 +104,7 @@ impl Mirror {
             now: AtomicU64::new(0),
             has_unread: AtomicBool::new(false),
             size: AtomicI64::new(-1),
+            is_loaded: AtomicBool::new(false),
             has_round: AtomicBool::new(false),
             node: QuorumNode::register(bs),
             stats,
@@ -127,6 +130,21 @@ impl Mirror {
     #[inline]
     pub(crate) fn bs(&self) -> Bs {
         self.node.bs()
+    }
+
+    /// Whether probes and rounds of the resync may use the children.
+    pub(crate) fn is_ready(&self) -> bool {
+        !self.bs().is_inactive() && self.is_loaded.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_loaded(&self, is_loaded: bool) {
+        self.is_loaded.store(is_loaded, Ordering::Release);
+    }
+
+    /// Whether as many children as the threshold work.
+    pub(crate) fn has_quorum(&self) -> bool {
+        self.catch_up();
+        self.members().iter().filter(|member| member.works()).count() >= self.options.threshold
     }
 
     /// Whether the children are members of a set.
@@ -376,14 +394,13 @@ impl Mirror {
         }
     }
 
-    /// Makes the `late` children silent, if the `usable` ones can do without them. Returns whether they can.
-    pub(crate) fn time_out(&self, late: &[&Member], usable: &[ChildId], timeout: Duration) -> bool {
-        let ids: Vec<ChildId> = late.iter().map(|member| member.id).collect();
+    /// Makes the `late` member silent, if the `usable` ones can do without it. Returns whether they can.
+    pub(crate) fn time_out(&self, late: &Member, usable: &[ChildId], timeout: Duration) -> bool {
         self.change(|state| {
-            let can = state.ledger.can_do_without(&ids, usable, self.whole());
-            for member in late.iter().filter(|_| can) {
-                let suspends = !member.is_silent() && member.count_timeout(timeout);
-                self.record(&mut state.ledger, Event::TimedOut { child: member.id, suspends });
+            let can = state.ledger.can_do_without(&[late.id], usable, self.whole());
+            if can {
+                let suspends = !late.is_silent() && late.count_timeout(timeout);
+                self.record(&mut state.ledger, Event::TimedOut { child: late.id, suspends });
             }
             can
         })
@@ -479,6 +496,13 @@ impl Mirror {
     pub(crate) fn wake_resync(&self) {
         if !self.has_round.swap(true, Ordering::SeqCst) {
             self.node.schedule_resync(FIRST_DELAY);
+        }
+    }
+
+    /// Starts to identify the members that need it, and doesn't wait. Only in a request that holds no mutex.
+    pub(crate) fn start_probe(&self) {
+        if self.is_ready() && self.members().iter().any(Member::needs_identification) {
+            self.node.start_probe();
         }
     }
 

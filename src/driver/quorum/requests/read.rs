@@ -304,11 +304,10 @@ impl Requests {
         let Read { iov, event, .. } = *read;
         let at = ByteRange::between(read.range.offset(), range.offset()).len();
         let is_source = |member: &Member| sources.is_none_or(|sources| sources.contains(&member.id));
-        let mut candidates =
-            self.mirror().members().iter().enumerate().filter(|(_, member)| is_source(member));
+        let candidates = self.mirror().members().iter().enumerate().filter(|(_, member)| is_source(member));
         let mut result = Err(Errno::EIO);
-        while let Some((index, member)) = candidates.next() {
-            if self.fanout().has_timeout() && candidates.clone().any(|(_, other)| other.works()) {
+        for (index, member) in candidates {
+            if self.fanout().has_timeout() {
                 let mut operations = self.fanout().buffers(rq, range.len()).await?;
                 let job = Job { op: Op::Read, range, event: Some(event) };
                 self.fanout().run(rq, &mut operations, job, |other| other == index).await?;

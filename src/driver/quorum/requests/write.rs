@@ -122,7 +122,8 @@ impl Requests {
                 Err(FlushFailure::Own(errno)) => return Err(errno.into()),
                 Err(FlushFailure::NoCompleteMember)
                     if self.metadata.has_returned(rq, &mut retries).await
-                        || (ticks.next().is_some() && self.fanout().wait_a_tick(rq).await) =>
+                        || (ticks.next().is_some() && self.fanout().wait_a_tick(rq).await)
+                        || self.metadata.has_stand_in(rq, began, &mut retries).await =>
                 {
                     continue
                 }

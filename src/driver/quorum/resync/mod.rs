@@ -156,11 +156,7 @@ impl Resync {
     // DIVERGES: a child that has missed writes gets them in the background; with the C driver it stays stale.
     pub(super) async fn run(&self, rq: &Request, metadata: &Metadata) {
         let (began, node) = (Instant::now(), metadata.mirror().node());
-        let mut failed = Vec::new();
-        for target in Target::all(metadata).filter(|_| !node.is_quiesced()) {
-            failed.extend(target.member.has_failed().then_some(target.member.id));
-            target.probe(rq).await;
-        }
+        self.probe(rq, metadata).await;
         let mut copied: i64 = 0;
         if self.permission.is_in_use() && metadata.fanout().repairs().start_tracking() {
             if !node.is_quiesced() {
@@ -169,8 +165,7 @@ impl Resync {
             for target in
                 Target::all(metadata).filter(|target| target.member.works() && self.needs_turn(*target))
             {
-                copied = copied
-                    .saturating_add(self.take_turn(rq, target, failed.contains(&target.member.id)).await);
+                copied = copied.saturating_add(self.take_turn(rq, target).await);
             }
         }
         self.permission.end_round();
@@ -185,6 +180,21 @@ impl Resync {
         let pause = self.pace.pause(copied, began.elapsed());
         self.state.lock().pause = Some(pause);
         node.schedule_resync(pause);
+    }
+
+    /// Probes the children that have failed. Doesn't wait for members, any of which may be silent.
+    async fn probe(&self, rq: &Request, metadata: &Metadata) {
+        let mirror = metadata.mirror();
+        for target in Target::all(metadata).filter(|_| !mirror.node().is_quiesced()) {
+            self.state.lock().progress.entry(target.member.id).or_default().has_failed |=
+                target.member.has_failed();
+            if !mirror.has_superblocks() {
+                target.probe(rq).await;
+            }
+        }
+        if mirror.has_superblocks() && !mirror.node().is_quiesced() {
+            mirror.start_probe();
+        }
     }
 
     /// Returns how many bytes were reconciled.
@@ -203,11 +213,11 @@ impl Resync {
     }
 
     /// Returns how many bytes were copied.
-    async fn take_turn(&self, rq: &Request, target: Target<'_>, has_failed: bool) -> i64 {
+    async fn take_turn(&self, rq: &Request, target: Target<'_>) -> i64 {
         let child = target.member.id;
         let mut progress = self.state.lock().progress.get(&child).cloned().unwrap_or_default();
         let before = progress.copied;
-        Turn { target, pace: &self.pace, progress: &mut progress }.run(rq, has_failed).await;
+        Turn { target, pace: &self.pace, progress: &mut progress }.run(rq).await;
         if !target.fanout.mirror().ledger().lacks(child, ByteRange::ALL) {
             progress.forget_stalls();
         }
@@ -244,14 +254,14 @@ impl Resync {
         let mirror = metadata.mirror();
         mirror.catch_up();
         let is_unreconciled = mirror.bs().is_writable() && !mirror.ledger().unreconciled().is_empty();
-        metadata.is_ready()
+        metadata.mirror().is_ready()
             && (is_unreconciled
                 || Target::all(metadata).any(|target| !target.member.works() || self.needs_turn(target)))
     }
 
     /// Whether rounds are needed although all children are in sync.
     fn has_chores(&self, metadata: &Metadata) -> bool {
-        metadata.is_ready() && (metadata.needs_upkeep() || self.scrub.is_running())
+        metadata.mirror().is_ready() && (metadata.needs_upkeep() || self.scrub.is_running())
     }
 
     /// Whether something is to be written to a child, or flushed.

@@ -22,6 +22,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 pub(super) struct Progress {
     /// The offset at which the resync goes on.
     pub(super) cursor: i64,
+    /// Whether a round has found the child failed since its last turn.
+    pub(super) has_failed: bool,
     /// How many bytes all resyncs have written to the child.
     pub(super) copied: i64,
     /// The bytes copied, and the pauses between rounds, since the resync last flushed the child.

@@ -119,7 +119,17 @@ impl<'a> Target<'a> {
         let mut section = ledger.first_section(range);
         let is_source = section.sources.contains(&self.member.id);
         section.sources.retain(|source| *source != self.member.id);
+        self.drop_absent_sources(&mut section);
         (is_source == (reason == Reason::Unreadable) && section.is_definite()).then_some(section)
+    }
+
+    /// Lets the copy of a section do without the votes of members that are away, unless all sources are.
+    pub(super) fn drop_absent_sources(self, section: &mut Section) {
+        let is_present =
+            |source: &ChildId| !self.fanout.mirror().member_by_id(*source).is_some_and(Member::is_away);
+        if section.sources.iter().any(is_present) {
+            section.sources.retain(is_present);
+        }
     }
 
     /// Copies the first section of a chunk to the child. Zeroes are written as such, so that the child stays thin.

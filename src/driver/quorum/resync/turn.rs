@@ -37,11 +37,11 @@ pub(super) struct Turn<'a> {
 }
 
 impl Turn<'_> {
-    /// Copies batches until the child has all, a copy fails, or it is time for a pause. After a child `has_failed`, a single chunk shows
+    /// Copies batches until the child has all, a copy fails, or it is time for a pause. After a child has failed, a single chunk shows
     /// whether it takes writes again.
-    pub(super) async fn run(&mut self, rq: &Request, has_failed: bool) {
+    pub(super) async fn run(&mut self, rq: &Request) {
         let (began, target) = (Instant::now(), self.target);
-        let mut count = if has_failed { 1 } else { BATCH_CHUNKS };
+        let mut count = if std::mem::take(&mut self.progress.has_failed) { 1 } else { BATCH_CHUNKS };
         if self.mirror().has_superblocks() {
             self.rewrite_unreadable(rq).await;
         }
@@ -87,11 +87,12 @@ impl Turn<'_> {
         let mut next = first_from(self.progress.cursor).or_else(|| first_from(0));
         let (mut chunks, mut budget, mut skipped, mut starved) =
             (Vec::new(), self.pace.batch_bytes(), 0_usize, None);
-        while let Some(section) =
+        while let Some(mut section) =
             next.filter(|_| chunks.len() < count && budget > 0 && skipped < SKIPPED_RANGES)
         {
             let (is_stalled, until) = self.progress.stalled.at(section.range.offset());
             let mut range = ByteRange::between(section.range.offset(), section.range.end().min(until));
+            self.target.drop_absent_sources(&mut section);
             if is_stalled || !ledger.can_copy(&section) {
                 skipped = skipped.saturating_add(1);
                 starved = starved.or((!is_stalled && section.is_definite()).then_some(range));

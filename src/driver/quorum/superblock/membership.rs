@@ -373,23 +373,33 @@ impl Membership {
         self.seat(|seat| seat.is_complete(ledger)).is_some()
     }
 
-    /// The record to write now, and the children that get it, each with the index of the copy to overwrite.
-    pub(crate) fn begin_update(&mut self, ledger: &Ledger) -> (&Record, Vec<(ChildId, usize)>) {
+    /// The record to write now, and the children that get it.
+    pub(crate) fn begin_update(&mut self, ledger: &Ledger) -> (&Record, Vec<ChildId>) {
         if std::mem::replace(&mut self.is_committed, false) {
             self.advance(ledger);
             self.marked = self.marked.intersection(&self.record.intent);
         }
-        // A flush may show that an older copy has got all data meanwhile.
-        let may_store = |seat: &&Seat| seat.trust == Trust::Trusted || ledger.has_flushed_data(seat.child);
-        let targets = self.seats.iter().filter(|seat| ledger.works(seat.child)).filter(may_store);
-        (&self.record, targets.map(|seat| (seat.child, seat.spare)).collect())
+        let children = self.seats.iter().map(|seat| seat.child);
+        (&self.record, children.filter(|child| self.spare_copy(*child, ledger).is_some()).collect())
     }
 
-    /// Ends the update that these children have `stored` durably. Returns whether the record is committed.
-    pub(crate) fn end_update(&mut self, stored: &[ChildId]) -> bool {
-        for seat in self.seats.iter_mut().filter(|seat| stored.contains(&seat.child)) {
+    /// The index of the copy that the record overwrites on a child; `None` if the child gets no record now.
+    pub(crate) fn spare_copy(&self, child: ChildId, ledger: &Ledger) -> Option<usize> {
+        // A flush may show that an older copy has got all data meanwhile.
+        let may_store = |seat: &Seat| seat.trust == Trust::Trusted || ledger.has_flushed_data(child);
+        self.seat(|seat| seat.child == child && ledger.works(child) && may_store(seat)).map(|seat| seat.spare)
+    }
+
+    /// Records that a child has stored the record durably. The child may then be identified, although the update
+    /// still waits for other children.
+    pub(crate) fn note_stored(&mut self, child: ChildId) {
+        for seat in self.seats.iter_mut().filter(|seat| seat.child == child) {
             (seat.events, seat.spare, seat.has_record) = (self.record.written.events, seat.spare ^ 1, true);
         }
+    }
+
+    /// Ends the update that these children have `stored`. Returns whether the record is committed.
+    pub(crate) fn end_update(&mut self, stored: &[ChildId]) -> bool {
         let is = |member, wanted: &dyn Fn(&Seat) -> bool| {
             self.seat(|seat| seat.member == member).is_some_and(wanted)
         };

@@ -1,0 +1,116 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Decides when a job stops waiting for members that have not answered.
+//!
+//! The timeout runs while as many other members as the threshold answer, even if they answer with errors.
+//! Once it has expired, the job waits only until the node can continue with the members that work *now*.
+//! These need not have taken part in the job: the request is repeated with them.
+
+use std::time::Duration;
+
+use super::watch::{TICK, TICKS_PER_SECOND};
+use crate::driver::quorum::ledger::{ChildId, Event, Health};
+use crate::driver::quorum::mirror::{Delay, Member, Mirror};
+use crate::errno::Errno;
+use crate::host::graph::{QuorumEvent, Running};
+
+/// Follows the operations of one job that are still in flight.
+#[derive(Debug, Default)]
+pub(super) struct Silence<'a> {
+    /// The ticks since the job began.
+    age: u32,
+    /// The ticks that count towards the timeout.
+    ticks: u32,
+    /// The operations that have timed out, by the index of their child.
+    pub(super) timed_out: Vec<(usize, ChildId)>,
+    /// Show other jobs, and the status, which members this job has waited long for.
+    delays: Vec<Delay<'a>>,
+}
+
+impl<'a> Silence<'a> {
+    /// Counts one tick. Returns whether all operations in flight have timed out.
+    // DIVERGES: a member that is silent while enough others have answered counts as failed after a timeout;
+    // the C driver waits for it without a limit.
+    #[cold]
+    pub(super) fn tick(
+        &mut self,
+        mirror: &'a Mirror,
+        running: &Running<'_>,
+        event: Option<QuorumEvent>,
+        timeout: Duration,
+    ) -> bool {
+        let (pending, others): (Vec<_>, Vec<_>) =
+            mirror.members().iter().enumerate().partition(|(index, _)| running.outcome(*index).is_none());
+        for (index, member) in &others {
+            if self.timed_out.contains(&(*index, member.id)) {
+                self.timed_out.retain(|(other, _)| other != index);
+                mirror.apply(Event::Answered(member.id));
+            }
+        }
+        self.show_delays(&pending, timeout);
+        mirror.catch_up();
+        let answering = || {
+            others.iter().map(|(_, member)| *member).filter(|member| !member.is_slow() && !member.is_silent())
+        };
+        // The first tick may come right after the last answer.
+        let has_expired = TICK.saturating_mul(self.ticks) >= timeout;
+        self.ticks = self.ticks.saturating_add((answering().count() >= mirror.options().threshold).into());
+        // Before the node is ready no probe runs, so only the caller can try a failed member again.
+        let usable: Vec<ChildId> = answering()
+            .filter(|member| member.works() || !mirror.is_ready())
+            .map(|member| member.id)
+            .collect();
+        let late: Vec<ChildId> = pending.iter().map(|(_, member)| member.id).collect();
+        if !mirror.ledger().can_do_without(&late, &usable, mirror.whole()) {
+            self.seek_stand_ins(mirror, has_expired);
+            return false;
+        }
+        for (index, member) in pending {
+            let is_due = (has_expired || member.is_silent()) && !self.timed_out.contains(&(index, member.id));
+            if is_due && mirror.time_out(member, &usable, timeout) {
+                self.timed_out.push((index, member.id));
+                event.inspect(|event| event.bad(member.child, Some(Errno::ETIMEDOUT)));
+            }
+        }
+        !late.is_empty() && self.timed_out.len() == late.len()
+    }
+
+    /// Ends a job whose operations have completed, or were abandoned.
+    #[inline]
+    pub(super) fn end(mut self, mirror: &Mirror) {
+        self.timed_out.iter().for_each(|(_, child)| mirror.apply(Event::Answered(*child)));
+        if !self.delays.is_empty() {
+            self.delays.clear();
+            // The next round reports the new states.
+            mirror.wake_resync();
+        }
+    }
+
+    fn show_delays(&mut self, pending: &[(usize, &'a Member)], timeout: Duration) {
+        let waited = TICK.saturating_mul(self.age);
+        self.age = self.age.saturating_add(1);
+        if waited.saturating_mul(2) < timeout {
+            return;
+        }
+        for (_, member) in pending.iter().filter(|(_, member)| !member.works() && !member.is_slow()) {
+            // An identification has a new connection, which lacks the keepalive.
+            member.child.set_socket_options();
+        }
+        self.delays = pending.iter().map(|(_, member)| member.delay(waited >= timeout)).collect();
+    }
+
+    /// Brings other members back into use, as the node can't continue with those that work.
+    fn seek_stand_ins(&self, mirror: &Mirror, has_expired: bool) {
+        for member in mirror.members().iter().filter(|_| has_expired) {
+            let is_suspended = mirror.ledger().link(member.id) == Health::Suspended;
+            if is_suspended {
+                mirror.apply(Event::Readmitted(member.id));
+            }
+        }
+        // A drain stops the periodic probe, and waits for this job.
+        if self.age % TICKS_PER_SECOND == 0 && mirror.node().is_quiesced() {
+            mirror.start_probe();
+        }
+    }
+}

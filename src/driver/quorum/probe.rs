@@ -1,0 +1,65 @@
+// SPDX-License-Identifier: GPL-2.0-or-later
+// Copyright (c) 2026 The qemu-block-rs authors
+
+//! Checks each member once a second, also while the guest is idle.
+//!
+//! A member that works gets a *heartbeat*, which reads one sector. Any other member is identified. Each probe
+//! is a request of its own, and skips the members that an earlier probe still waits for. So a member that
+//! doesn't answer delays neither the probes of the other members nor the resync.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use super::ledger::ChildId;
+use super::metadata::Metadata;
+use super::mirror::Member;
+use crate::host::{Mutex, RangeLock, Request};
+
+/// The time between two periodic probes.
+pub(super) const INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often one drain waits for a slow identification of the same member. Without a limit, two members that
+/// take long to fail would start each other's probes for ever.
+const SLOW_ATTEMPTS: u32 = 3;
+
+/// The probes of a node. Any thread.
+#[derive(Debug, Default)]
+pub(super) struct Probes {
+    /// The members that are being probed.
+    running: RangeLock,
+    /// The slow identifications of each member since the last periodic probe.
+    slow: Mutex<BTreeMap<ChildId, u32>>,
+}
+
+impl Probes {
+    /// Probes the members. Only a probe that `is_periodic` sends heartbeats.
+    // DIVERGES: members are probed once a second; the C driver notices a failure only in a guest's request.
+    pub(super) async fn run(&self, rq: &Request, metadata: &Metadata, is_periodic: bool) {
+        let mirror = metadata.mirror();
+        if !mirror.has_superblocks() || !mirror.is_ready() {
+            return;
+        }
+        if is_periodic {
+            self.slow.lock().clear();
+            mirror.members().iter().for_each(Member::count_probe);
+        }
+        let probe = async |rq: &Request, member: &Member| {
+            let Some(_running) = self.running.try_lock(member.lock_range()) else { return };
+            if is_periodic && member.works() {
+                metadata.heartbeat(rq, member).await;
+            } else if self.slow.lock().get(&member.id) < Some(&SLOW_ATTEMPTS) {
+                self.identify(rq, metadata, member).await;
+            }
+        };
+        rq.join_all(mirror.members().iter(), probe).await;
+    }
+
+    async fn identify(&self, rq: &Request, metadata: &Metadata, member: &Member) {
+        let began = Instant::now();
+        if !metadata.identify(rq, member).await && began.elapsed() >= INTERVAL {
+            let mut slow = self.slow.lock();
+            let count = slow.entry(member.id).or_default();
+            *count = count.saturating_add(1);
+        }
+    }
+}
