@@ -765,6 +765,26 @@ TEST(flushed_data_that_is_lost_with_a_member_needs_a_new_start)
     finish(&voters);
 }
 
+TEST(members_that_had_no_space_in_a_flush_or_for_a_record_get_their_writes_again)
+{
+    for (unsigned is_record = 0; is_record < 2; is_record++) {
+        struct voters voters;
+
+        create(&voters, 3, TWO);
+        CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), 0);
+        for (unsigned i = 0; i < 2; i++) {
+            disk_fail_some(voters.disk[i], is_record ? QBR_CHILD_WRITE : QBR_CHILD_FLUSH, 0, 1, ENOSPC);
+            /* Linux drops the pages. */
+            restore(voters.disk[i], image_of(voters.disk[i]));
+        }
+        CHECK(!is_record || quorum_write_news(&voters.bs, CHUNK, BYTES) == 0);
+        CHECK_INT(quorum_flush(&voters.bs), 0);
+        CHECK(reads_news(&voters, 0));
+        heal(&voters);
+        finish(&voters);
+    }
+}
+
 TEST(kept_writes_are_not_sent_again_for_each_flush_that_fails)
 {
     struct voters voters;

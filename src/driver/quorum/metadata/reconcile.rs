@@ -90,7 +90,10 @@ async fn vote(
     let may_write =
         mirror.bs().is_writable() && answered.iter().all(|(_, member)| member.child.may_be_written());
     let job = Job { op: Op::Copy { from: WINNER, flags: QBR_REQ_FUA }, range, event: None };
-    fanout.run(rq, &mut operations, job, |index| may_write && tally.losers.contains(&index)).await?;
+    if may_write && !tally.losers.is_empty() {
+        let _syncing = metadata.updates.read(rq).await?;
+        fanout.run(rq, &mut operations, job, |index| tally.losers.contains(&index)).await?;
+    }
     let mut outdated: Vec<_> =
         mute.iter().map(|(_, member)| (member.id, Ranges::from_iter([range]))).collect();
     let mut rewritten = Vec::new();

@@ -34,7 +34,7 @@ const BATCH: usize = 16;
 pub(crate) struct Metadata {
     /// Taken before the ledger's mutex.
     state: Mutex<State>,
-    /// One write of a record, or one resize, at a time.
+    /// One write of a record, or one resize, at a time. Other writes with FUA have a read lock.
     pub(super) updates: RwLock<()>,
     /// One flush of members at a time: the ledger's last flush has to be the one that is acknowledged. Taken before the lock of `kept`,
     /// which is taken before `updates`.
@@ -202,7 +202,8 @@ impl Metadata {
         let (covered, flush) = (self.kept.begin_flush(), mirror.begin_flush_of_members());
         let (failed, errno) = self.flush_children(rq, event).await?;
         let enough = self.check_enough(&failed, errno);
-        if enough.is_ok() && !failed.is_empty() {
+        if enough.is_ok() {
+            // This also waits for writes with FUA, which may have got a server's only report of lost data.
             let _updating = self.updates.write(rq).await.map_err(FlushFailure::Own)?;
             self.check_survivors(rq, &failed).await.map_err(FlushFailure::Children)?;
         }

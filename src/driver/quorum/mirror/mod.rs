@@ -577,7 +577,9 @@ impl Mirror {
         let is_unsent = op == FailedOp::Change && range.end() > child.known_length() && !child.may_grow();
         // The block layer makes a flush of FUA where a child lacks that flag.
         let has_flushed = op == FailedOp::Flush || (op == FailedOp::Change && flags & QBR_REQ_FUA != 0);
-        let has_lost_cache = !is_refusal(errno) && !is_unsent && (has_flushed || member.is_remote());
+        // Linux drops the pages that it can't write back, also for lack of space, and reports that only once.
+        let is_harmless = is_refusal(errno) && !(has_flushed && self.has_superblocks());
+        let has_lost_cache = !is_harmless && !is_unsent && (has_flushed || member.is_remote());
         Some(Event::Failed { child: member.id, errno, has_lost_cache })
     }
 
