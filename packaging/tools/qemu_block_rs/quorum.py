@@ -202,8 +202,11 @@ def open_once(qemu: Qemu, what: str, images: list[Image], threshold: int, **more
     qemu.must(what, images, "qemu-io", "--image-opts", quorum_of([image.options for image in images], threshold, **more), "-c", "flush")
 
 
-def wait_for_resync(monitor: Monitor, nodes: dict[str, Image], size: int) -> None:
-    """Waits until the children with these nodes are in sync. `nodes` has the image of each."""
+def wait_for_resync(monitor: Monitor, nodes: dict[str, Image], size: int, on_tie: Callable[[], None]) -> None:
+    """Waits until the children with these nodes are in sync. `nodes` has the image of each.
+
+    Calls `on_tie` again and again once the driver has postponed a vote.
+    """
     last_good, most, is_stall_shown = time.monotonic(), 1, False
     with Progress("resyncing") as progress:
         while True:
@@ -219,6 +222,8 @@ def wait_for_resync(monitor: Monitor, nodes: dict[str, Image], size: int) -> Non
                 last_good = time.monotonic()
             elif time.monotonic() - last_good > OUTAGE:
                 raise Failure(f"{nodes[stuck[0]['node-name']]} is {stuck[0]['state']}, so the resync can't finish:\n  {monitor.log()}")
+            if "all versions are kept" in monitor.log():
+                on_tie()
             stall = None if is_stall_shown else re.search(r"the resync of .*? can't get \d+ bytes at offset \d+", monitor.log())
             if stall:
                 is_stall_shown = True
@@ -237,16 +242,27 @@ def change(qemu: Qemu, found: Findings, new: Image | None, old: str | None) -> l
     if not nodes:
         raise Failure("name the members that stay")
     threshold = min(found.newest["vote-threshold"], len(attached), len(nodes))
+    missing = list(found.verdict["missing"])
     with qemu.daemon(images) as monitor:
         def resync(value: str) -> None:
             monitor.command("qom-set", {"path": "/quorum/q", "property": "resync", "value": value})
+
+        def on_tie() -> None:
+            nonlocal old
+            if old in missing:
+                resync(f"lost:{old}")
+                missing.remove(old)
+                old = None
+            if missing:
+                raise Failure("the members differ after a crash, and a missing member could break the tie; "
+                              f"name all members, or first remove {', '.join(missing)}")
 
         monitor.command("blockdev-add", {"driver": "quorum", "node-name": "q", "vote-threshold": threshold, "children": attached,
                                          "discard": "unmap", "read-pattern": "fifo" if threshold == 1 else "quorum"})
         if new:
             resync(f"new:image{len(attached)}")
             monitor.command("x-blockdev-change", {"parent": "q", "node": f"image{len(attached)}"})
-        wait_for_resync(monitor, nodes, found.newest["size"])
+        wait_for_resync(monitor, nodes, found.newest["size"], on_tie)
         if leaving is not None:
             monitor.command("x-blockdev-change", {"parent": "q", "child": f"children.{leaving}"})
         if old:

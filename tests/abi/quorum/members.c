@@ -1051,6 +1051,49 @@ TEST(corrupt_sector_of_any_member_is_outvoted_after_a_crash)
     }
 }
 
+/* The second sector of disk0 is corrupt, and disk2 is missing after a crash. */
+static void open_with_a_tie(struct voters *voters)
+{
+    crash_with_a_marked_chunk(voters, 3);
+    corrupt_durably(voters->disk[0], DATA_OFFSET + 512);
+    OPEN(voters, AB TWO);
+    quorum_rounds(&voters->bs, 20);
+    CHECK_CONTAINS(warnings_keep(0), "differ in 512 bytes at offset 512, and the vote is a tie; all versions are kept");
+    CHECK_CONTAINS(states(voters), "disk0:resync:512 disk1:resync:512 ");
+    CHECK_TEXT(events_take(), "");
+}
+
+TEST(tie_after_a_crash_waits_for_the_absent_member)
+{
+    for (unsigned is_reopened = 0; is_reopened < 2; is_reopened++) {
+        struct voters voters;
+
+        open_with_a_tie(&voters);
+        if (is_reopened) {
+            quorum.close(&voters.bs);
+            OPEN(&voters, ABC TWO);
+        } else {
+            quorum.add_child(&voters.bs, &voters.disk[2]->bs, NULL);
+        }
+        heal(&voters);
+        CHECK_TEXT(events_take(), "bad(read,disk0,-,1+1) ");
+        CHECK(reads_news(&voters, 0));
+        finish(&voters);
+    }
+}
+
+TEST(read_decides_a_tie_and_blames_no_member)
+{
+    struct voters voters;
+
+    open_with_a_tie(&voters);
+    reads_news(&voters, 0);
+    CHECK_CONTAINS(warnings_keep(0), "at offset 512, and the vote is a tie; one version was chosen");
+    CHECK_TEXT(events_take(), "");
+    heal(&voters);
+    finish(&voters);
+}
+
 TEST(members_that_are_equal_after_a_crash_are_compared_and_not_written)
 {
     struct voters voters;

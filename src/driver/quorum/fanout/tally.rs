@@ -20,6 +20,8 @@ pub(crate) struct Tally {
     pub(crate) may_repair: bool,
     /// The sectors that the resync may write.
     pub(crate) copyable: Ranges,
+    /// The unreconciled sectors in which no version is better than all others.
+    pub(crate) ties: Ranges,
     /// The indices of the children that differ from a winner, in ascending order.
     pub(crate) losers: Vec<usize>,
     /// The sectors in which they differ, each with the child's index.
@@ -42,6 +44,7 @@ impl Tally {
             may_return: true,
             may_repair: true,
             copyable: Ranges::default(),
+            ties: Ranges::default(),
             losers: Vec::new(),
             differences: Vec::new(),
             is_disputed: false,
@@ -82,6 +85,7 @@ impl Tally {
         self.may_repair &= winner.is_some_and(|winner| winner.may_repair);
         let Some(winner) = winner else { return };
         self.is_disputed |= !winner.is_unanimous && !section.is_unsettled;
+        self.ties.extend(winner.is_tie.then_some(piece));
         self.copyable.extend(winner.may_copy.then_some(piece));
         let Some(((from, _), (_, right))) = answered.iter().zip(&answers).nth(winner.answer) else { return };
         for ((index, _), (_, data)) in answered.iter().zip(&answers) {

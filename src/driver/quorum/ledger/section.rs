@@ -36,6 +36,8 @@ pub(crate) struct Winner {
     pub(crate) answer: usize,
     /// Whether all sources that have answered have this version.
     pub(crate) is_unanimous: bool,
+    /// Whether only the order of the children has decided an unreconciled section.
+    pub(crate) is_tie: bool,
     /// Whether the guest may get the data.
     pub(crate) may_return: bool,
     /// Whether `rewrite-corrupted` may write the data to the children that differ.
@@ -63,23 +65,32 @@ impl Section {
 
     /// Votes on the data that children have returned for a part of the section. `None` if no source has answered.
     ///
-    /// A child that is no source counts for the threshold of answers, but has no vote.
+    /// A child that is no source counts for the threshold of answers, but has no vote. After a crash it
+    /// breaks a tie, by confirming the version of a source.
     // DIVERGES: a read succeeds if the children that differ are known to be outdated; in the C driver they keep it from the threshold.
     pub(crate) fn elect(&self, answers: &[(ChildId, &[u8])]) -> Option<Winner> {
         let mut of_sources: Vec<_> =
             answers.iter().enumerate().filter(|(_, (child, _))| self.sources.contains(child)).collect();
+        let support = |version: &[u8]| {
+            let have = answers.iter().filter(|(_, data)| self.is_unreconciled() && *data == version);
+            (have.clone().filter(|(child, _)| self.sources.contains(child)).count(), have.count())
+        };
         // The last version wins a tie.
-        of_sources.sort_by_key(|(_, (child, _))| Some(*child) == self.preferred);
+        of_sources.sort_by_cached_key(|(_, (child, data))| (support(data), Some(*child) == self.preferred));
         let voters = if self.rules.is_fifo && !self.is_unreconciled() { 1 } else { answers.len() };
-        let votes = vote::on_content(
-            of_sources.into_iter().map(|(position, (_, data))| (position, *data)).take(voters),
-        );
+        let votes =
+            vote::on_content(of_sources.iter().map(|(position, (_, data))| (*position, *data)).take(voters));
         let winner = votes.winner()?;
         let (count, is_unanimous) = (winner.children.len(), votes.bad_children(winner).next().is_none());
         let is_accepted = is_unanimous || self.is_unsettled || count >= self.rules.threshold;
         let may_repair = self.is_definite() && count >= self.sources_for_copy();
+        let answer = *winner.children.first()?;
+        let (_, best) = answers.get(answer)?;
+        let is_rival =
+            |(_, (_, data)): &(usize, &(ChildId, &[u8]))| data != best && support(data) == support(best);
         Some(Winner {
-            answer: *winner.children.first()?,
+            answer,
+            is_tie: self.is_unreconciled() && !is_unanimous && of_sources.iter().any(is_rival),
             is_unanimous,
             may_return: self.rules.is_fifo || (is_accepted && answers.len() >= self.rules.threshold),
             may_repair,

@@ -14,6 +14,6 @@ mod store;
 
 pub(crate) use kept::Room;
 pub(crate) use open::{find_members, open};
-pub(crate) use reconcile::{reconcile, Reconciliation};
+pub(crate) use reconcile::{reconcile, warn_of_tie, Reconciliation, Urgency};
 pub(crate) use size::{grow, resize};
 pub(crate) use store::{FlushFailure, Intent, Metadata, Missing, Retries};

@@ -5,12 +5,15 @@
 //!
 //! Each member that was current has all flushed data, so each of their versions is valid. They vote on each sector, and the losers are
 //! rewritten. The resync does that for all ranges. A read does it first for its own range, so the guest never sees a sector change.
+//!
+//! One side of a tie may be corrupt, and a member that is absent could confirm the other side. So the resync leaves
+//! a tie alone until that member is back. Only a read of the sector decides it earlier.
 
 use super::store::Metadata;
 use crate::abi::QBR_REQ_FUA;
 use crate::driver::quorum::fanout::{Tally, Tracked, WINNER};
 use crate::driver::quorum::ledger::{ChildId, Event, Ranges, Section};
-use crate::driver::quorum::mirror::Member;
+use crate::driver::quorum::mirror::{Member, Mirror};
 use crate::errno::Errno;
 use crate::host::graph::{Job, Op, QuorumEvent, QuorumOp};
 use crate::host::Request;
@@ -26,8 +29,17 @@ pub(crate) enum Reconciliation {
     Done { end: i64, rewritten: Vec<(ChildId, i64)> },
     /// A write or a failure has come in between.
     Disturbed,
+    /// Nothing was changed, as these sectors have a tie that an absent member could break.
+    Tied(Ranges),
     /// Too few members could read this part.
     Unreadable(ByteRange, Errno),
+}
+
+/// Who needs a range to be reconciled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    Read,
+    Resync,
 }
 
 /// Reconciles the first unreconciled section of a range of whole sectors.
@@ -38,6 +50,7 @@ pub(crate) async fn reconcile(
     metadata: &Metadata,
     rq: &Request,
     range: ByteRange,
+    urgency: Urgency,
 ) -> Result<Reconciliation, Errno> {
     let mirror = metadata.mirror();
     // Two votes with different voters could have different winners.
@@ -50,7 +63,7 @@ pub(crate) async fn reconcile(
     let (range, mut outcome) =
         (section.range, Reconciliation::Done { end: section.range.end(), rewritten: Vec::new() });
     if section.sources.len() > 1 {
-        outcome = vote(metadata, rq, section, &reading).await?;
+        outcome = vote(metadata, rq, section, &reading, urgency).await?;
     }
     if matches!(outcome, Reconciliation::Done { .. }) {
         // After another crash a member that has kept another version must not be a source.
@@ -69,23 +82,32 @@ async fn vote(
     rq: &Request,
     section: Section,
     reading: &Tracked<'_>,
+    urgency: Urgency,
 ) -> Result<Reconciliation, Errno> {
     let (fanout, mirror, range) = (metadata.fanout(), metadata.mirror(), section.range);
     let mut operations = fanout.buffers(rq, range.len()).await?;
     let (began, witnesses) = (mirror.now(), &section.sources.clone());
-    let sources: Vec<(usize, &Member)> =
-        mirror.members().iter().enumerate().filter(|(_, member)| witnesses.contains(&member.id)).collect();
-    let is_source = |index| sources.iter().any(|(source, _)| *source == index);
-    fanout.run(rq, &mut operations, Job { op: Op::Read, range, event: None }, is_source).await?;
-    let (answered, mute): (Vec<_>, Vec<_>) =
-        sources.iter().partition(|(index, _)| operations.result(*index).is_ok());
-    if answered.is_empty() || !mirror.ledger().can_reconcile() {
+    let is_source = |(_, member): &&(usize, &Member)| witnesses.contains(&member.id);
+    let (has_absent, members) = (metadata.absent_count() > 0, mirror.members().iter().enumerate());
+    let asked: Vec<(usize, &Member)> = members.filter(|own| is_source(&own) || own.1.works()).collect();
+    let is_asked = |index| asked.iter().any(|(own, _)| *own == index);
+    fanout.run(rq, &mut operations, Job { op: Op::Read, range, event: None }, is_asked).await?;
+    let (answered, mute): (Vec<(usize, &Member)>, Vec<_>) =
+        asked.iter().partition(|(index, _)| operations.result(*index).is_ok());
+    if !answered.iter().any(|own| is_source(&own)) || !mirror.ledger().can_reconcile() {
         return Ok(Reconciliation::Unreadable(range, fanout.error_of(&operations)));
     }
-    let tally = Tally::count(&mut operations, &answered, &[section]);
+    let mut tally = Tally::count(&mut operations, &answered, &[section]);
+    // The resync overwrites the other members later.
+    tally.losers.retain(|index| answered.iter().filter(is_source).any(|(own, _)| own == index));
     let has_answered = |index| answered.iter().any(|(own, _)| *own == index);
     if mirror.has_revised(has_answered, began) || !(tally.losers.is_empty() || reading.begin_repair()) {
         return Ok(Reconciliation::Disturbed);
+    }
+    // A member that has just failed gets another chance, unless it can't read these very sectors.
+    let may_be_broken = has_absent || (!mute.is_empty() && !tally.ties.covers(range));
+    if urgency == Urgency::Resync && !tally.ties.is_empty() && may_be_broken {
+        return Ok(Reconciliation::Tied(tally.ties));
     }
     let may_write =
         mirror.bs().is_writable() && answered.iter().all(|(_, member)| member.child.may_be_written());
@@ -95,22 +117,40 @@ async fn vote(
         fanout.run(rq, &mut operations, job, |index| tally.losers.contains(&index)).await?;
     }
     let mut outdated: Vec<_> =
-        mute.iter().map(|(_, member)| (member.id, Ranges::from_iter([range]))).collect();
+        mute.iter().filter(is_source).map(|(_, member)| (member.id, Ranges::from_iter([range]))).collect();
     let mut rewritten = Vec::new();
-    for (index, member) in answered {
+    for (index, member) in answered.into_iter().filter(|(index, _)| tally.losers.contains(index)) {
         let lost: Ranges =
             tally.differences.iter().filter(|(own, _)| *own == index).map(|(_, part)| *part).collect();
-        let Some(first) = lost.iter().next() else { continue };
-        QuorumEvent::new(QuorumOp::Read, first).bad(member.child, None);
+        if let Some(outvoted) = lost.clone().without(&tally.ties).iter().next() {
+            QuorumEvent::new(QuorumOp::Read, outvoted).bad(member.child, None);
+        }
         if may_write && operations.result(index).is_ok() {
             rewritten.push((member.id, range.bytes()));
         } else {
             outdated.push((member.id, lost));
         }
     }
+    for tie in tally.ties.iter() {
+        warn_of_tie(
+            mirror,
+            tie,
+            "one version was chosen, which is harmless if the crash has interrupted a write there",
+        );
+    }
     // Not through the flight recorder, which a dead member would fill.
     for (child, ranges) in &outdated {
         mirror.edit(|ledger| ledger.apply(Event::Distrusted { child: *child, ranges, witnesses }));
     }
     Ok(Reconciliation::Done { end: range.end(), rewritten })
+}
+
+/// Logs a tie, and what has become of it.
+pub(crate) fn warn_of_tie(mirror: &Mirror, tie: ByteRange, outcome: &str) {
+    mirror.stats().warning(&format!(
+        "quorum node '{}': after a crash the members differ in {} bytes at offset {}, and the vote is a tie; {outcome}",
+        mirror.bs().name(),
+        tie.bytes(),
+        tie.offset()
+    ));
 }

@@ -713,6 +713,11 @@ impl Metadata {
         self.with_set(|set| Some((set.member_of(child)?, set.is_current(child)))).flatten()
     }
 
+    /// How many members of the set are missing, or don't work.
+    pub(crate) fn absent_count(&self) -> usize {
+        self.ask(|set, ledger| set.members().filter(|(child, _)| !ledger.works(*child)).count()).unwrap_or(0)
+    }
+
     /// The members, or the plain children, that the node waits for.
     pub(crate) fn missing(&self) -> Vec<Missing> {
         let (state, mirror) = (self.state.lock(), self.mirror());

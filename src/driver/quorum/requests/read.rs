@@ -9,7 +9,7 @@ use super::shared::Requests;
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::fanout::{Tally, Tracked, WINNER};
 use crate::driver::quorum::ledger::{ChildId, Event, Section, Stamp};
-use crate::driver::quorum::metadata::{self, Reconciliation, Retries};
+use crate::driver::quorum::metadata::{self, Reconciliation, Retries, Urgency};
 use crate::driver::quorum::mirror::Member;
 use crate::driver::quorum::options::ReadPattern;
 use crate::errno::Errno;
@@ -114,9 +114,12 @@ impl Requests {
     async fn reconcile_first(&self, rq: &Request, range: ByteRange) -> Result<(), Miss> {
         let mut rest = range.widen_to(SECTOR.into());
         while self.mirror().ledger().unreconciled().overlaps(rest) {
-            match metadata::reconcile(&self.metadata, rq, rest).await.map_err(Miss::Children)? {
+            match metadata::reconcile(&self.metadata, rq, rest, Urgency::Read)
+                .await
+                .map_err(Miss::Children)?
+            {
                 Reconciliation::Done { end, .. } => rest = ByteRange::between(end, rest.end()),
-                Reconciliation::Disturbed => self.exclude_writes(SECTOR)?,
+                Reconciliation::Disturbed | Reconciliation::Tied(_) => self.exclude_writes(SECTOR)?,
                 Reconciliation::Unreadable(_, errno) => return Err(Miss::Children(errno)),
             }
         }

@@ -6,35 +6,63 @@
 use super::progress::Progress;
 use super::steps::{halve, SECTOR};
 use super::turn::{BATCH_CHUNKS, CHUNK};
-use crate::driver::quorum::ledger::{ChildId, Ledger};
-use crate::driver::quorum::metadata::{self, Metadata, Reconciliation};
+use crate::driver::quorum::ledger::{ChildId, Ledger, Ranges};
+use crate::driver::quorum::metadata::{self, Metadata, Reconciliation, Urgency};
 use crate::host::Request;
 use crate::range::{ByteRange, Exact};
+
+/// How far the reconciliation has got.
+#[derive(Debug, Default)]
+pub(super) struct Comparison {
+    pub(super) progress: Progress,
+    /// The sectors with a tie. Each has been logged.
+    ties: Ranges,
+    /// The ties that wait until fewer members are absent.
+    postponed: Ranges,
+    /// How many members were absent in the last round.
+    absent_count: usize,
+}
 
 /// Reconciles up to `budget` bytes, or a part of a range that has failed. Returns how many bytes, and what was written to which child.
 pub(super) async fn run(
     rq: &Request,
     metadata: &Metadata,
-    progress: &mut Progress,
+    comparison: &mut Comparison,
     budget: i64,
 ) -> (i64, Vec<(ChildId, i64)>) {
     let mirror = metadata.mirror();
     if !mirror.ledger().can_reconcile() {
         return (0, Vec::new());
     }
+    let absent_count = metadata.absent_count();
+    if absent_count < std::mem::replace(&mut comparison.absent_count, absent_count).max(1) {
+        comparison.postponed = Ranges::default();
+    }
     // A failed read may end a connection, so ranges with bad sectors come one in each round.
-    let chunks = match progress.suspects.pop() {
+    let chunks = match comparison.progress.suspects.pop() {
         Some(suspect) => vec![suspect],
-        None => next_batch(&mirror.ledger(), progress, budget),
+        None => next_batch(&mirror.ledger(), comparison, budget),
     };
+    let Comparison { progress, ties, postponed, .. } = comparison;
     chunks.iter().for_each(|chunk| progress.stalled.remove(*chunk));
-    let reconcile = async |rq: &Request, chunk| metadata::reconcile(metadata, rq, chunk).await;
+    let reconcile =
+        async |rq: &Request, chunk| metadata::reconcile(metadata, rq, chunk, Urgency::Resync).await;
     let (mut bytes, mut written) = (0_i64, Vec::new());
     for (chunk, outcome) in chunks.iter().zip(rq.join_all(chunks.iter().copied(), reconcile).await) {
         match outcome {
             Ok(Reconciliation::Done { end, rewritten }) => {
                 bytes = bytes.saturating_add(end.minus(chunk.offset()));
                 written.extend(rewritten);
+            }
+            Ok(Reconciliation::Tied(tied)) => {
+                for tie in tied.clone().without(ties).iter() {
+                    let outcome =
+                        "all versions are kept until the absent members return or are given up, or the \
+                                   guest uses these bytes";
+                    metadata::warn_of_tie(mirror, tie, outcome);
+                }
+                ties.extend(tied.iter());
+                postponed.extend(tied.iter());
             }
             Ok(Reconciliation::Disturbed) | Err(_) => {}
             Ok(Reconciliation::Unreadable(range, _)) => match halve(range, SECTOR) {
@@ -50,15 +78,18 @@ pub(super) async fn run(
 }
 
 /// The next chunks from the cursor on, or from the start if there is none behind the cursor.
-fn next_batch(ledger: &Ledger, progress: &mut Progress, mut budget: i64) -> Vec<ByteRange> {
+fn next_batch(ledger: &Ledger, comparison: &mut Comparison, mut budget: i64) -> Vec<ByteRange> {
+    let Comparison { progress, ties, postponed, .. } = comparison;
     let first_from = |offset| ledger.first_unreconciled(ByteRange::ALL.advance(offset));
     let (mut next, mut chunks) = (first_from(progress.cursor).or_else(|| first_from(0)), Vec::new());
     while let Some(section) = next.filter(|_| chunks.len() < BATCH_CHUNKS && budget > 0) {
         let (is_stalled, until) = progress.stalled.at(section.range.offset());
+        // A tie is voted on by itself.
+        let until = until.min(ties.at(section.range.offset()).1);
         let mut range = ByteRange::between(section.range.offset(), section.range.end().min(until));
         let has_voter =
             section.sources.len() < 2 || section.sources.iter().any(|source| ledger.works(*source));
-        if has_voter && !is_stalled {
+        if has_voter && !is_stalled && !postponed.covers(range) {
             range = range.truncate(CHUNK.minus(range.offset().rem_euclid(CHUNK)).min(budget));
             budget = budget.minus(range.bytes());
             chunks.push(range);

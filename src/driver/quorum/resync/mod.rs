@@ -21,6 +21,7 @@ mod turn;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use compare::Comparison;
 use pace::{Pace, MIN_SPEED};
 use permission::Permission;
 use progress::Progress;
@@ -52,8 +53,7 @@ pub(super) struct Resync {
 struct State {
     /// A turn works on a copy of its child's progress.
     progress: BTreeMap<ChildId, Progress>,
-    /// That of the reconciliation after a crash.
-    comparison: Progress,
+    comparison: Comparison,
     /// The pause before the next round, if the last round has chosen it. Delays count pauses instead of time, as timeouts count ticks.
     pause: Option<Duration>,
     /// The pauses since the last upkeep of the superblocks.
@@ -199,13 +199,13 @@ impl Resync {
 
     /// Returns how many bytes were reconciled.
     async fn compare(&self, rq: &Request, metadata: &Metadata) -> i64 {
-        let mut progress = std::mem::take(&mut self.state.lock().comparison);
+        let mut comparison = std::mem::take(&mut self.state.lock().comparison);
         if metadata.mirror().ledger().unreconciled().is_empty() {
             return 0;
         }
-        let (bytes, written) = compare::run(rq, metadata, &mut progress, self.pace.batch_bytes()).await;
+        let (bytes, written) = compare::run(rq, metadata, &mut comparison, self.pace.batch_bytes()).await;
         let mut state = self.state.lock();
-        state.comparison = progress;
+        state.comparison = comparison;
         written
             .into_iter()
             .for_each(|(child, bytes)| state.progress.entry(child).or_default().note_copy(bytes));
@@ -234,7 +234,7 @@ impl Resync {
         state.waited = state.waited.saturating_add(pause);
         state.progress.retain(|child, _| mirror.member_by_id(*child).is_some());
         let State { progress, comparison, .. } = &mut *state;
-        for progress in progress.values_mut().chain([comparison]) {
+        for progress in progress.values_mut().chain([&mut comparison.progress]) {
             progress.note_pause(pause);
             if has_changed {
                 progress.forget_stalls();
