@@ -350,6 +350,8 @@ QBR_HOST_API bool qbr_host_child_allow_reads(BdrvChild *child);
 QBR_HOST_API bool qbr_host_child_is_remote(BdrvChild *child);
 /* Whether the child's image is on an NBD node with a reconnect-delay. With the graph locked. */
 QBR_HOST_API bool qbr_host_child_hides_reconnects(BdrvChild *child);
+/* Whether a format that caches its tables, such as qcow2, is above a remote node. With the graph locked. */
+QBR_HOST_API bool qbr_host_child_has_remote_format(BdrvChild *child);
 /* Whether the child's image is on a Gluster volume. With the graph locked. */
 QBR_HOST_API bool qbr_host_child_is_on_gluster(BdrvChild *child);
 /*

@@ -585,6 +585,18 @@ bool qbr_host_child_hides_reconnects(BdrvChild *child)
     return delay && qdict_get_try_int(bs->options, "reconnect-delay", 0) > 0;
 }
 
+bool qbr_host_child_has_remote_format(BdrvChild *child)
+{
+    BlockDriverState *bs;
+
+    for (bs = child->bs; bs; bs = bdrv_primary_bs(bs)) {
+        if (bs->drv && bs->drv->is_format && !qbr_has_driver(bs, "raw") && !qbr_has_driver(bs, "luks")) {
+            return bs->file && qbr_host_child_is_remote(bs->file);
+        }
+    }
+    return false;
+}
+
 bool qbr_host_child_is_on_gluster(BdrvChild *child)
 {
     return qbr_has_driver(qbr_protocol_node(child), "gluster");

@@ -180,6 +180,29 @@ def remote_set_that_was_not_closed_needs_the_operators_word(t):
     check(disk_of(t, "c") == NEW + DATA[4096:], "the new member")
 
 
+@test()
+def export_does_not_overwrite_a_member_of_a_running_vm(t):
+    with Server(t, "a", 2 * SIZE) as a, Daemon(t.cell, t.work) as daemon:
+        create(t, a.uri())
+        daemon.add(quorum_node([a.node()], 1))
+        create(t, "b")
+        before = a.content()
+        refused(t, "--not-in-use", "export", "--force", "--to", a.uri(), "b")
+        check(a.content() == before, "the member was written")
+
+
+@test()
+def format_above_a_remote_member_is_refused_and_an_open_warns_of_it(t):
+    create(t, "qcow2:old")
+    with Server(t, "a", 4 * SIZE, content(t, "old")) as a, Daemon(t.cell, t.work) as daemon:
+        member = {"driver": "qcow2", "file": a.node()}
+        for name in (f"qcow2:{a.uri()}", "json:" + json.dumps(member)):
+            refused(t, "format above a remote server", "create", "--force", "--size", "1M", name)
+            refused(t, "format above a remote server", "add", "--force", "--new", name, "qcow2:old")
+        daemon.add(quorum_node([member], 1))
+        check_equal(daemon.output().count("format above a remote server"), 1)
+
+
 @test(core=True)
 def lost_member_is_replaced(t):
     create(t, "a", "b", "c")

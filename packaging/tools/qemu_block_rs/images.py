@@ -145,6 +145,10 @@ class Image:
         names = (re.sub("^(file|host_device):", "", name) for name in self._values("filename", "x-image"))
         return [name for name in names if not re.match(r"[^/]*:", name)]
 
+    def has_remote_format(self) -> bool:
+        """Whether a format that caches its tables on this host is above a server."""
+        return not self.files() and not set(FORMATS[1:]).isdisjoint(self._values("driver"))
+
     def configurations(self) -> list[str]:
         """The configuration files that Ceph reads for the image."""
         found = [ceph_keys.options_in(name).get("conf") for name in self._values("filename", "x-image") if name.startswith("rbd:")]

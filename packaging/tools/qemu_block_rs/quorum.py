@@ -87,6 +87,12 @@ def check_distinct(images: list[Image]) -> None:
                 raise Failure(f"{other} and {image} are the same image")
 
 
+def check_new_member(image: Image) -> None:
+    if image.has_remote_format():
+        raise Failure(f"{image} has an image format above a remote server, and would lose data unnoticed when the "
+                      "server crashes; use a raw member, or let the server open the format")
+
+
 def check_unused(arguments: argparse.Namespace, found: Findings) -> None:
     """Only files and devices have locks. For other images the superblock has to show that the last user has closed the set."""
     if found.newest and not found.newest["closed"] and not arguments.not_in_use and not all(image.is_local() for image in found.images):
@@ -288,6 +294,8 @@ def run_create(qemu: Qemu, arguments: argparse.Namespace) -> None:
     if not 1 <= threshold <= len(images) <= MAX_MEMBERS:
         raise Failure(f"a set has at most {MAX_MEMBERS} members, and its vote-threshold is between 1 and their number")
     check_distinct(images)
+    for image in images:
+        check_new_member(image)
     if source:
         if not source.is_explicit:
             raise Failure(f"--from needs the image's format, as in raw:{source} or qcow2:{source}")
@@ -353,6 +361,7 @@ def run_change(qemu: Qemu, arguments: argparse.Namespace) -> None:
     length = None
     if new:
         check_distinct([*images, new])
+        check_new_member(new)
         length = inspect_target(qemu, new, is_forced=True)
         joint = examine(qemu, [*images, new]) if length else None
         if joint and joint.headers[-1].get("member") in [header["member"] for header in found.headers]:
@@ -410,8 +419,11 @@ def run_export(qemu: Qemu, arguments: argparse.Namespace) -> None:
     check_distinct([*images, target])
     found = open_set(qemu, arguments, images)
     size, length = found.newest["size"], inspect_target(qemu, target, arguments.force)
-    if length and examine(qemu, [target]).headers[0].get("set") == found.newest["set"]:
-        raise Failure(f"{target} is a member of this set")
+    if length:
+        old = examine(qemu, [target])
+        if old.headers[0].get("set") == found.newest["set"]:
+            raise Failure(f"{target} is a member of this set")
+        check_unused(arguments, old)
     # A file gets exactly the length of the disk.
     length = None if target.is_regular_file() else length
     provide(qemu, target, length, size)

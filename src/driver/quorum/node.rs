@@ -112,7 +112,7 @@ impl Quorum {
         } else {
             self.requests.check_lengths()?;
         }
-        mirror.members().iter().for_each(|member| self.report.warn_of_reconnects(mirror, member));
+        mirror.members().iter().for_each(|member| self.report.warn_of_hidden_losses(mirror, member));
         self.publish();
         Ok(())
     }
@@ -276,7 +276,7 @@ impl Quorum {
         // The block layer asks after a block job has replaced the child's node.
         if let Some(member) = child.and_then(|child| self.mirror().member(child)) {
             member.refresh_location();
-            self.report.warn_of_reconnects(self.mirror(), member);
+            self.report.warn_of_hidden_losses(self.mirror(), member);
         }
         self.resync.permissions(self.mirror(), child, parents)
     }
@@ -300,7 +300,7 @@ impl Quorum {
         }
         self.colo.note_addition(member);
         self.resync.note_command();
-        self.report.warn_of_reconnects(mirror, member);
+        self.report.warn_of_hidden_losses(mirror, member);
         self.publish();
     }
 

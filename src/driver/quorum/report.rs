@@ -21,8 +21,8 @@ pub(super) struct Report(Mutex<Said>);
 struct Said {
     /// The children that are not in sync.
     children: Vec<ChildId>,
-    /// The children that have a `reconnect-delay`.
-    reconnecting: Vec<ChildId>,
+    /// The children that can hide a crash of their server.
+    hiding: Vec<ChildId>,
     /// The members that were missing at the open.
     missing: Vec<ChildId>,
     is_degraded: bool,
@@ -301,17 +301,22 @@ impl Report {
         }
     }
 
-    /// Warns once of a child that reconnects without failing a request.
-    pub(super) fn warn_of_reconnects(&self, mirror: &Mirror, member: &Member) {
+    /// Warns once of a child that can hide a crash of its server.
+    pub(super) fn warn_of_hidden_losses(&self, mirror: &Mirror, member: &Member) {
+        let problem = if member.child.hides_reconnects() && !member.child.is_replication() {
+            "has a reconnect-delay, which hides a crash of its server from the quorum, and with it the loss of \
+             unflushed writes; set reconnect-delay=0"
+        } else if mirror.has_superblocks() && member.child.has_remote_format() {
+            "has an image format above a remote server, and can lose data unnoticed when the server crashes; \
+             replace it with a raw member"
+        } else {
+            return;
+        };
         let mut said = self.0.lock();
-        if member.child.hides_reconnects()
-            && !member.child.is_replication()
-            && !said.reconnecting.contains(&member.id)
-        {
-            said.reconnecting.push(member.id);
+        if !said.hiding.contains(&member.id) {
+            said.hiding.push(member.id);
             mirror.stats().warning(&format!(
-                "quorum node '{}': {} has a reconnect-delay, which hides a crash of its server from the quorum, and with it the loss of \
-                 unflushed writes; set reconnect-delay=0",
+                "quorum node '{}': {} {problem}",
                 mirror.bs().name(),
                 member.label()
             ));

@@ -192,6 +192,13 @@ impl Child {
         unsafe { raw::qbr_host_child_yank(self.as_raw()) }
     }
 
+    /// Whether a format that caches its tables, such as qcow2, is above a remote node.
+    #[must_use]
+    pub fn has_remote_format(self) -> bool {
+        // SAFETY: valid by the constructor's contract.
+        unsafe { raw::qbr_host_child_has_remote_format(self.as_raw()) }
+    }
+
     /// Has the kernel discard the requests that the server of an NBD child has not received, when the current connection is closed or the
     /// process dies, and turns TCP keepalive on. In a request, while the child has no other operation that could make it reconnect.
     pub fn set_socket_options(self) {

@@ -165,6 +165,11 @@ bool qbr_host_child_hides_reconnects(BdrvChild *child)
     return child_disk(child)->hides_reconnects;
 }
 
+bool qbr_host_child_has_remote_format(BdrvChild *child)
+{
+    return child_disk(child)->is_remote && child_disk(child)->backing;
+}
+
 bool qbr_host_child_is_on_gluster(BdrvChild *child)
 {
     return child_disk(child)->is_on_gluster;
