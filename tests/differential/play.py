@@ -114,7 +114,7 @@ def play(w, scenario, judge=None):
     """Returns the Run. If a step fails only here or only in the Run `judge`, later steps would start from
     different states. The run then continues with the scenario's ending."""
     prepare(w, "snapshots" in features(scenario.driver, scenario.disk))
-    outcomes, cost, had_fault = {}, None, False
+    outcomes, cost, had_fault, is_corrupt = {}, None, False, False
     operations, counter = collections.Counter(), w.storage.operations()
     for step in scenario.steps:
         trouble = {step.fault and step.fault.kind, step.arguments.get("command")}
@@ -128,6 +128,9 @@ def play(w, scenario, judge=None):
         is_explained = has_outage if steps.KINDS[step.kind].is_tool else had_fault
         outcome.is_refusal = (outcome.status == Status.FAILED and not is_explained
                               and not re.search("not support|Unsupported", outcome.message))
+        outcome.is_corrupt = is_corrupt
+        is_corrupt |= bool(outcome.vm and outcome.changes_data and step.kind.startswith("img_")
+                           and w.top.format == "qcow2")
         theirs = judge.outcomes[step.number] if judge else outcome
         worst, best = max(outcome.status, theirs.status), min(outcome.status, theirs.status)
         if worst > Status.FAILED or worst == Status.FAILED > best:
@@ -140,4 +143,5 @@ def play(w, scenario, judge=None):
     for step in scenario.ENDING:
         if step.number not in outcomes and all(one.status != Status.VOID for one in outcomes.values()):
             outcomes[step.number] = play_step(w, step)
+            outcomes[step.number].is_corrupt = is_corrupt
     return Run(outcomes, cost, list(map(w.storage.portable, w.commands)))

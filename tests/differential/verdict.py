@@ -38,6 +38,9 @@ class Outcome:
     # The step has failed, although no fault and no missing feature explains that.
     is_refusal: bool = False
     changes_data: bool = False
+    # A second writer has changed the qcow2 image of a running VM in an earlier step. With any driver, data and
+    # errors then depend on what the VM has cached, and so on timing.
+    is_corrupt: bool = False
     # The name of the VM at the start of the step.
     vm: str = None
     # At the start of the step, the guest has just read, and has not written yet.
@@ -71,6 +74,8 @@ def verdict(c, ours):
     """Yields each way in which the Run `ours` is worse than the Run `c`."""
     for number, our in ours.outcomes.items():
         if not (their := c.outcomes.get(number)) or our.status == Status.VOID:
+            continue
+        if their.is_corrupt and our.status < Status.BLOCKED:
             continue
         if their.status < Status.FAILED:
             for image in sorted(our.wrong.keys() - their.wrong.keys()):

@@ -73,6 +73,8 @@ def checks():
     yield "a success where C fails is not worse", rules(FAILED, {"changes_data": True}), []
     yield "a change that C refuses is worse", rules(refusal, {"changes_data": True}), ["changes data where C refuses"]
     yield "a crash of a process with C says nothing", rules({}, {"status": Status.VOID}), []
+    yield "an error on an image that C has corrupted says nothing", rules({"is_corrupt": True}, FAILED), []
+    yield "a hang on that image is worse", rules({"is_corrupt": True}, {"status": Status.BLOCKED}), ["blocked"]
     yield "costs at the limit are not worse", rules({}, {"operations": 1400, "space": 134 * MIB}), []
     yield "costs above it are worse", rules({}, {"operations": 1401, "space": 135 * MIB}), ["operations", "space"]
     yield "a finding of every second run is confirmed", is_confirmed([False], [True, False]), True
