@@ -77,13 +77,18 @@ void qbr_host_next_turn(QbrTurnFn callback, void *opaque)
     aio_bh_schedule_oneshot(qemu_get_current_aio_context(), callback, opaque);
 }
 
-/* Only a system emulator has these functions. */
+/* Only a system emulator has the first function. Other programs may have a stub of the second, which says "prelaunch". */
 bool runstate_is_running(void) __attribute__((weak));
 bool runstate_check(RunState state) __attribute__((weak));
 
 bool qbr_host_vm_is_running(void)
 {
     return runstate_is_running && runstate_is_running();
+}
+
+bool qbr_host_vm_is_in_prelaunch(void)
+{
+    return runstate_is_running && runstate_check(RUN_STATE_PRELAUNCH);
 }
 
 bool qbr_host_migration_is_ending(void)

@@ -63,8 +63,13 @@ QBR_HOST_API void qbr_host_co_wake(QbrTask task);
 /* Calls back when the calling coroutine's event loop has done what it has to do now, in its thread. Only in a coroutine. */
 typedef void (*QbrTurnFn)(void *opaque);
 QBR_HOST_API void qbr_host_next_turn(QbrTurnFn callback, void *opaque);
-/* Whether the process has a VM that runs, and that a blocked main loop would hold up. Main loop. */
+/*
+ * Whether the process has a VM that runs, and that a blocked main loop would hold up. Outside of the main loop
+ * the answer may be out of date.
+ */
 QBR_HOST_API bool qbr_host_vm_is_running(void);
+/* Likewise, whether it has a VM that has yet to run, and that doesn't wait for a migration. */
+QBR_HOST_API bool qbr_host_vm_is_in_prelaunch(void);
 /* Whether the process has stopped its VM for the end of a migration, for which it inactivates all nodes. Main loop. */
 QBR_HOST_API bool qbr_host_migration_is_ending(void);
 /*

@@ -244,11 +244,19 @@ pub fn exit_with(line: &str) -> ! {
     unsafe { raw::qbr_host_exit_with(line.as_ptr()) }
 }
 
-/// Whether the process has a VM that runs, and that a blocked main loop would hold up. Main loop.
+/// Whether the process has a VM that runs, and that a blocked main loop would hold up. Outside of the main loop
+/// the answer may be out of date.
 #[must_use]
 pub fn is_vm_running() -> bool {
     // SAFETY: the service has no precondition.
     unsafe { raw::qbr_host_vm_is_running() }
+}
+
+/// Whether the process has a VM that has yet to run, and that doesn't wait for a migration.
+#[must_use]
+pub fn is_vm_in_prelaunch() -> bool {
+    // SAFETY: the service has no precondition.
+    unsafe { raw::qbr_host_vm_is_in_prelaunch() }
 }
 
 /// Whether the process has stopped its VM for the end of a migration, for which it inactivates all nodes. Main loop.

@@ -74,6 +74,10 @@ class Reader:
         # Only the distribution's emulator is sure to have the machine and its firmware.
         machine = ["-M", "q35", "-S", "-global", "virtio-blk-device.share-rw=on"]
         self.vm = Machine(self.t.cell, self.t.work, *(machine + words if self.t.cell.suite else words[:2]))
+        # The session begins with the first request of a VM that runs.
+        self.vm.command("cont")
+        self.vm.io("q", "flush")
+        self.vm.command("stop")
 
     def write(self):
         """Writes through the monitor, which shares the disk with the paused guest."""

@@ -191,6 +191,10 @@ def provide(qemu: Qemu, image: Image, length: int | None, needed: int) -> None:
                   image_options(image.options), str(needed))
 
 
+def erase_header(qemu: Qemu, image: Image) -> None:
+    qemu.must(image, [], "qemu-io", "--image-opts", image_options(image.options), "-c", f"write -z 0 {HEADER}", "-c", "flush")
+
+
 def copy(qemu: Qemu, source: str, targets: list[Image], offset: int, size: int, are_zero: bool) -> None:
     """Copies the image with the options `source` to all `targets`, from `offset` on. The source is read once, so they are equal."""
     parts = [{"driver": "raw", "offset": offset, "size": size, "file": target.options} for target in targets]
@@ -261,7 +265,8 @@ def change(qemu: Qemu, found: Findings, new: Image | None, old: str | None) -> l
                 old = None
             if missing:
                 raise Failure("the members differ after a crash, and a missing member could break the tie; "
-                              f"name all members, or first remove {', '.join(missing)}")
+                              f"bring it back, or run 'remove --old {missing[0]}' with these members: "
+                              f"{' '.join(map(str, images))}")
 
         monitor.command("blockdev-add", {"driver": "quorum", "node-name": "q", "vote-threshold": threshold, "children": attached,
                                          "discard": "unmap", "read-pattern": "fifo" if threshold == 1 else "quorum"})
@@ -317,7 +322,7 @@ def run_create(qemu: Qemu, arguments: argparse.Namespace) -> None:
         provide(qemu, image, length, HEADER + size)
     are_zero = not arguments.force or not any(lengths)
     for image in [] if are_zero else images:
-        qemu.must(image, [], "qemu-io", "--image-opts", image_options(image.options), "-c", f"write -z 0 {HEADER}", "-c", "flush")
+        erase_header(qemu, image)
     if source or not are_zero:
         copy(qemu, image_options(source.options) if source else zeroes(size), images, HEADER, size, are_zero)
     open_once(qemu, "the superblocks can't be written", images, threshold, **{"superblock": "create", "superblock-size": size})
@@ -380,6 +385,9 @@ def run_change(qemu: Qemu, arguments: argparse.Namespace) -> None:
         if length:
             check_unused(arguments, examine(qemu, [new]))
         provide(qemu, new, inspect_target(qemu, new, arguments.force), HEADER + found.newest["size"])
+        if length:
+            # The driver doesn't overwrite a member of a set that was not closed.
+            erase_header(qemu, new)
     finish(qemu, change(qemu, found, new, old), gone=old)
 
 

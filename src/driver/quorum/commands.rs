@@ -55,6 +55,9 @@ impl Commands {
     ///   leaves the set.
     pub(super) fn resync(&self, metadata: &Metadata, value: &str) -> Result<(), Error> {
         let mirror = metadata.mirror();
+        if let Some(reason) = mirror.command_refusal() {
+            return Err(Error::Resync { child: value.to_owned(), reason });
+        }
         let result = match value.split_once(':') {
             Some(("new" | "lost", _)) if mirror.has_superblocks() && !mirror.bs().is_writable() => {
                 Err("the quorum is read-only or inactive, so its superblocks can't be changed")
@@ -76,6 +79,9 @@ impl Commands {
         match child {
             None => *self.blank_node.lock() = (!node.is_empty()).then(|| node.to_owned()),
             Some(member) if !mirror.has_superblocks() || member.works() => return Err("that node is a child already"),
+            Some(member) if mirror.role(member.id).flaw().is_some_and(Flaw::may_be_in_use) => {
+                return Err("a VM may be using that disk; if you are sure that none does, zero its first MiB")
+            }
             Some(member) if metadata.is_needed(member) => {
                 return Err("the member in that place has data that no other has; if it is lost for good, give it up with 'lost:' first")
             }

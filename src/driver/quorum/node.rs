@@ -7,7 +7,7 @@ use super::colo::Colo;
 use super::commands::{self, Commands};
 use super::error::Error;
 use super::fanout::Fanout;
-use super::metadata::{self, Metadata};
+use super::metadata::{self, Metadata, Opening, Start};
 use super::mirror::{Children, Mirror, Removed};
 use super::options::{Action, Options, ReadPattern};
 use super::probe::{self, Probes};
@@ -36,6 +36,7 @@ pub struct Quorum {
     probes: Probes,
     colo: Colo,
     report: Report,
+    start: Start,
     /// Owns the layers below it.
     requests: Requests,
 }
@@ -50,6 +51,7 @@ impl Quorum {
             probes: Probes::default(),
             colo: Colo::default(),
             report: Report::default(),
+            start: Start::new(),
             requests: Requests::new(Metadata::new(Fanout::new(Mirror::new(bs, options, stats), settings))),
         }
     }
@@ -106,7 +108,10 @@ impl Quorum {
             node.guard_migrations();
             // The locks on the images come before the superblocks are read.
             node.refresh_permissions().map_err(Error::Child)?;
-            node.run_in_open(async |rq| metadata::open(self.metadata(), rq, action).await)?;
+            node.run_in_open(async |rq| match action {
+                Some(action) => metadata::open(self.metadata(), rq, Opening::Action(action)).await,
+                None => self.start.open(rq, self.metadata()).await,
+            })?;
             self.announce_set();
             node.schedule_probe(probe::INTERVAL);
         } else {
@@ -129,7 +134,7 @@ impl Quorum {
     /// As for [`Quorum::open`].
     pub async fn activate(&self, rq: &Request) -> Result<(), Error> {
         if self.mirror().has_superblocks() {
-            metadata::open(self.metadata(), rq, None).await
+            self.start.open(rq, self.metadata()).await
         } else {
             self.requests.check_lengths()
         }
@@ -146,7 +151,7 @@ impl Quorum {
     /// flight.
     pub fn close(&self) {
         let mirror = self.mirror();
-        if !mirror.bs().is_writable() {
+        if !mirror.may_write() {
             return;
         }
         if mirror.has_superblocks() {
@@ -160,11 +165,14 @@ impl Quorum {
     /// operations in flight. Main loop, outside of coroutines.
     ///
     /// # Errors
-    /// `EIO` if acknowledged writes can't be flushed: the other process would not get them.
+    /// `EIO` if acknowledged writes can't be flushed: the other process would not get them. Also if another VM
+    /// has the set: the next activation would take it from that VM.
     pub fn inactivate(&self) -> Result<(), Error> {
         let _drained = self.mirror().bs().drain();
         self.close();
-        self.metadata().kept().is_empty().then_some(()).ok_or(Errno::EIO.into())
+        (self.metadata().kept().is_empty() && !self.mirror().has_rival())
+            .then_some(())
+            .ok_or(Errno::EIO.into())
     }
 
     /// The node's length in bytes.
@@ -205,6 +213,7 @@ impl Quorum {
     #[inline]
     pub async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         self.resync.note_guest();
+        let _observing = self.start.before_query(rq, self.metadata()).await?;
         // With `fifo` only a read that the other children have failed needs an unread child.
         let is_fifo = self.mirror().options().pattern == ReadPattern::Fifo;
         let requests = if is_fifo { &self.requests } else { self.enter(rq).await };
@@ -224,6 +233,7 @@ impl Quorum {
         flags: u32,
     ) -> Result<(), Error> {
         self.resync.note_guest();
+        self.start.before_change(rq, self.metadata()).await?;
         self.enter(rq).await.write(rq, iov, range, flags).await
     }
 
@@ -233,6 +243,7 @@ impl Quorum {
     /// As for [`Quorum::write`]. `ENOTSUP` if `flags` ask for fast zeroes and no child supports them.
     pub async fn write_zeroes(&self, rq: &Request, range: ByteRange, flags: u32) -> Result<(), Error> {
         self.resync.note_guest();
+        self.start.before_change(rq, self.metadata()).await?;
         self.enter(rq).await.write_zeroes(rq, range, flags).await
     }
 
@@ -242,6 +253,7 @@ impl Quorum {
     /// As for [`Quorum::write`]. `EIO` if no child is known to have a write.
     #[inline]
     pub async fn flush(&self, rq: &Request) -> Result<(), Error> {
+        let _observing = self.start.before_query(rq, self.metadata()).await?;
         self.enter(rq).await.flush(rq).await
     }
 
@@ -255,6 +267,7 @@ impl Quorum {
         mode: u32,
         range: ByteRange,
     ) -> Result<BlockStatus, Error> {
+        let _observing = self.start.before_query(rq, self.metadata()).await?;
         self.enter(rq).await.block_status(rq, mode, range).await
     }
 
@@ -263,6 +276,7 @@ impl Quorum {
     /// # Errors
     /// The error of the first child that failed, with the child's name.
     pub async fn truncate(&self, rq: &Request, length: NewLength) -> Result<(), Error> {
+        self.start.before_change(rq, self.metadata()).await?;
         self.enter(rq).await.truncate(rq, length).await
     }
 
@@ -366,6 +380,7 @@ impl Quorum {
     pub async fn probe(&self, rq: &Request, is_periodic: bool) {
         if is_periodic {
             self.mirror().node().schedule_probe(probe::INTERVAL);
+            self.start.poll(rq, self.metadata()).await;
         }
         self.probes.run(rq, self.metadata(), is_periodic).await;
     }

@@ -47,7 +47,7 @@ impl Probes {
             let Some(_running) = self.running.try_lock(member.lock_range()) else { return };
             if is_periodic && member.works() {
                 metadata.heartbeat(rq, member).await;
-            } else if self.slow.lock().get(&member.id) < Some(&SLOW_ATTEMPTS) {
+            } else if mirror.node().is_quiesced() || !member.is_left_to_resync() {
                 self.identify(rq, metadata, member).await;
             }
         };
@@ -55,6 +55,9 @@ impl Probes {
     }
 
     async fn identify(&self, rq: &Request, metadata: &Metadata, member: &Member) {
+        if self.slow.lock().get(&member.id) >= Some(&SLOW_ATTEMPTS) {
+            return;
+        }
         let began = Instant::now();
         if !metadata.identify(rq, member).await && began.elapsed() >= INTERVAL {
             let mut slow = self.slow.lock();

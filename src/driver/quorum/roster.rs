@@ -13,7 +13,7 @@
 //! | `Absent` | [`Change::Attached`], to children that are declared plain | `Plain` |
 //! | attached | [`Finding::Plain`] | `Plain` |
 //! | attached | [`Finding::Member`] | `Member` |
-//! | `Joining` | [`Finding::Nothing`], [`Finding::Flaw`] | `Joining` |
+//! | `Joining` | [`Finding::Nothing`]; [`Finding::Flaw`], unless a VM may be using the disk | `Joining` |
 //! | any other that is attached | [`Finding::Nothing`] | `Unidentified` |
 //! | any other that is attached | [`Finding::Flaw`] | `Unfit` |
 //! | attached, and doesn't work | [`Change::Announced`] | `Joining` |
@@ -67,6 +67,13 @@ pub(crate) enum Flaw {
     Short,
     /// It has a superblock, and the other children are plain.
     Labelled,
+}
+
+impl Flaw {
+    /// See [`Foreign::may_be_in_use`].
+    pub(crate) fn may_be_in_use(self) -> bool {
+        matches!(self, Self::Foreign(reason) if reason.may_be_in_use())
+    }
 }
 
 /// The result of an identification.
@@ -167,7 +174,9 @@ impl Roster {
             (_, Change::Found(Finding::Plain, _)) => Role::Plain,
             (_, Change::Found(Finding::Member, _)) => Role::Member,
             (Role::Joining(_), Change::Found(Finding::Nothing, _)) => Role::Joining(None),
-            (Role::Joining(_), Change::Found(Finding::Flaw(flaw), _)) => Role::Joining(Some(flaw)),
+            (Role::Joining(_), Change::Found(Finding::Flaw(flaw), _)) if !flaw.may_be_in_use() => {
+                Role::Joining(Some(flaw))
+            }
             (_, Change::Found(Finding::Nothing, _)) => Role::Unidentified,
             (_, Change::Found(Finding::Flaw(flaw), _)) => Role::Unfit(flaw),
             (_, Change::Announced) if works => old,

@@ -204,8 +204,8 @@ void warnings_watch(const char *text, bool *seen);
 unsigned infos_reported(void);
 const char *info_wait(unsigned index);
 
-/* What qbr_host_vm_is_running() and qbr_host_migration_is_ending() answer. */
-extern bool vm_is_running, migration_is_ending;
+/* What the services of these names answer. */
+extern bool vm_is_running, vm_is_in_prelaunch, migration_is_ending;
 /* Whether qbr_host_fail_exit_status() was called. */
 extern _Atomic bool exit_status_is_failed;
 

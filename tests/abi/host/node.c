@@ -40,11 +40,16 @@ bool qbr_host_bs_is_inactive(BlockDriverState *bs)
     return bs->inactive;
 }
 
-bool vm_is_running, migration_is_ending;
+bool vm_is_running, vm_is_in_prelaunch, migration_is_ending;
 
 bool qbr_host_vm_is_running(void)
 {
     return vm_is_running;
+}
+
+bool qbr_host_vm_is_in_prelaunch(void)
+{
+    return vm_is_in_prelaunch;
 }
 
 bool qbr_host_migration_is_ending(void)

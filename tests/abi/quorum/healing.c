@@ -632,7 +632,7 @@ static void read_all_sectors(void)
         const unsigned char *data = (unsigned char *)qiov->iov[0].iov_base + i * SECTOR;
 
         sector_check(data, &t.sectors[i].readable, i);
-        note_first_read(&t.sectors[i], sector_version(data), true);
+        note_first_read(&t.sectors[i], sector_version(data), !vm_is_in_prelaunch);
     }
     qiov_free(qiov);
 }
@@ -659,6 +659,8 @@ static void reopen(void)
         reconnect(member);
         mend(member);
     }
+    vm_is_in_prelaunch = chaos_one_in(3);
+    vm_is_running = false;
     open_node("");
     for (i = 0; i < SECTORS; i++) {
         t.sectors[i].readable = t.sectors[i].durable;
@@ -666,6 +668,13 @@ static void reopen(void)
     }
     if (chaos_one_in(2)) {
         read_all_sectors();
+    }
+    vm_is_running = true;
+    if (vm_is_in_prelaunch) {
+        quorum_probe(&t.bs);
+        settle(true);
+        /* A member that has lost a vote was not rewritten yet. */
+        were_all_trusted = false;
     }
     t.may_be_unreconciled = true;
     /* A member that is being compared stands in for the others. */

@@ -49,12 +49,25 @@ static void wipe(struct disk *disk)
     memset(disk->durable, 0, disk->length);
 }
 
+static struct voters *ticking;
+
+/* An open waits for ticks: after a failed read, and after a crash. */
+static void run_open(QbrWorkFn work, void *opaque)
+{
+    struct co *co = co_start(loop_main(), work, opaque);
+
+    quorum_tick(&ticking->bs, ENOUGH);
+    co_join(co);
+}
+
 /* The message of the error, or "". */
 static const char *try_open(struct voters *voters, const char *options)
 {
     static char text[600];
     Error *error = NULL;
 
+    ticking = voters;
+    voters->bs.run = run_open;
     if (quorum_open(&voters->bs, options, &error) == 0) {
         voters->bs.length = quorum.getlength(&voters->bs);
     }
@@ -315,7 +328,9 @@ TEST(flush_waits_for_the_resync_if_no_member_has_all_data)
     for (unsigned i = 0; i < 2; i++) {
         disk_fail_some(voters.disk[i], QBR_CHILD_READ, 0, 1, EIO);
         CHECK(reads_news(&voters, i * BYTES));
-        CHECK_INT(quorum_run((struct quorum_request) { .op = Q_PROBE, .bs = &voters.bs }), 0);
+        for (unsigned seconds = 0; seconds < 4; seconds++) {
+            quorum_probe(&voters.bs);
+        }
     }
     flush = quorum_start(loop_main(), (struct quorum_request) { .op = Q_FLUSH, .bs = &voters.bs });
     quorum_tick(&voters.bs, 3);
@@ -1719,21 +1734,9 @@ TEST(bad_sector_in_an_unused_part_of_the_header_does_no_harm)
 
 /* The first and the last sector of each part of a header. */
 static const int64_t header_sectors[] = { 0, 32768, 65536, 65536 + 7680, 131072, 131072 + 7680 };
-static struct voters *ticking;
-
-/* An open waits a tick after a failed read. */
-static void run_open(QbrWorkFn work, void *opaque)
-{
-    struct co *co = co_start(loop_main(), work, opaque);
-
-    quorum_tick(&ticking->bs, ENOUGH);
-    co_join(co);
-}
 
 static const char *open_with_a_bad_sector(struct voters *voters, const char *options, int64_t offset)
 {
-    ticking = voters;
-    voters->bs.run = run_open;
     voters->disk[0]->bad_offset = offset;
     voters->disk[0]->bad_bytes = 512;
     return try_open(voters, options);
@@ -2048,6 +2051,98 @@ TEST(session_does_not_close_the_set_under_another_one)
     check_has_stopped(&voters, theirs);
 }
 
+TEST(two_children_with_one_superblock_are_not_overwritten_as_new)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    miss_a_write(&voters, 0);
+    CHECK_TEXT(voters_resync(&voters, "new:disk0"), "");
+    restore(voters.disk[0], image_of(voters.disk[1]));
+    disk_restart(voters.disk[0]);
+    quorum_rounds(&voters.bs, 3);
+    CHECK_CONTAINS(states(&voters), "disk0:foreign:");
+    CHECK(!strstr(warnings_keep(0), "new:"));
+    CHECK_CONTAINS(voters_resync(&voters, "new:disk0"), "a VM may be using that disk");
+    finish(&voters);
+}
+
+TEST(late_record_of_the_old_session_does_not_make_the_members_older_copies)
+{
+    for (int64_t copy = 65536; copy <= 131072; copy *= 2) {
+        unsigned char late[8192];
+        struct voters voters;
+
+        crash_with_a_marked_chunk(&voters, 2);
+        memcpy(late, voters.disk[0]->durable + copy, sizeof(late));
+        OPEN(&voters, AB ONE);
+        heal(&voters);
+        for (unsigned i = 0; i < 2; i++) {
+            memcpy(voters.disk[i]->durable + copy, late, sizeof(late));
+        }
+        cut_power(&voters);
+        CHECK(reads_news(&voters, 0));
+        write_durably(&voters, CHUNK);
+        finish(&voters);
+    }
+}
+
+TEST(vm_that_never_runs_writes_nothing)
+{
+    struct voters voters;
+    unsigned writes;
+
+    crash_with_a_marked_chunk(&voters, 3);
+    corrupt_durably(voters.disk[0], DATA_OFFSET);
+    corrupt_durably(voters.disk[0], DATA_OFFSET + CHUNK);
+    writes = voters_calls(&voters, QBR_CHILD_WRITE);
+    vm_is_in_prelaunch = true;
+    OPEN(&voters, ABC TWO);
+    CHECK(reads_news(&voters, 0) && !reads_news(&voters, CHUNK));
+    CHECK_INT(quorum_flush(&voters.bs), 0);
+    CHECK_CONTAINS(voters_resync(&voters, "disk0"), "until the VM has started");
+    pass_seconds(&voters, 5);
+    quorum_rounds(&voters.bs, ENOUGH);
+    quorum.close(&voters.bs);
+    CHECK_INT(voters_calls(&voters, QBR_CHILD_WRITE), writes);
+    finish(&voters);
+}
+
+TEST(sector_that_was_read_before_the_vm_ran_stays)
+{
+    struct voters voters;
+
+    crash_with_a_marked_chunk(&voters, 2);
+    corrupt_durably(voters.disk[0], DATA_OFFSET);
+    vm_is_in_prelaunch = true;
+    OPEN(&voters, AB ONE);
+    /* The member that would win the tie misses the vote. */
+    disk_fail_some(voters.disk[0], QBR_CHILD_READ, 0, 1, EIO);
+    CHECK(reads_news(&voters, 0));
+    vm_is_running = true;
+    pass_seconds(&voters, 4);
+    heal(&voters);
+    CHECK(reads_news(&voters, 0));
+    finish(&voters);
+}
+
+TEST(session_that_can_not_begin_fails_the_request_and_begins_later)
+{
+    struct voters voters;
+
+    create(&voters, 2, ONE);
+    quorum.close(&voters.bs);
+    vm_is_in_prelaunch = true;
+    OPEN(&voters, AB ONE);
+    disk_fail(voters.disk[1], QBR_CHILD_WRITE, ENOSPC);
+    CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), -EIO);
+    CHECK_CONTAINS(warnings_keep(0), "Cannot write the superblocks of enough members: No space");
+    disk_restart(voters.disk[1]);
+    check_succeeds_within(&voters, start(&voters, Q_ZERO, 0), 4);
+    heal(&voters);
+    finish(&voters);
+}
+
 TEST(older_copy_that_replaces_a_member_without_a_failure_does_not_stop_the_session)
 {
     struct voters voters;
@@ -2174,18 +2269,10 @@ TEST(node_that_becomes_active_reads_the_superblocks_again)
     voters.bs.inactive = false;
     quorum_rounds(&voters.bs, ENOUGH);
     CHECK_INT(voters_calls(&voters, QBR_CHILD_WRITE), writes);
-    co_join(co_start(loop_default(), activate, &voters.bs));
+    run_open(activate, &voters.bs);
     CHECK(reads_news(&voters, 0));
     heal(&voters);
     finish(&voters);
-}
-
-static void run_with_ticks(BlockDriverState *bs, void (*work)(void *))
-{
-    struct co *co = co_start(loop_main(), work, bs);
-
-    quorum_tick(bs, ENOUGH);
-    co_join(co);
 }
 
 TEST(activation_waits_for_a_server_that_has_restarted_since_the_open)
@@ -2198,7 +2285,7 @@ TEST(activation_waits_for_a_server_that_has_restarted_since_the_open)
     OPEN(&voters, AB ONE);
     disk_fail_some(voters.disk[0], QBR_CHILD_READ, 0, 2, EIO);
     voters.bs.inactive = false;
-    run_with_ticks(&voters.bs, activate);
+    run_open(activate, &voters.bs);
     CHECK_TEXT(states(&voters), IN_SYNC);
     finish(&voters);
 }

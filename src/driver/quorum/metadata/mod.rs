@@ -6,14 +6,17 @@
 
 mod header;
 mod kept;
+mod lease;
 mod open;
 mod plain;
 mod reconcile;
 mod size;
+mod start;
 mod store;
 
 pub(crate) use kept::Room;
-pub(crate) use open::{find_members, open};
+pub(crate) use open::{find_members, open, Opening};
 pub(crate) use reconcile::{reconcile, warn_of_tie, Reconciliation, Urgency};
 pub(crate) use size::{grow, resize};
+pub(crate) use start::Start;
 pub(crate) use store::{FlushFailure, Intent, Metadata, Missing, Retries};

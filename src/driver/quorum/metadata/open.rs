@@ -6,9 +6,10 @@
 use serde_json::{json, Value};
 
 use super::header::{self, Headers};
+use super::lease::TAKEOVER;
 use super::store::{FlushFailure, Metadata};
 use crate::driver::quorum::error::Error;
-use crate::driver::quorum::ledger::{ChildId, Event, Stamp};
+use crate::driver::quorum::ledger::{ChildId, Event, Ranges, Stamp};
 use crate::driver::quorum::mirror::{new_id, Member, Mirror};
 use crate::driver::quorum::options::Action;
 use crate::driver::quorum::roster::{Change, Finding, Kind};
@@ -23,6 +24,16 @@ use crate::range::ByteRange;
 /// How often the headers are read while they change, or can't be read.
 const ATTEMPTS: usize = 10;
 
+/// Why a set is opened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Opening {
+    /// The node is opened or activated.
+    Fresh,
+    /// The session of a node begins that has served reads already.
+    AfterReads,
+    Action(Action),
+}
+
 /// Whether a child has a superblock. If none has, the node is ready.
 pub(crate) async fn find_members(metadata: &Metadata, rq: &Request) -> Result<bool, Error> {
     let began = metadata.mirror().now();
@@ -32,38 +43,46 @@ pub(crate) async fn find_members(metadata: &Metadata, rq: &Request) -> Result<bo
     Ok(false)
 }
 
-/// Opens the set of the children, or carries out the `action`. A writable node has the permission to write to its children.
-pub(crate) async fn open(metadata: &Metadata, rq: &Request, action: Option<Action>) -> Result<(), Error> {
+/// Opens the set of the children, or carries out an action. A writable node has the permission to write to its children.
+pub(crate) async fn open(metadata: &Metadata, rq: &Request, opening: Opening) -> Result<(), Error> {
     let mirror = metadata.mirror();
     // No round of the resync may use what an inactive node has read.
     metadata.mirror().set_loaded(false);
     mirror.decide(Kind::Set);
     let session = u64::try_from(random()? >> 64).unwrap_or_default();
-    let bad_labels = match action {
-        Some(Action::Examine) => return examine(metadata, rq).await,
-        Some(Action::Create { size, chunk }) => {
+    let bad_labels = match opening {
+        Opening::Action(Action::Examine) => return examine(metadata, rq).await,
+        Opening::Action(Action::Create { size, chunk }) => {
             create(metadata, rq, size, chunk, session).await.map(|()| Vec::new())?
         }
-        Some(Action::Choose) => {
+        Opening::Action(Action::Choose) => {
             let (headers, began) = read_patiently(metadata, rq).await?;
             let winner = headers.first().map_or(Err(Errno::EINVAL), |(_, winner)| winner.clone())?;
             let assembly = Assembly::choose(&winner, &candidates(&headers), session);
             load(metadata, &assembly.map_err(|refusal| refused(mirror, &refusal, &headers))?, session, began)
         }
-        None => {
-            let (assembly, began) = assemble(metadata, rq).await?;
-            load(metadata, &assembly, session, began)
+        Opening::Fresh | Opening::AfterReads => {
+            let (assembly, began) = take_over(metadata, rq, session).await?;
+            let lacking = |member: &Member| (member.id, mirror.ledger().lacking(member.id, ByteRange::ALL));
+            let lacked: Vec<_> =
+                mirror.members().iter().filter(|_| opening == Opening::AfterReads).map(lacking).collect();
+            let bad_labels = load(metadata, &assembly, session, began);
+            keep_votes(mirror, &lacked);
+            bad_labels
         }
     };
-    if mirror.bs().is_writable() {
+    if mirror.may_write() {
         // The flush makes durable what the sources have kept from before a crash, as the guest may read it from now on. It has to follow a
         // write: QEMU passes no flush on to a child that it has not written.
         metadata.settle(rq).await.map_err(Error::Start)?;
-        metadata.flush(rq, None).await.map_err(|error| match error {
-            FlushFailure::Children(errno) | FlushFailure::Own(errno) => Error::Start(errno),
-            FlushFailure::NoCompleteMember => Error::Start(Errno::EIO),
-        })?;
-        // An open that fails stops no VM. A member that fails here is claimed when it is identified.
+        match metadata.flush(rq, None).await {
+            // Each member may have lost a vote. The resync makes one complete.
+            Err(FlushFailure::NoCompleteMember) if opening == Opening::AfterReads => {}
+            Err(FlushFailure::NoCompleteMember) => return Err(Error::Start(Errno::EIO)),
+            Err(FlushFailure::Children(errno) | FlushFailure::Own(errno)) => return Err(Error::Start(errno)),
+            Ok(()) => {}
+        }
+        // A member that fails here is claimed when it is identified.
         let working = mirror.members().iter().filter(|member| member.works()).map(|member| member.id);
         let claim = async |rq: &Request, child| {
             if metadata.claim(rq, child, bad_labels.contains(&child)).await.is_err() {
@@ -72,9 +91,44 @@ pub(crate) async fn open(metadata: &Metadata, rq: &Request, action: Option<Actio
         };
         rq.join_all(working.collect::<Vec<_>>().into_iter(), claim).await;
     }
-    metadata.mirror().set_loaded(!mirror.bs().is_inactive());
+    metadata.mirror().set_loaded(!mirror.bs().is_inactive() && !mirror.is_observing());
     mirror.wake_resync();
     Ok(())
+}
+
+/// Keeps the data that reads have returned before the session: a member that has lost a vote stays no source.
+fn keep_votes(mirror: &Mirror, lacked: &[(ChildId, Ranges)]) {
+    let witnesses = &mirror.ledger().children();
+    for (child, ranges) in lacked {
+        let ranges = &mirror.ledger().unreconciled().intersection(ranges);
+        if !ranges.is_empty() {
+            mirror.apply(Event::Distrusted { child: *child, ranges, witnesses });
+        }
+    }
+}
+
+/// Like [`assemble`]. If another session may still be writing, a writable node first stops that session.
+async fn take_over(metadata: &Metadata, rq: &Request, session: u64) -> Result<(Assembly, Stamp), Error> {
+    let (mirror, (assembly, began)) = (metadata.mirror(), assemble(metadata, rq).await?);
+    // Files and devices have locks.
+    if assembly.is_closed() || !mirror.may_write() || !mirror.members().iter().any(Member::is_remote) {
+        return Ok((assembly, began));
+    }
+    let members: Vec<_> = assembly.headers().map(|(child, header)| (child, header.label)).collect();
+    if members.len() < mirror.options().threshold {
+        return Err(Error::Start(Errno::EIO));
+    }
+    let claim = async |rq: &Request, (child, label)| {
+        header::write_claim(rq, metadata.fanout(), child, label, session).await.ok().map(|()| child)
+    };
+    let claimed = rq.join_all(members.into_iter(), claim).await;
+    metadata.fanout().wait(rq, TAKEOVER, || false).await?;
+    let (assembly, began) = assemble(metadata, rq).await?;
+    let is_lost = |claim: Option<u64>| claim.is_some_and(|claim| claim != session);
+    if assembly.headers().any(|(child, header)| claimed.contains(&Some(child)) && is_lost(header.claim)) {
+        return Err(Error::Assembly("another process is opening the set at the same time".to_owned()));
+    }
+    Ok((assembly, began))
 }
 
 /// Also returns the time before the headers were read.
@@ -126,7 +180,7 @@ fn load(metadata: &Metadata, assembly: &Assembly, session: u64, began: Stamp) ->
             ledger,
             mirror.options().threshold,
             session,
-            mirror.bs().is_writable(),
+            mirror.may_write(),
             new_id,
         ))
     });

@@ -67,8 +67,7 @@ pub(crate) async fn reconcile(
     }
     if matches!(outcome, Reconciliation::Done { .. }) {
         // After another crash a member that has kept another version must not be a source.
-        if mirror.bs().is_writable() && metadata.ask(|set, ledger| set.overrates(ledger, range)) == Some(true)
-        {
+        if mirror.may_write() && metadata.ask(|set, ledger| set.overrates(ledger, range)) == Some(true) {
             metadata.settle(rq).await?;
         }
         mirror.apply(Event::Reconciled(range));
@@ -109,8 +108,7 @@ async fn vote(
     if urgency == Urgency::Resync && !tally.ties.is_empty() && may_be_broken {
         return Ok(Reconciliation::Tied(tally.ties));
     }
-    let may_write =
-        mirror.bs().is_writable() && answered.iter().all(|(_, member)| member.child.may_be_written());
+    let may_write = mirror.may_write() && answered.iter().all(|(_, member)| member.child.may_be_written());
     let job = Job { op: Op::Copy { from: WINNER, flags: QBR_REQ_FUA }, range, event: None };
     if may_write && !tally.losers.is_empty() {
         let _syncing = metadata.updates.read(rq).await?;

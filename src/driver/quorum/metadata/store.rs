@@ -3,21 +3,24 @@
 
 //! Keeps the superblocks of an open node up to date.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::header;
 use super::kept::{Kept, Write};
+use super::lease::Lease;
 use super::plain::Plain;
 use crate::driver::quorum::fanout::Fanout;
 use crate::driver::quorum::ledger::{ChildId, Event, Health, Ledger, Stamp};
 use crate::driver::quorum::mirror::{Member, Mirror};
 use crate::driver::quorum::roster::{Change, Finding, Flaw, Role};
-use crate::driver::quorum::superblock::{Damage, Membership, Standing, Uuid, DATA_OFFSET};
+use crate::driver::quorum::superblock::{
+    Candidate, Damage, Foreign, Header, Membership, Standing, Uuid, DATA_OFFSET,
+};
 use crate::errno::Errno;
 use crate::host::graph::{Job, NewLength, Op, QuorumEvent};
-use crate::host::{random, Mutex, RangeLock, Request, RwLock};
+use crate::host::{clock, random, Mutex, RangeLock, Request, RwLock};
 use crate::range::ByteRange;
 
 /// The kept writes are flushed at this interval. A chunk loses its mark after one to two intervals without a write.
@@ -40,6 +43,7 @@ pub(crate) struct Metadata {
     /// which is taken before `updates`.
     flushes: RwLock<()>,
     kept: Kept,
+    lease: Lease,
     /// The children that are being identified, or get a record: a header must not change between its read and
     /// its judgement. Taken last. An identification takes no other lock, whose holder could wait for a silent member.
     busy_headers: RangeLock,
@@ -58,6 +62,8 @@ struct State {
     set: Option<Membership>,
     /// The names of the members that were removed, and of their nodes.
     removed: BTreeMap<ChildId, (String, String)>,
+    /// The members that this session has claimed.
+    claimed: BTreeSet<Uuid>,
     since_sweep: Duration,
     /// Whether a warning has said that records can't be committed.
     is_stuck: bool,
@@ -110,6 +116,7 @@ impl Metadata {
             updates: RwLock::new(()),
             flushes: RwLock::new(()),
             kept: Kept::new(),
+            lease: Lease::default(),
             busy_headers: RangeLock::default(),
             votes: RangeLock::default(),
             has_flush_failed: AtomicBool::new(false),
@@ -146,6 +153,7 @@ impl Metadata {
         if is_marked == Some(false) {
             self.write_marks(rq, range).await?;
         }
+        self.renew_lease(rq).await;
         Ok(intent)
     }
 
@@ -183,7 +191,7 @@ impl Metadata {
         is_needless: impl Fn() -> bool,
     ) -> Result<(), FlushFailure> {
         let mirror = self.mirror();
-        if !mirror.has_superblocks() || !mirror.bs().is_writable() {
+        if !mirror.has_superblocks() || !mirror.may_write() {
             let flush = mirror.begin_flush();
             let (failed, errno) = self.flush_children(rq, event).await?;
             return mirror.end_flush(&flush, &failed).then_some(()).ok_or(FlushFailure::Children(errno));
@@ -258,10 +266,7 @@ impl Metadata {
     #[cold]
     pub(crate) async fn resend(&self, rq: &Request, range: ByteRange) -> Result<(), Errno> {
         let mirror = self.mirror();
-        if !mirror.has_superblocks()
-            || !mirror.bs().is_writable()
-            || !mirror.ledger().needs_kept_writes(range)
-        {
+        if !mirror.has_superblocks() || !mirror.may_write() || !mirror.ledger().needs_kept_writes(range) {
             return Ok(());
         }
         // A flush in flight would forget writes that are unflushed again.
@@ -370,12 +375,11 @@ impl Metadata {
 
     async fn update(&self, rq: &Request) -> Result<(), Errno> {
         let mirror = self.mirror();
-        if !mirror.bs().is_writable() || !mirror.members().iter().all(|member| member.child.may_be_written())
-        {
+        if !mirror.may_write() || !mirror.members().iter().all(|member| member.child.may_be_written()) {
             return Err(Errno::EPERM);
         }
         // An idle node can afford the round trip.
-        if self.with_set(|set| set.has_marks()) == Some(false) {
+        if self.with_set(|set| set.has_marks()) == Some(false) || self.lease.has_expired() {
             self.confirm(rq).await;
         }
         let update = self.with_set(|set| {
@@ -391,11 +395,11 @@ impl Metadata {
         if is_committed {
             return Ok(());
         }
-        if !was_stuck && mirror.is_ready() {
+        if !was_stuck && mirror.is_ready() && !mirror.has_rival() {
             let name = mirror.bs().name();
             self.mirror().stats().warning(&format!(
-                "quorum node '{name}': too few members can store their superblock, so writes and flushes fail; bring the others back, or \
-                 give up those that are lost for good with 'qom-set /quorum/{name} resync lost:CHILD'"
+                "quorum node '{name}': too few members can store their superblock, so writes and flushes fail; bring the others back; \
+                 if they are lost for good, and no other VM has the set, give them up with 'qom-set /quorum/{name} resync lost:CHILD'"
             ));
         }
         let error = self.ask(|set, ledger| set.members().find_map(|(child, _)| ledger.error(child)));
@@ -424,12 +428,13 @@ impl Metadata {
     /// Takes over the membership of a new session. `load` gets the old membership.
     pub(super) fn load(&self, load: impl FnOnce(Option<Membership>, &mut Ledger) -> Option<Membership>) {
         let mut state = self.state.lock();
+        state.claimed.clear();
         state.set = self.mirror().edit(|ledger| load(state.set.take(), ledger));
     }
 
     /// Whether a later [`Metadata::upkeep`] may have something to write.
     pub(crate) fn needs_upkeep(&self) -> bool {
-        self.mirror().bs().is_writable()
+        self.mirror().may_write()
             && self.ask(|set, ledger| set.has_marks() || is_outdated(set, ledger)) == Some(true)
             || self.kept.has_memory()
     }
@@ -437,7 +442,7 @@ impl Metadata {
     /// Flushes the kept writes and records which members are in sync, also if the guest never flushes. Clears the marks of idle chunks.
     /// `elapsed` is the time since the last call. A failure leaves the work to a later call.
     pub(crate) async fn upkeep(&self, rq: &Request, elapsed: Duration) {
-        if !self.mirror().has_superblocks() || !self.mirror().bs().is_writable() {
+        if !self.mirror().has_superblocks() || !self.mirror().may_write() {
             return;
         }
         let is_due = {
@@ -459,11 +464,22 @@ impl Metadata {
 
     /// Reads the claim of a member that works, which shows a failure of the member, or another session.
     pub(crate) async fn heartbeat(&self, rq: &Request, member: &Member) {
-        let claims =
-            header::read_claims(rq, &self.fanout, |other| other.id == member.id).await.unwrap_or_default();
-        let session = self.with_set(|set| set.session());
-        if self.mirror().bs().is_writable() && claims.iter().any(|(_, (_, claim))| Some(*claim) != session) {
-            self.confirm(rq).await;
+        let began = clock::coarse();
+        let claims = header::read_claims(rq, &self.fanout, |other| other.id == member.id).await;
+        match claims.unwrap_or_default().pop() {
+            Some((_, (_, claim))) if Some(claim) == self.with_set(|set| set.session()) => {
+                self.lease.renew(began)
+            }
+            Some(_) => self.confirm(rq).await,
+            None => {}
+        }
+    }
+
+    /// Confirms the session before a write, if the heartbeats have not done so: the process may have been frozen.
+    #[inline]
+    pub(crate) async fn renew_lease(&self, rq: &Request) {
+        if self.lease.has_expired() {
+            Box::pin(self.confirm(rq)).await;
         }
     }
 
@@ -471,9 +487,10 @@ impl Metadata {
     /// show which session is the newer one. An earlier session's claim, or another set's, costs only its member, if the session keeps one.
     pub(crate) async fn confirm(&self, rq: &Request) {
         let (mirror, session) = (self.mirror(), self.with_set(|set| set.session()));
-        if session.is_none() || !mirror.is_ready() {
+        if session.is_none() || !mirror.is_ready() || !mirror.may_write() {
             return;
         }
+        let began = clock::coarse();
         let claims = header::read_claims(rq, &self.fanout, |_| true).await.unwrap_or_default();
         let (own, others): (Vec<_>, Vec<_>) =
             claims.into_iter().partition(|(_, (_, claim))| Some(*claim) == session);
@@ -481,6 +498,9 @@ impl Metadata {
             own.is_empty() || self.with_set(|set| set.is_rival(*label, *claim)) == Some(true)
         });
         let Some(member) = rival.and_then(|(child, _)| mirror.member_by_id(*child)) else {
+            if !own.is_empty() {
+                self.lease.renew(began);
+            }
             for (child, _) in others {
                 // The disk was overwritten. It may have got a record since, so its identification would not show its age.
                 mirror.note(child, Change::Found(Finding::Nothing, mirror.now()));
@@ -488,6 +508,12 @@ impl Metadata {
             }
             return;
         };
+        self.supersede(member);
+    }
+
+    /// Ends all I/O, as the `member` shows that another session has the set.
+    fn supersede(&self, member: &Member) {
+        let mirror = self.mirror();
         mirror.set_loaded(false);
         if mirror.supersede() {
             mirror.stats().warning(&format!(
@@ -506,7 +532,11 @@ impl Metadata {
         if has_bad_label {
             header::rewrite_label(rq, &self.fanout, child, label).await?;
         }
-        header::write_claim(rq, &self.fanout, child, label, session).await
+        let began = clock::coarse();
+        header::write_claim(rq, &self.fanout, child, label, session).await?;
+        self.state.lock().claimed.insert(label.member);
+        self.lease.renew(began);
+        Ok(())
     }
 
     /// Ends the session, so that the next open has nothing to reconcile. After a failure that open finds the state of a crash.
@@ -581,25 +611,48 @@ impl Metadata {
             self.headers.read(rq, &self.fanout, |other| other.id == child).await?.pop().ok_or(Errno::EIO)?;
         let candidate = candidate?;
         let standing = self.with_set(|set| mirror.edit(|ledger| set.identify(&candidate, ledger)));
+        let standing = standing.map(|standing| self.consider_claim(&candidate, standing));
         // The operator's word was for the disk of that time. The member itself may be back, or the others may have failed since.
         let is_foreign = matches!(standing, Some(Standing::Foreign(_)));
-        if is_foreign && matches!(mirror.role(child), Role::Joining(_)) && !self.is_needed(member) {
+        let is_free = match standing {
+            Some(Standing::Foreign(Foreign::Diverged)) => mirror.has_quorum(),
+            Some(Standing::Foreign(reason)) => !reason.may_be_in_use(),
+            _ => false,
+        };
+        if is_free && matches!(mirror.role(child), Role::Joining(_)) && !self.is_needed(member) {
             return self.join(rq, member).await;
         }
         let claim = candidate.header.as_ref().ok().and_then(|header| header.claim);
         let has_bad_label = candidate.damage() == Some(Damage::Label);
-        if !is_foreign
-            && mirror.bs().is_writable()
-            && (has_bad_label || claim != self.with_set(|set| set.session()))
+        if !is_foreign && mirror.may_write() && (has_bad_label || claim != self.with_set(|set| set.session()))
         {
             self.claim(rq, child, has_bad_label).await?;
         }
         Ok(self.finding_of(member, standing))
     }
 
+    /// The standing of a child that a later session may be using.
+    fn consider_claim(&self, candidate: &Candidate, standing: Standing) -> Standing {
+        let Ok(Header { label, claim: Some(claim), record, .. }) = &candidate.header else { return standing };
+        let state = self.state.lock();
+        let is_in_use = match standing {
+            // Any other member may have the claim of an open that has failed long ago.
+            Standing::Member => state.claimed.contains(&label.member),
+            Standing::Foreign(Foreign::Diverged) => record.as_ref().is_some_and(|record| !record.is_closed),
+            Standing::Older | Standing::Foreign(_) => false,
+        };
+        if is_in_use && state.set.as_ref().is_some_and(|set| set.is_rival(*label, *claim)) {
+            return Standing::Foreign(Foreign::Claimed);
+        }
+        standing
+    }
+
     /// What follows from a child's standing; `None` if its header could not be read.
     pub(super) fn finding_of(&self, member: &Member, standing: Option<Standing>) -> Finding {
-        if standing == Some(Standing::Older) && !self.mirror().bs().is_inactive() {
+        if standing == Some(Standing::Older)
+            && !self.mirror().bs().is_inactive()
+            && !self.mirror().is_observing()
+        {
             self.mirror().stats().warning(&format!(
                 "quorum node '{}': {} is an older copy of a member, and gets all data again",
                 self.mirror().bs().name(),
@@ -623,11 +676,21 @@ impl Metadata {
         }
         let old = mirror.note(member.id, Change::Found(finding, began));
         let Finding::Flaw(flaw) = finding else { return };
-        if old.flaw() == Some(flaw) {
+        if old.flaw() == Some(flaw) || mirror.is_superseded() {
             return;
+        }
+        let left = mirror.members().len().saturating_sub(mirror.taken_count());
+        if left < mirror.options().threshold && mirror.has_rival() && mirror.may_write() {
+            return self.supersede(member);
         }
         let (name, node) = (mirror.bs().name(), member.child.node_name());
         let problem = match flaw {
+            Flaw::Foreign(Foreign::Claimed | Foreign::Diverged) if !mirror.may_write() || mirror.has_rival() => {
+                "was written by another process, and is not used; another VM may have the set".to_owned()
+            }
+            Flaw::Foreign(reason) if reason.may_be_in_use() => format!(
+                "{reason}, and is neither read nor written; check its address, and which VM uses that disk"
+            ),
             Flaw::Foreign(reason) => format!(
                 "{reason}, and is neither read nor written; to overwrite it with the quorum's data, run 'qom-set /quorum/{name} resync \
                  new:{node}'"

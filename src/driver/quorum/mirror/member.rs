@@ -24,6 +24,9 @@ const MAX_SUSPENSION: u32 = 256;
 /// after a failed read is back earlier.
 const PROBES_UNTIL_AWAY: u32 = 15;
 
+/// Within this many periodic probes the resync has made two attempts, which an NBD client needs to reconnect.
+const PROBES_FOR_RESYNC: u32 = 4;
+
 /// A number that no child has had.
 pub(crate) fn new_id() -> ChildId {
     static NEXT: AtomicU64 = AtomicU64::new(0);
@@ -188,6 +191,12 @@ impl Member {
     /// Whether the member has been out of use for so long that the resync of other members doesn't wait for it.
     pub(crate) fn is_away(&self) -> bool {
         self.is_silent() || self.failed_probes.load(Ordering::Relaxed) >= PROBES_UNTIL_AWAY
+    }
+
+    /// Whether the member has just failed a read, so that the resync identifies it. The search for the bad sector
+    /// has to follow at once, before the guest makes the member fail again.
+    pub(crate) fn is_left_to_resync(&self) -> bool {
+        self.failed_probes.load(Ordering::Relaxed) < PROBES_FOR_RESYNC && self.has_unreadable()
     }
 
     /// The range that stands for this child in a [`RangeLock`](crate::host::RangeLock).

@@ -24,8 +24,8 @@ pub(crate) use vacancies::Vacancy;
 
 use super::ledger::{Caches, ChildId, Event, Flush, Ledger, Losses, Origin, Ranges, Rules, Stamp};
 use super::options::{Options, ReadPattern};
-use super::roster::{Change, Finding, Kind, Role, Roster};
-use super::superblock::DATA_OFFSET;
+use super::roster::{Change, Finding, Flaw, Kind, Role, Roster};
+use super::superblock::{Foreign, DATA_OFFSET};
 use crate::abi::QBR_REQ_FUA;
 use crate::errno::Errno;
 use crate::host::graph::{Child, FailedOp, Failure, Failures, GraphLocked, ImageId, QuorumNode};
@@ -53,6 +53,8 @@ pub(crate) struct Mirror {
     size: AtomicI64,
     /// Whether the open has ended, and the node has not been inactive since.
     is_loaded: AtomicBool,
+    /// Whether the node is writable, but has not begun its session.
+    is_observing: AtomicBool,
     /// Whether a round of the resync is scheduled or running.
     has_round: AtomicBool,
     node: QuorumNode,
@@ -105,6 +107,7 @@ impl Mirror {
             has_unread: AtomicBool::new(false),
             size: AtomicI64::new(-1),
             is_loaded: AtomicBool::new(false),
+            is_observing: AtomicBool::new(false),
             has_round: AtomicBool::new(false),
             node: QuorumNode::register(bs),
             stats,
@@ -139,6 +142,44 @@ impl Mirror {
 
     pub(crate) fn set_loaded(&self, is_loaded: bool) {
         self.is_loaded.store(is_loaded, Ordering::Release);
+    }
+
+    /// Whether the node may write to its children.
+    #[inline]
+    pub(crate) fn may_write(&self) -> bool {
+        self.bs().is_writable() && !self.is_observing()
+    }
+
+    /// Whether the node only reads its set, until the VM runs.
+    #[inline]
+    pub(crate) fn is_observing(&self) -> bool {
+        self.is_observing.load(Ordering::Acquire)
+    }
+
+    /// No request may be in flight.
+    pub(crate) fn set_observing(&self, is_observing: bool) {
+        self.is_observing.store(is_observing, Ordering::Release);
+    }
+
+    /// How many children another session has claimed or written.
+    pub(crate) fn taken_count(&self) -> usize {
+        let is_taken = |member: &&Member| {
+            matches!(self.role(member.id).flaw(), Some(Flaw::Foreign(Foreign::Claimed | Foreign::Diverged)))
+        };
+        self.members().iter().filter(is_taken).count()
+    }
+
+    /// Whether another session has the set, or may have it: it has some children, and too few others work.
+    pub(crate) fn has_rival(&self) -> bool {
+        self.is_superseded() || (self.taken_count() > 0 && !self.has_quorum())
+    }
+
+    /// Why the operator's commands are refused, if the set is not this node's to change.
+    pub(crate) fn command_refusal(&self) -> Option<&'static str> {
+        if self.is_observing() {
+            return Some("the quorum only reads its members until the VM has started; try again then");
+        }
+        self.has_rival().then_some("another VM has opened the set")
     }
 
     /// Whether as many children as the threshold work.

@@ -128,6 +128,10 @@ impl Requests {
 
     /// Waits for the requests that overlap the current one, widened to `alignment` bytes, and keeps new ones out.
     fn exclude_writes(&self, alignment: u32) -> Result<(), Errno> {
+        // No write has begun, and the first one waits for this read.
+        if self.mirror().is_observing() {
+            return Ok(());
+        }
         // New requests wait for this read from here on. Otherwise they could starve it.
         self.waiting_reads.fetch_add(1, Ordering::Relaxed);
         let is_alone = self.mirror().bs().serialise(alignment);
@@ -250,7 +254,7 @@ impl Requests {
         // While a node is inactive, and for a moment after that, it may not write to its children. A secondary that differs may
         // have failed over.
         let may_write = losers().all(|(_, member)| member.child.may_be_written() && !member.is_secondary());
-        if tally.losers.is_empty() || !tally.may_repair || !may_write {
+        if tally.losers.is_empty() || !tally.may_repair || !may_write || self.mirror().is_observing() {
             return;
         }
         if !answers.reading.as_ref().is_some_and(Tracked::begin_repair) {

@@ -157,6 +157,7 @@ impl Resync {
     pub(super) async fn run(&self, rq: &Request, metadata: &Metadata) {
         let (began, node) = (Instant::now(), metadata.mirror().node());
         self.probe(rq, metadata).await;
+        metadata.renew_lease(rq).await;
         let mut copied: i64 = 0;
         if self.permission.is_in_use() && metadata.fanout().repairs().start_tracking() {
             if !node.is_quiesced() {
@@ -182,13 +183,13 @@ impl Resync {
         node.schedule_resync(pause);
     }
 
-    /// Probes the children that have failed. Doesn't wait for members, any of which may be silent.
+    /// Probes the children that have failed. A member may be silent, so its probe is usually a request of its own.
     async fn probe(&self, rq: &Request, metadata: &Metadata) {
         let mirror = metadata.mirror();
         for target in Target::all(metadata).filter(|_| !mirror.node().is_quiesced()) {
             self.state.lock().progress.entry(target.member.id).or_default().has_failed |=
                 target.member.has_failed();
-            if !mirror.has_superblocks() {
+            if !mirror.has_superblocks() || target.member.is_left_to_resync() {
                 target.probe(rq).await;
             }
         }

@@ -113,6 +113,9 @@ impl Scrub {
         if mirror.bs().is_inactive() {
             return refuse("the node is inactive");
         }
+        if let Some(reason) = mirror.command_refusal() {
+            return refuse(reason);
+        }
         if state == State::Repairing && !mirror.bs().is_writable() {
             return refuse("the node is read-only");
         }

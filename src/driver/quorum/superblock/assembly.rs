@@ -50,7 +50,10 @@ impl Candidate {
         let judge =
             |record: &Record| self.standing(record, |member| record.entry(member).map(|entry| entry.events));
         let is_related = |record: &&Record| {
-            !matches!(judge(record), Standing::Foreign(Foreign::OtherSet | Foreign::Diverged))
+            !matches!(
+                judge(record),
+                Standing::Foreign(Foreign::OtherSet | Foreign::OtherOpenSet | Foreign::Diverged)
+            )
         };
         let records = candidates.iter().filter_map(Self::record).filter(is_related);
         let newest = records.max_by_key(|record| record.written.events).zip(self.member());
@@ -212,6 +215,17 @@ impl Assembly {
     /// The length of the disk in bytes.
     pub(crate) fn size(&self) -> i64 {
         self.record.size
+    }
+
+    /// Whether the last session has ended in order. Otherwise it has crashed, or still runs.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.record.is_closed
+    }
+
+    /// The headers of the children that are members.
+    pub(crate) fn headers(&self) -> impl Iterator<Item = (ChildId, &Header)> {
+        let members = self.children.iter().filter(|(_, standing)| !matches!(standing, Standing::Foreign(_)));
+        members.filter_map(|(child, _)| Some((child.child, child.header.as_ref().ok()?)))
     }
 
     /// What each child is, and whether it has all flushed data.

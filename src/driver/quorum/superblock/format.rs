@@ -74,6 +74,8 @@ pub struct Header {
     /// The session that has last claimed the member.
     pub(crate) claim: Option<u64>,
     pub(crate) damage: Option<Damage>,
+    /// Whether the two copies come from different sessions.
+    pub(crate) is_mixed: bool,
 }
 
 impl Header {
@@ -95,10 +97,12 @@ impl Header {
         };
         let copies =
             COPIES.map(|offset| Record::decode(from(bytes, offset)).filter(|record| record.set == label.set));
+        let is_mixed =
+            matches!(&copies, [Some(one), Some(other)] if one.written.session != other.written.session);
         let header = Self::of(label, copies);
         let of_copy = unreadable.and_then(|part| header.damage_of_copy(bytes, part));
         let damage = of_copy.or(first.is_err().then_some(Damage::Label));
-        Ok(Self { claim: Label::claim_in(from(bytes, CLAIM)), damage, ..header })
+        Ok(Self { claim: Label::claim_in(from(bytes, CLAIM)), damage, is_mixed, ..header })
     }
 
     /// Tells the age of a copy from the half that can be read. The first half has the event count. The second has the count that the member
@@ -122,7 +126,7 @@ impl Header {
     pub(crate) fn of(label: Label, [first, second]: [Option<Record>; 2]) -> Self {
         let events = |copy: &Option<Record>| copy.as_ref().map(|record| record.written.events);
         let (record, spare) = if events(&first) > events(&second) { (first, 1) } else { (second, 0) };
-        Self { label, record, spare, claim: None, damage: None }
+        Self { label, record, spare, claim: None, damage: None, is_mixed: false }
     }
 }
 

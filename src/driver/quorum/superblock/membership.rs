@@ -178,8 +178,11 @@ impl Membership {
     /// Judges the header of a child that has failed or was added, and tells the ledger what the child lacks.
     pub(crate) fn identify(&mut self, candidate: &Candidate, ledger: &mut Ledger) -> Standing {
         let (child, whole) = (candidate.child, self.whole());
+        // A late write of the session before this one may have replaced the next record.
+        let is_mixed =
+            candidate.header.as_ref().is_ok_and(|own| own.is_mixed && own.claim == Some(self.session));
         // The copy that can't be read has the next record, or a later one.
-        let hidden = u64::from(candidate.damage() == Some(Damage::AnyCopy));
+        let hidden = u64::from(is_mixed || candidate.damage() == Some(Damage::AnyCopy));
         let standing = candidate.standing(&self.record, |member| {
             self.seat(|seat| seat.member == member).map(|seat| seat.events.saturating_sub(hidden))
         });
@@ -198,7 +201,7 @@ impl Membership {
         }
         seat.note_header(candidate, &self.record);
         // The next record replaces a damaged copy.
-        self.needs_review |= candidate.damage().is_some();
+        self.needs_review |= is_mixed || candidate.damage().is_some();
         if standing == Standing::Older {
             (seat.trust, seat.has_record, self.needs_review) = (Trust::Suspect, false, true);
             ledger.apply(Event::Lacks { child, ranges: &Ranges::from_iter([whole]) });
@@ -245,7 +248,9 @@ impl Membership {
 
     /// Whether a claim may be that of a later session of this set.
     pub(crate) fn is_rival(&self, label: Label, session: u64) -> bool {
-        label.set == self.record.set && self.record.history.iter().all(|point| point.session != session)
+        label.set == self.record.set
+            && session != self.session
+            && self.record.history.iter().all(|point| point.session != session)
     }
 
     pub(crate) fn label_of(&self, child: ChildId) -> Option<Label> {

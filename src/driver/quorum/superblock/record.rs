@@ -124,11 +124,19 @@ pub(crate) enum Foreign {
     Blank,
     Unusable,
     OtherSet,
+    OtherOpenSet,
     Removed,
     Diverged,
     Forgotten,
     OtherMember,
     Claimed,
+}
+
+impl Foreign {
+    /// Whether a VM may be using the disk, so that not even `new:` overwrites it.
+    pub(crate) fn may_be_in_use(self) -> bool {
+        matches!(self, Self::OtherOpenSet | Self::OtherMember | Self::Claimed)
+    }
 }
 
 impl fmt::Display for Foreign {
@@ -137,6 +145,7 @@ impl fmt::Display for Foreign {
             Self::Blank => "has no superblock",
             Self::Unusable => "has a superblock that is damaged, or of an unknown version",
             Self::OtherSet => "is a member of another set",
+            Self::OtherOpenSet => "is a member of another set, which was not closed",
             Self::Removed => "is no longer a member of this set",
             Self::Diverged => "was written apart from the other members (split brain)",
             Self::Forgotten => "has been away for so long that a split brain can't be ruled out",
@@ -168,7 +177,8 @@ impl Record {
     /// the set has no such member.
     pub(super) fn judge(&self, label: Label, own: Option<&Self>, events: Option<u64>) -> Standing {
         if label.set != self.set {
-            return Standing::Foreign(Foreign::OtherSet);
+            let is_open = own.is_some_and(|own| !own.is_closed);
+            return Standing::Foreign(if is_open { Foreign::OtherOpenSet } else { Foreign::OtherSet });
         }
         if let Some(reason) = own.and_then(|own| self.disowns(own.content)) {
             return Standing::Foreign(reason);
