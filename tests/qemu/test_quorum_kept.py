@@ -126,11 +126,12 @@ def guest_that_never_flushes_takes_bounded_memory_and_gives_it_back(t):
 class Writer:
     """A guest with two queues that QEMU pauses at an error, and that knows what each block has."""
 
-    def __init__(self, qemu, node, blocks, rng):
+    def __init__(self, qemu, node, blocks, rng, content):
+        """`content` has the blocks that earlier guests have written, by their offset. It gets the new writes."""
         options = {"write-cache": "on", "werror": "stop", "rerror": "stop", **pausing_options(qemu.cell)}
         self._qemu, self._disk, self._rng = qemu, Disk(qemu, 0, node, 2, 8, qemu.iothreads, options), rng
-        self._blocks, self._busy, self._unread = blocks, set(), set()
-        self.content, self.writes, self.pauses = {}, 0, 0
+        self._blocks, self._busy, self._unread = blocks, set(), set(content)
+        self.content, self.writes, self.pauses = content, 0, 0
 
     def _submit(self, request):
         wait_for(lambda: self._collect() or any(self._disk.submit(queue, [request]) for queue in self._rng.sample((0, 1), 2)), 120,
@@ -151,13 +152,13 @@ class Writer:
             self.pauses += 1
             self._qemu.command("cont")
 
-    def work(self):
+    def work(self, count=None, flushes=0.03):
         """Leaves requests in flight. Some writes replace a recent one."""
-        for _ in range(self._rng.randint(20, 40)):
+        for _ in range(self._rng.randint(20, 40) if count is None else count):
             offset = self._rng.randrange(1, self._blocks) * BLOCK
             if self._unread and self._rng.random() < 0.2:
                 offset = self._rng.choice(sorted(self._unread))
-            if self._rng.random() < 0.03:
+            if self._rng.random() < flushes:
                 self._submit(Request(FLUSH, 0, 512))
             elif offset not in self._busy:
                 self._busy.add(offset)
@@ -166,9 +167,10 @@ class Writer:
     def _finish(self):
         wait_for(lambda: self._collect() or not self._disk.in_flight(), 120, "the end of the requests")
 
-    def check(self):
-        """Reads what was written since the last check."""
+    def check(self, is_all=False):
+        """Reads what was written since the last check, or all that was written."""
         self._finish()
+        self._unread.update(self.content if is_all else ())
         while self._unread:
             self._submit(Request(READ, self._unread.pop(), BLOCK))
         self._finish()
@@ -186,7 +188,7 @@ def power_cuts(t, is_at_once, has_qcow2):
         if has_qcow2:
             qemu.add(with_qcow2(qemu, size))
         top = "top" if has_qcow2 else "q"
-        writer = Writer(qemu, top, size // BLOCK, rng)
+        writer = Writer(qemu, top, size // BLOCK, rng, {})
         for _ in range(cuts):
             for group in [servers] if is_at_once else [[server] for server in rng.sample(servers, 3)]:
                 writer.work()

@@ -367,6 +367,22 @@ def corrupt_sector_of_the_first_member_is_outvoted_after_a_kill(t):
         check_equal(later.wait_event("QUORUM_REPORT_BAD")["node-name"], "a")
 
 
+@test()
+def corrupt_sector_does_not_win_a_tie_while_the_third_member_is_late(t):
+    with members(t, "abc", 2) as (daemon, a, b, c), Daemon(t.cell, t.work) as later:
+        kill_with_marks(t, daemon, node := quorum_node(nodes_of((a, b, c)), 2, **REPAIRS))
+        right = b.content()[HEADER:]
+        overwrite(a, HEADER + 8192, b"x" * 512)
+        c.kill()
+        later.add(node)
+        wait_for(lambda: "512 bytes at offset 8192, and the vote is a tie" in later.output(), 60, "the vote")
+        c.start()
+        later.add(c.node())
+        later.raw("x-blockdev-change", {"parent": "q", "node": "c"})
+        check_healed(later, (a, b, c), right)
+        check_equal(later.wait_event("QUORUM_REPORT_BAD")["node-name"], "a")
+
+
 def first_member_dies(t, names, threshold, options):
     with members(t, names, threshold) as (daemon, *servers):
         kill_with_marks(t, daemon, node := quorum_node(nodes_of(servers), threshold, **options))

@@ -203,6 +203,20 @@ def format_above_a_remote_member_is_refused_and_an_open_warns_of_it(t):
         check_equal(daemon.output().count("format above a remote server"), 1)
 
 
+@test()
+def lost_member_is_replaced_although_the_others_have_a_tie(t):
+    create(t, "a", "b", "c")
+    with Daemon(t.cell, t.work) as daemon:
+        daemon.add(quorum_node([{"driver": "file", "filename": name} for name in "abc"], 2))
+        with Client(t.work, daemon.export("q"), "q") as client:
+            client.write(0, NEW)
+            daemon.kill()
+    write(t, "b", content(t, "b")[:HEADER] + DATA)
+    refused(t, "could break the tie", "add", "--new", "d", "a", "b")
+    tool(t, "remove", "a", "b", "d")
+    check(disk_of(t, "a") == disk_of(t, "b") == disk_of(t, "d"), "the members differ")
+
+
 @test(core=True)
 def lost_member_is_replaced(t):
     create(t, "a", "b", "c")

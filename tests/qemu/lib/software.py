@@ -58,11 +58,20 @@ class Damage(Failure):
     """The disk lacks acknowledged data, or its content is inconsistent."""
 
 
-def prepare(t):
-    """Skip the test if it can't run here, and install the software in the cell's tree."""
-    t.needs_native_qemu("the tree has no software for the guest")
+def install(t, packages):
+    """Installs packages in the cell's tree, or skips the test."""
+    t.needs_native_qemu("the tree has no further software")
     if not t.cell.suite:
         raise Skip("the software runs in the cells of Debian")
+    apt = spawn([os.path.join(TOP, "scripts", "servers", "in-root"), t.cell.suite, "bash", "-c",
+                 f"source '{TOP}/scripts/lib.sh' && take_lock software && need_packages {packages}"],
+                stdin=subprocess.DEVNULL, stderr=subprocess.PIPE)
+    _, error = apt.communicate()
+    check_server(subprocess.CompletedProcess(apt.args, apt.returncode, None, error), "the installation", fault=Environment)
+
+
+def prepare(t):
+    """Skip the test if it can't run here, and install the software in the cell's tree."""
     for device in ("/dev/fuse", "/dev/loop-control"):
         try:
             os.close(os.open(device, os.O_RDWR))
@@ -71,11 +80,7 @@ def prepare(t):
     free = t.stock.run("sh", "-c", 'test -b "$(losetup --find)"')
     if free.status:
         raise Skip("there is no free loop device")
-    install = spawn([os.path.join(TOP, "scripts", "servers", "in-root"), t.cell.suite, "bash", "-c",
-                     f"source '{TOP}/scripts/lib.sh' && take_lock software && need_packages postgresql fio"],
-                    stdin=subprocess.DEVNULL, stderr=subprocess.PIPE)
-    _, error = install.communicate()
-    check_server(subprocess.CompletedProcess(install.args, install.returncode, None, error), "the installation", fault=Environment)
+    install(t, "postgresql fio")
 
 
 def lines(path):
