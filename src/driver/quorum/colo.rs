@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::error::Error;
 use super::ledger::Event;
-use super::mirror::{Member, Mirror};
+use super::mirror::{Mirror, Replica};
 use super::roster::Role;
 
 /// The state of COLO on a node.
@@ -29,23 +29,23 @@ impl Colo {
             return Ok(());
         }
         let whole = mirror.bs().whole();
-        for member in mirror.members().iter().skip(1).filter(|member| !member.is_secondary()) {
+        for replica in mirror.replicas().iter().skip(1).filter(|replica| !replica.is_secondary()) {
             // It may be a member, and a secondary is never identified.
-            if !member.works() && mirror.role(member.id) != Role::Plain {
-                return Err(Error::StartWithUnreadChild(member.label()));
+            if !replica.works() && mirror.role(replica.id) != Role::Plain {
+                return Err(Error::StartWithUnreadChild(replica.label()));
             }
             // A replication node refuses all writes until its first start, at which the disks must be equal.
-            if member.child.is_replication() {
-                mirror.apply(Event::Trusted { child: member.id, range: whole });
+            if replica.child.is_replication() {
+                mirror.apply(Event::Trusted { child: replica.id, range: whole });
             }
-            if mirror.ledger().lacks(member.id, whole) {
-                return Err(Error::StartWithMissedWrites(member.label()));
+            if mirror.ledger().lacks(replica.id, whole) {
+                return Err(Error::StartWithMissedWrites(replica.label()));
             }
-            member.become_secondary();
-            mirror.apply(Event::Recovered { child: member.id, began: mirror.now() });
+            replica.become_secondary();
+            mirror.apply(Event::Recovered { child: replica.id, began: mirror.now() });
         }
-        if let Some(member) = failed_secondary(mirror) {
-            return Err(Error::StartWithMissedWrites(member.label()));
+        if let Some(replica) = failed_secondary(mirror) {
+            return Err(Error::StartWithMissedWrites(replica.label()));
         }
         self.has_lost_secondary.store(false, Ordering::Relaxed);
         self.is_replicating.store(true, Ordering::Relaxed);
@@ -63,9 +63,9 @@ impl Colo {
                 "its child was removed from the quorum".to_owned(),
             ));
         }
-        let Some(member) = failed_secondary(mirror) else { return Ok(()) };
-        let reason = mirror.error(member.id).map(|errno| format!(": {errno}")).unwrap_or_default();
-        Err(Error::CheckpointWithMissedWrites(format!("{}{reason}", member.label())))
+        let Some(replica) = failed_secondary(mirror) else { return Ok(()) };
+        let reason = mirror.error(replica.id).map(|errno| format!(": {errno}")).unwrap_or_default();
+        Err(Error::CheckpointWithMissedWrites(format!("{}{reason}", replica.label())))
     }
 
     /// Stops the replication. The secondaries keep their role until they are removed, as they may fail over from now on.
@@ -74,20 +74,20 @@ impl Colo {
     }
 
     /// A child that is added while COLO runs is a secondary.
-    pub(super) fn note_addition(&self, member: &Member) {
+    pub(super) fn note_addition(&self, replica: &Replica) {
         if self.is_replicating.load(Ordering::Relaxed) {
-            member.become_secondary();
+            replica.become_secondary();
         }
     }
 
-    pub(super) fn note_removal(&self, member: &Member) {
-        self.has_lost_secondary.fetch_or(member.is_secondary(), Ordering::Relaxed);
+    pub(super) fn note_removal(&self, replica: &Replica) {
+        self.has_lost_secondary.fetch_or(replica.is_secondary(), Ordering::Relaxed);
     }
 }
 
 /// A secondary that has failed, or lacks data.
-fn failed_secondary(mirror: &Mirror) -> Option<&Member> {
+fn failed_secondary(mirror: &Mirror) -> Option<&Replica> {
     let (whole, ledger) = (mirror.bs().whole(), mirror.ledger());
-    let has_failed = |member: &Member| !ledger.works(member.id) || ledger.lacks(member.id, whole);
-    mirror.members().iter().find(|member| member.is_secondary() && has_failed(member))
+    let has_failed = |replica: &Replica| !ledger.works(replica.id) || ledger.lacks(replica.id, whole);
+    mirror.replicas().iter().find(|replica| replica.is_secondary() && has_failed(replica))
 }

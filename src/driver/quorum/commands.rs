@@ -6,7 +6,7 @@
 use super::error::Error;
 use super::ledger::{ChildId, Event, Ranges};
 use super::metadata::Metadata;
-use super::mirror::{Member, Mirror};
+use super::mirror::{Mirror, Replica};
 use super::roster::{Change, Flaw};
 use crate::host::graph::Child;
 use crate::host::qemu::Bs;
@@ -65,7 +65,7 @@ impl Commands {
             Some(("new", node)) => self.announce(metadata, node),
             Some(("lost", name)) if mirror.has_superblocks() => retire(metadata, name),
             Some(("lost", name)) => give_up(mirror, name),
-            _ => named(mirror, value).and_then(|member| overwrite(metadata, member)),
+            _ => named(mirror, value).and_then(|replica| overwrite(metadata, replica)),
         };
         result.map_err(|reason| Error::Resync { child: value.to_owned(), reason })
     }
@@ -73,19 +73,20 @@ impl Commands {
     fn announce(&self, metadata: &Metadata, node: &str) -> Result<(), &'static str> {
         let mirror = metadata.mirror();
         let child = named(mirror, node).ok();
-        if mirror.has_superblocks() && !node.is_empty() && !metadata.has_room(child.map(|member| member.id)) {
+        if mirror.has_superblocks() && !node.is_empty() && !metadata.has_room(child.map(|replica| replica.id))
+        {
             return Err("the set has its most members; give one up with 'lost:' first");
         }
         match child {
             None => *self.blank_node.lock() = (!node.is_empty()).then(|| node.to_owned()),
-            Some(member) if !mirror.has_superblocks() || member.works() => return Err("that node is a child already"),
-            Some(member) if mirror.role(member.id).flaw().is_some_and(Flaw::may_be_in_use) => {
+            Some(replica) if !mirror.has_superblocks() || replica.works() => return Err("that node is a child already"),
+            Some(replica) if mirror.role(replica.id).flaw().is_some_and(Flaw::may_be_in_use) => {
                 return Err("a VM may be using that disk; if you are sure that none does, zero its first MiB")
             }
-            Some(member) if metadata.is_needed(member) => {
+            Some(replica) if metadata.is_needed(replica) => {
                 return Err("the member in that place has data that no other has; if it is lost for good, give it up with 'lost:' first")
             }
-            Some(member) => drop(mirror.note(member.id, Change::Announced)),
+            Some(replica) => drop(mirror.note(replica.id, Change::Announced)),
         }
         Ok(())
     }
@@ -95,66 +96,67 @@ impl Commands {
 // DIVERGES: the only child that has a write is not removed; the C driver removes it, and reads give the old data.
 pub(super) fn check_removal(metadata: &Metadata, child: Child) -> Result<(), Error> {
     let mirror = metadata.mirror();
-    let member = mirror.member(child).ok_or(Error::NoSuchChild)?;
+    let replica = mirror.replica(child).ok_or(Error::NoSuchChild)?;
     let (threshold, whole) = (mirror.options().threshold, mirror.whole());
-    if mirror.members().len() <= threshold {
+    if mirror.replicas().len() <= threshold {
         return Err(Error::TooFewChildren(threshold));
     }
-    let bytes = mirror.ledger().irreplaceable(member.id, whole).bytes_within(whole);
+    let bytes = mirror.ledger().irreplaceable(replica.id, whole).bytes_within(whole);
     if bytes > 0 {
         return Err(Error::LastSource {
-            child: member.label(),
+            child: replica.label(),
             node: child.node_name(),
             quorum: mirror.bs().name(),
             bytes,
         });
     }
-    if metadata.is_needed(member) {
-        return Err(Error::LastCurrent(member.label()));
+    if metadata.is_needed(replica) {
+        return Err(Error::LastCurrent(replica.label()));
     }
     Ok(())
 }
 
 fn retire(metadata: &Metadata, name: &str) -> Result<(), &'static str> {
     let is_named =
-        |child: &&Member| metadata.seat(child.id).is_some_and(|(member, _)| member.to_string() == name);
+        |child: &&Replica| metadata.seat(child.id).is_some_and(|(member, _)| member.to_string() == name);
     let mirror = metadata.mirror();
-    let attached = named(mirror, name).ok().or_else(|| mirror.members().iter().find(is_named));
+    let attached = named(mirror, name).ok().or_else(|| mirror.replicas().iter().find(is_named));
     let missing = metadata.missing().into_iter().find(|missing| {
         missing.node == name || missing.member.is_some_and(|member| member.to_string() == name)
     });
     // A mistaken name would cost a complete resync, and until then a copy.
-    let can_be_removed = |member: &Member| member.works() && check_removal(metadata, member.child).is_ok();
+    let can_be_removed =
+        |replica: &Replica| replica.works() && check_removal(metadata, replica.child).is_ok();
     if missing.is_none() && attached.is_some_and(can_be_removed) {
         return Err("that member works; remove it with x-blockdev-change first");
     }
-    let child = missing.map(|missing| missing.id).or(attached.map(|member| member.id));
+    let child = missing.map(|missing| missing.id).or(attached.map(|replica| replica.id));
     metadata.retire(child.ok_or("the set has no such member")?)
 }
 
-fn named<'a>(mirror: &'a Mirror, name: &str) -> Result<&'a Member, &'static str> {
-    let is_named = |member: &&Member| member.child.name() == name || member.child.node_name() == name;
-    mirror.members().iter().find(is_named).ok_or("the quorum has no such child")
+fn named<'a>(mirror: &'a Mirror, name: &str) -> Result<&'a Replica, &'static str> {
+    let is_named = |replica: &&Replica| replica.child.name() == name || replica.child.node_name() == name;
+    mirror.replicas().iter().find(is_named).ok_or("the quorum has no such child")
 }
 
-fn overwrite(metadata: &Metadata, member: &Member) -> Result<(), &'static str> {
+fn overwrite(metadata: &Metadata, replica: &Replica) -> Result<(), &'static str> {
     let (mirror, whole) = (metadata.mirror(), metadata.mirror().whole());
-    if matches!(mirror.role(member.id).flaw(), Some(Flaw::Foreign(_))) {
+    if matches!(mirror.role(replica.id).flaw(), Some(Flaw::Foreign(_))) {
         return Err("it is no member; name it with 'new:' to overwrite it");
     }
-    if mirror.leads_to_secondary(member) {
+    if mirror.leads_to_secondary(replica) {
         return Err("it leads to a secondary of COLO, which may have failed over");
     }
     if !mirror.ledger().unknown(whole).is_empty() {
         return Err("no child is known to have the newest data; bring the others back first");
     }
-    let others = mirror.members().iter().filter(|other| other.id != member.id && other.works());
+    let others = mirror.replicas().iter().filter(|other| other.id != replica.id && other.works());
     let witnesses: Vec<ChildId> = others.map(|other| other.id).collect();
     if witnesses.is_empty() {
         return Err("no other child works");
     }
     mirror.apply(Event::Distrusted {
-        child: member.id,
+        child: replica.id,
         ranges: &Ranges::from_iter([whole]),
         witnesses: &witnesses,
     });
@@ -163,8 +165,8 @@ fn overwrite(metadata: &Metadata, member: &Member) -> Result<(), &'static str> {
 
 fn give_up(mirror: &Mirror, name: &str) -> Result<(), &'static str> {
     match named(mirror, name) {
-        Ok(member) => {
-            mirror.note_lack(member.id, mirror.whole());
+        Ok(replica) => {
+            mirror.note_lack(replica.id, mirror.whole());
             Ok(())
         }
         Err(_) if mirror.close_vacancy(name) => Ok(()),

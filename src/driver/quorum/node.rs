@@ -80,7 +80,7 @@ impl Quorum {
     pub fn open(&self, action: Option<Action>, unopened: Vec<(String, HostError)>) -> Result<(), Error> {
         let (mirror, node) = (self.mirror(), self.mirror().node());
         // A node that is opened for its properties only may be unable to read its children.
-        let can_read = mirror.members().iter().all(|member| member.child.allow_reads());
+        let can_read = mirror.replicas().iter().all(|replica| replica.child.allow_reads());
         let is_declared = !can_read || (action.is_none() && self.requests.fanout().settings().is_plain);
         mirror.decide(if is_declared { Kind::Declared } else { Kind::Plain });
         mirror.note_open();
@@ -90,8 +90,8 @@ impl Quorum {
         }
         let find = async |rq: &Request| metadata::find_members(self.metadata(), rq).await;
         let is_set =
-            !is_declared && !mirror.members().is_empty() && (action.is_some() || node.run_in_open(find)?);
-        let (threshold, children) = (mirror.options().threshold, mirror.members().len());
+            !is_declared && !mirror.replicas().is_empty() && (action.is_some() || node.run_in_open(find)?);
+        let (threshold, children) = (mirror.options().threshold, mirror.replicas().len());
         for (name, error) in unopened {
             // Another VM runs on the set then. QEMU's error has no number that would tell.
             let is_in_use = IN_USE.iter().any(|words| error.to_string().contains(words));
@@ -117,7 +117,7 @@ impl Quorum {
         } else {
             self.requests.check_lengths()?;
         }
-        mirror.members().iter().for_each(|member| self.report.warn_of_hidden_losses(mirror, member));
+        mirror.replicas().iter().for_each(|replica| self.report.warn_of_hidden_losses(mirror, replica));
         self.publish();
         Ok(())
     }
@@ -197,9 +197,9 @@ impl Quorum {
     #[inline]
     async fn enter(&self, rq: &Request) -> &Requests {
         if self.mirror().has_unread() {
-            for member in self.mirror().members() {
-                if self.mirror().role(member.id) == Role::Unread {
-                    self.metadata().identify(rq, member).await;
+            for replica in self.mirror().replicas() {
+                if self.mirror().role(replica.id) == Role::Unread {
+                    self.metadata().identify(rq, replica).await;
                 }
             }
         }
@@ -288,9 +288,9 @@ impl Quorum {
             self.mirror().set_loaded(false);
         }
         // The block layer asks after a block job has replaced the child's node.
-        if let Some(member) = child.and_then(|child| self.mirror().member(child)) {
-            member.refresh_location();
-            self.report.warn_of_hidden_losses(self.mirror(), member);
+        if let Some(replica) = child.and_then(|child| self.mirror().replica(child)) {
+            replica.refresh_location();
+            self.report.warn_of_hidden_losses(self.mirror(), replica);
         }
         self.resync.permissions(self.mirror(), child, parents)
     }
@@ -307,14 +307,14 @@ impl Quorum {
     /// or its earlier removal says otherwise, and except beyond the node's end.
     pub fn child_added(&self, child: Child) {
         let (mirror, is_blank) = (self.mirror(), self.commands.take_is_blank());
-        let Some(member) = mirror.member(child) else { return };
-        mirror.note_addition(member, is_blank);
+        let Some(replica) = mirror.replica(child) else { return };
+        mirror.note_addition(replica, is_blank);
         if !mirror.has_superblocks() {
-            self.requests.note_other_length(member, mirror.bs().known_length());
+            self.requests.note_other_length(replica, mirror.bs().known_length());
         }
-        self.colo.note_addition(member);
+        self.colo.note_addition(replica);
         self.resync.note_command();
-        self.report.warn_of_hidden_losses(mirror, member);
+        self.report.warn_of_hidden_losses(mirror, replica);
         self.publish();
     }
 
@@ -327,10 +327,10 @@ impl Quorum {
     }
 
     /// Records the removal of a child that has left the list and is about to be detached.
-    pub fn child_removed(&self, Removed(member): &Removed) {
-        self.colo.note_removal(member);
-        self.report.announce_removal(self.metadata(), member);
-        self.metadata().note_removal(member);
+    pub fn child_removed(&self, Removed(replica): &Removed) {
+        self.colo.note_removal(replica);
+        self.report.announce_removal(self.metadata(), replica);
+        self.metadata().note_removal(replica);
         self.resync.note_command();
         self.publish();
     }
@@ -411,7 +411,7 @@ impl Quorum {
     /// The state of each child, for the monitor.
     #[must_use]
     pub fn report(&self) -> Vec<ChildReport> {
-        report::status(self.metadata(), |member| self.resync.status(self.metadata(), member))
+        report::status(self.metadata(), |replica| self.resync.status(self.metadata(), replica))
     }
 
     /// Carries out a value of the property `resync`.

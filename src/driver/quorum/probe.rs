@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use super::ledger::ChildId;
 use super::metadata::Metadata;
-use super::mirror::Member;
+use super::mirror::Replica;
 use crate::host::{Mutex, RangeLock, Request};
 
 /// The time between two periodic probes.
@@ -41,27 +41,27 @@ impl Probes {
         }
         if is_periodic {
             self.slow.lock().clear();
-            mirror.members().iter().for_each(Member::count_probe);
+            mirror.replicas().iter().for_each(Replica::count_probe);
         }
-        let probe = async |rq: &Request, member: &Member| {
-            let Some(_running) = self.running.try_lock(member.lock_range()) else { return };
-            if is_periodic && member.works() {
-                metadata.heartbeat(rq, member).await;
-            } else if mirror.node().is_quiesced() || !member.is_left_to_resync() {
-                self.identify(rq, metadata, member).await;
+        let probe = async |rq: &Request, replica: &Replica| {
+            let Some(_running) = self.running.try_lock(replica.lock_range()) else { return };
+            if is_periodic && replica.works() {
+                metadata.heartbeat(rq, replica).await;
+            } else if mirror.node().is_quiesced() || !replica.is_left_to_resync() {
+                self.identify(rq, metadata, replica).await;
             }
         };
-        rq.join_all(mirror.members().iter(), probe).await;
+        rq.join_all(mirror.replicas().iter(), probe).await;
     }
 
-    async fn identify(&self, rq: &Request, metadata: &Metadata, member: &Member) {
-        if self.slow.lock().get(&member.id) >= Some(&SLOW_ATTEMPTS) {
+    async fn identify(&self, rq: &Request, metadata: &Metadata, replica: &Replica) {
+        if self.slow.lock().get(&replica.id) >= Some(&SLOW_ATTEMPTS) {
             return;
         }
         let began = Instant::now();
-        if !metadata.identify(rq, member).await && began.elapsed() >= INTERVAL {
+        if !metadata.identify(rq, replica).await && began.elapsed() >= INTERVAL {
             let mut slow = self.slow.lock();
-            let count = slow.entry(member.id).or_default();
+            let count = slow.entry(replica.id).or_default();
             *count = count.saturating_add(1);
         }
     }

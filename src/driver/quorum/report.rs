@@ -5,7 +5,7 @@
 
 use super::ledger::{ChildId, Event, Health, Ranges};
 use super::metadata::{Metadata, Missing};
-use super::mirror::{Member, Mirror};
+use super::mirror::{Mirror, Replica};
 use super::roster::Flaw;
 use super::superblock::Uuid;
 use crate::host::graph::ChildReport;
@@ -51,28 +51,28 @@ enum Shown {
     Foreign,
 }
 
-fn shown(metadata: &Metadata, member: &Member) -> Shown {
+fn shown(metadata: &Metadata, replica: &Replica) -> Shown {
     let mirror = metadata.mirror();
-    let is_excluded = mirror.ledger().link(member.id) == Health::Excluded;
-    match mirror.role(member.id).flaw() {
+    let is_excluded = mirror.ledger().link(replica.id) == Health::Excluded;
+    match mirror.role(replica.id).flaw() {
         _ if !mirror.has_superblocks() => Shown::Plain,
         Some(Flaw::Foreign(_)) => Shown::Foreign,
         None if is_excluded => Shown::Unidentified,
-        _ => Shown::Seat(metadata.seat(member.id)),
+        _ => Shown::Seat(metadata.seat(replica.id)),
     }
 }
 
 /// The state of each child for the monitor, followed by the missing members, or the removed children that are neither back nor replaced.
-pub(super) fn status(metadata: &Metadata, resynced: impl Fn(&Member) -> Resynced) -> Vec<ChildReport> {
+pub(super) fn status(metadata: &Metadata, resynced: impl Fn(&Replica) -> Resynced) -> Vec<ChildReport> {
     let (mirror, whole) = (metadata.mirror(), metadata.mirror().whole());
     let unreconciled = unreconciled_bytes(mirror);
-    let present = mirror.members().iter().map(|member| {
-        let (Resynced { has_work, copied_bytes }, role) = (resynced(member), shown(metadata, member));
-        let (error, ledger) = (mirror.error(member.id), mirror.ledger());
-        let state = match (role, ledger.health(member.id, whole)) {
+    let present = mirror.replicas().iter().map(|replica| {
+        let (Resynced { has_work, copied_bytes }, role) = (resynced(replica), shown(metadata, replica));
+        let (error, ledger) = (mirror.error(replica.id), mirror.ledger());
+        let state = match (role, ledger.health(replica.id, whole)) {
             (Shown::Foreign, _) => "foreign",
             (Shown::Unidentified, _) => "unidentified",
-            _ if member.is_overdue() => "silent",
+            _ if replica.is_overdue() => "silent",
             // Nothing shows that plain children were equal at the open.
             (Shown::Plain, Health::InSync) => "assumed-equal",
             (Shown::Seat(Some((_, true))), Health::InSync) if unreconciled == 0 => "in-sync",
@@ -85,12 +85,12 @@ pub(super) fn status(metadata: &Metadata, resynced: impl Fn(&Member) -> Resynced
         };
         let is_judged = !matches!(role, Shown::Foreign | Shown::Unidentified);
         ChildReport {
-            name: member.child.name(),
-            node: member.child.node_name(),
+            name: replica.child.name(),
+            node: replica.child.node_name(),
             member: if let Shown::Seat(Some((member, _))) = role { Some(member.to_string()) } else { None },
             state,
             missing_bytes: if is_judged {
-                ledger.lacking_bytes(member.id, whole).max(unreconciled)
+                ledger.lacking_bytes(replica.id, whole).max(unreconciled)
             } else {
                 whole.bytes()
             },
@@ -122,10 +122,10 @@ fn unreconciled_bytes(mirror: &Mirror) -> i64 {
 
 /// Shows the result of [`status`] in the node's statistics.
 pub(super) fn publish(mirror: &Mirror, reports: &[ChildReport]) {
-    let (present, missing) = reports.split_at_checked(mirror.members().len()).unwrap_or_default();
+    let (present, missing) = reports.split_at_checked(mirror.replicas().len()).unwrap_or_default();
     let mut missing = missing.iter();
     for row in 0..CHILDREN {
-        let own = mirror.members().iter().zip(present).find(|(member, _)| member.row == row);
+        let own = mirror.replicas().iter().zip(present).find(|(replica, _)| replica.row == row);
         let child = own.map(|(_, report)| report).or_else(|| missing.next()).map(|report| ChildState {
             node: &report.node,
             state: report.state,
@@ -139,25 +139,25 @@ pub(super) fn publish(mirror: &Mirror, reports: &[ChildReport]) {
 }
 
 /// Why a warning is due for a child; `None` if the child is in sync, or only waits for a flush or for its identification.
-fn problem(metadata: &Metadata, member: &Member) -> Option<String> {
-    let (role, whole) = (shown(metadata, member), metadata.mirror().whole());
-    let (error, ledger) = (metadata.mirror().error(member.id), metadata.mirror().ledger());
-    match (role, ledger.health(member.id, whole)) {
+fn problem(metadata: &Metadata, replica: &Replica) -> Option<String> {
+    let (role, whole) = (shown(metadata, replica), metadata.mirror().whole());
+    let (error, ledger) = (metadata.mirror().error(replica.id), metadata.mirror().ledger());
+    match (role, ledger.health(replica.id, whole)) {
         (Shown::Foreign, _) => Some("is no member".to_owned()),
-        _ if member.is_overdue() => Some("does not answer".to_owned()),
+        _ if replica.is_overdue() => Some("does not answer".to_owned()),
         (Shown::Unidentified, _) | (_, Health::InSync) => None,
-        (_, Health::Stale) => ledger.lacks(member.id, whole).then(|| "is stale".to_owned()),
+        (_, Health::Stale) => ledger.lacks(replica.id, whole).then(|| "is stale".to_owned()),
         (_, Health::Failed(_) | Health::Excluded) => error.map(|errno| format!("has failed ({errno})")),
         (_, Health::Silent) => Some("does not answer".to_owned()),
         (_, Health::Suspended) => Some("is suspended after repeated timeouts".to_owned()),
     }
 }
 
-fn is_in_sync(metadata: &Metadata, member: &Member) -> bool {
+fn is_in_sync(metadata: &Metadata, replica: &Replica) -> bool {
     let mirror = metadata.mirror();
-    matches!(shown(metadata, member), Shown::Plain | Shown::Seat(Some((_, true))))
-        && !member.is_overdue()
-        && mirror.ledger().health(member.id, mirror.whole()) == Health::InSync
+    matches!(shown(metadata, replica), Shown::Plain | Shown::Seat(Some((_, true))))
+        && !replica.is_overdue()
+        && mirror.ledger().health(replica.id, mirror.whole()) == Health::InSync
 }
 
 /// Warns of each plain child that lacks data when the node is closed or handed over, as the next open won't know that.
@@ -166,12 +166,12 @@ pub(super) fn warn_of_stale_children(mirror: &Mirror) {
     let (name, whole) = (mirror.bs().name(), mirror.whole());
     mirror.apply(Event::HandedOver);
     // An open finds the end of a short child by itself.
-    let present = mirror.members().iter().map(|member| {
+    let present = mirror.replicas().iter().map(|replica| {
         (
-            member.id,
-            member.label(),
-            whole.truncate(member.child.known_length()),
-            mirror.leads_to_secondary(member),
+            replica.id,
+            replica.label(),
+            whole.truncate(replica.child.known_length()),
+            mirror.leads_to_secondary(replica),
         )
     });
     let removed = mirror
@@ -198,11 +198,11 @@ impl Report {
     pub(super) fn has_news(&self, metadata: &Metadata) -> bool {
         let said = self.0.lock();
         said.is_reconciling != (unreconciled_bytes(metadata.mirror()) > 0)
-            || metadata.mirror().members().iter().any(|member| {
-                if said.children.contains(&member.id) {
-                    is_in_sync(metadata, member)
+            || metadata.mirror().replicas().iter().any(|replica| {
+                if said.children.contains(&replica.id) {
+                    is_in_sync(metadata, replica)
                 } else {
-                    problem(metadata, member).is_some()
+                    problem(metadata, replica).is_some()
                 }
             })
     }
@@ -229,18 +229,18 @@ impl Report {
                 ));
             }
         }
-        for member in mirror.members() {
-            if said.children.contains(&member.id) {
-                if is_in_sync(metadata, member) && !is_searching {
-                    said.children.retain(|child| *child != member.id);
-                    mirror.stats().info(&format!("quorum node '{name}': {} {is_back}", member.label()));
+        for replica in mirror.replicas() {
+            if said.children.contains(&replica.id) {
+                if is_in_sync(metadata, replica) && !is_searching {
+                    said.children.retain(|child| *child != replica.id);
+                    mirror.stats().info(&format!("quorum node '{name}': {} {is_back}", replica.label()));
                 }
-            } else if let Some(problem) = problem(metadata, member) {
-                said.children.push(member.id);
-                let bytes = mirror.ledger().lacking_bytes(member.id, whole);
+            } else if let Some(problem) = problem(metadata, replica) {
+                said.children.push(replica.id);
+                let bytes = mirror.ledger().lacking_bytes(replica.id, whole);
                 mirror.stats().warning(&format!(
                     "quorum node '{name}' is degraded: {} {problem}, and lacks {bytes} bytes so far",
-                    member.label()
+                    replica.label()
                 ));
             }
         }
@@ -250,7 +250,7 @@ impl Report {
                 "quorum node '{name}' is degraded: after a crash the members may differ in {bytes} bytes, which the resync compares"
             ));
         }
-        let are_in_sync = mirror.members().iter().all(|member| is_in_sync(metadata, member));
+        let are_in_sync = mirror.replicas().iter().all(|replica| is_in_sync(metadata, replica));
         let is_degraded = !said.children.is_empty() || !missing.is_empty() || said.is_reconciling;
         if said.is_degraded && !is_degraded && are_in_sync {
             mirror.stats().info(&format!("quorum node '{name}' is whole again: all children {are_back}"));
@@ -290,35 +290,35 @@ impl Report {
     }
 
     /// Tells of the removal of a child that is not in sync. That of a healthy child is as quiet as with the C driver.
-    pub(super) fn announce_removal(&self, metadata: &Metadata, member: &Member) {
-        self.0.lock().children.retain(|child| *child != member.id);
-        if problem(metadata, member).is_some() {
+    pub(super) fn announce_removal(&self, metadata: &Metadata, replica: &Replica) {
+        self.0.lock().children.retain(|child| *child != replica.id);
+        if problem(metadata, replica).is_some() {
             let (mirror, name) = (metadata.mirror(), metadata.mirror().bs().name());
             mirror.stats().info(&format!(
                 "quorum node '{name}': {} was removed, and is stale from now on",
-                member.label()
+                replica.label()
             ));
         }
     }
 
     /// Warns once of a child that can hide a crash of its server.
-    pub(super) fn warn_of_hidden_losses(&self, mirror: &Mirror, member: &Member) {
-        let problem = if member.child.hides_reconnects() && !member.child.is_replication() {
+    pub(super) fn warn_of_hidden_losses(&self, mirror: &Mirror, replica: &Replica) {
+        let problem = if replica.child.hides_reconnects() && !replica.child.is_replication() {
             "has a reconnect-delay, which hides a crash of its server from the quorum, and with it the loss of \
              unflushed writes; set reconnect-delay=0"
-        } else if mirror.has_superblocks() && member.child.has_remote_format() {
+        } else if mirror.has_superblocks() && replica.child.has_remote_format() {
             "has an image format above a remote server, and can lose data unnoticed when the server crashes; \
              replace it with a raw member"
         } else {
             return;
         };
         let mut said = self.0.lock();
-        if !said.hiding.contains(&member.id) {
-            said.hiding.push(member.id);
+        if !said.hiding.contains(&replica.id) {
+            said.hiding.push(replica.id);
             mirror.stats().warning(&format!(
                 "quorum node '{}': {} {problem}",
                 mirror.bs().name(),
-                member.label()
+                replica.label()
             ));
         }
     }

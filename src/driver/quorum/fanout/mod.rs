@@ -20,7 +20,7 @@ pub(crate) use repair::{Repairs, Tracked, Writing};
 pub(crate) use tally::{Tally, WINNER};
 
 use super::ledger::{ChildId, Event};
-use super::mirror::{Member, Mirror};
+use super::mirror::{Mirror, Replica};
 use super::settings::Settings;
 use super::superblock::DATA_OFFSET;
 use super::vote;
@@ -65,7 +65,7 @@ impl Fanout {
     /// Acquires a slot without a buffer for each child.
     #[inline]
     pub(crate) fn slots(&self) -> Result<PoolGuard<'_, ChildOperations>, Errno> {
-        self.pool.acquire_empty(self.mirror.members().len())
+        self.pool.acquire_empty(self.mirror.replicas().len())
     }
 
     /// Acquires a buffer of `bytes` bytes for each child. Waits while other requests use too much memory.
@@ -75,7 +75,7 @@ impl Fanout {
         rq: &Request,
         bytes: usize,
     ) -> Result<PoolGuard<'_, ChildOperations>, Errno> {
-        let count = self.mirror.members().len();
+        let count = self.mirror.replicas().len();
         match self.pool.try_acquire(count, bytes)? {
             Some(operations) => Ok(operations),
             None => self.pool.acquire(rq, count, bytes).await,
@@ -93,7 +93,7 @@ impl Fanout {
     /// Whether a job needs the ticks of the timer. During an open, plain children may turn out to be members.
     #[inline]
     fn is_watched(&self) -> bool {
-        let has_spare = self.mirror.members().len() > self.mirror.options().threshold;
+        let has_spare = self.mirror.replicas().len() > self.mirror.options().threshold;
         self.settings.timeout.is_some() && (has_spare || self.mirror.has_superblocks())
     }
 
@@ -114,7 +114,7 @@ impl Fanout {
         } else {
             job
         };
-        self.run_unshifted(rq, operations, job, wanted, Member::refusal).await
+        self.run_unshifted(rq, operations, job, wanted, Replica::refusal).await
     }
 
     /// Like [`Fanout::run`], with offsets from the start of the children. The job also reaches children that wait to be identified.
@@ -125,7 +125,8 @@ impl Fanout {
         job: Job<'_>,
         wanted: impl Fn(usize) -> bool,
     ) -> Result<(), Errno> {
-        let refusal = |member: &Member| member.refusal().filter(|_| !member.works() && !member.has_failed());
+        let refusal =
+            |replica: &Replica| replica.refusal().filter(|_| !replica.works() && !replica.has_failed());
         self.run_unshifted(rq, operations, job, wanted, refusal).await.inspect(|()| self.mirror.catch_up())
     }
 
@@ -136,12 +137,12 @@ impl Fanout {
         operations: &mut ChildOperations,
         job: Job<'_>,
         wanted: impl Fn(usize) -> bool,
-        refusal: impl Fn(&Member) -> Option<Errno>,
+        refusal: impl Fn(&Replica) -> Option<Errno>,
     ) -> Result<(), Errno> {
-        let members = self.mirror.members();
-        let target = |index: usize| match members.get(index).filter(|_| wanted(index)) {
+        let replicas = self.mirror.replicas();
+        let target = |index: usize| match replicas.get(index).filter(|_| wanted(index)) {
             None => Target::Skipped,
-            Some(member) => refusal(member).map_or(Target::Chosen(member.row), Target::Refused),
+            Some(replica) => refusal(replica).map_or(Target::Chosen(replica.row), Target::Refused),
         };
         // A request that waits for all children anyway runs the last operation in its own coroutine.
         let needs_all = !self.is_watched();
@@ -173,22 +174,22 @@ impl Fanout {
     /// The children whose last operation has failed. Allocates only if there are any.
     #[inline]
     pub(crate) fn failed_children(&self, operations: &ChildOperations) -> Vec<ChildId> {
-        let members = self.mirror.members();
-        if (0..members.len()).all(|index| operations.result(index).is_ok()) {
+        let replicas = self.mirror.replicas();
+        if (0..replicas.len()).all(|index| operations.result(index).is_ok()) {
             return Vec::new();
         }
-        members
+        replicas
             .iter()
             .enumerate()
             .filter(|(index, _)| operations.result(*index).is_err())
-            .map(|(_, member)| member.id)
+            .map(|(_, replica)| replica.id)
             .collect()
     }
 
     /// The most frequent error of the children, or `EIO`.
     #[cold]
     pub(crate) fn error_of(&self, operations: &ChildOperations) -> Errno {
-        let errors = (0..self.mirror.members().len())
+        let errors = (0..self.mirror.replicas().len())
             .filter_map(|index| Some((index, operations.result(index).err()?)));
         vote::on_errors(errors).unwrap_or(Errno::EIO)
     }
@@ -222,18 +223,18 @@ impl Fanout {
         if !self.watch.tick(self.mirror.node(), |child| self.mirror.apply(Event::Answered(child))) {
             return false;
         }
-        for member in self.mirror.members() {
-            member.refresh_location();
-            if member.is_silent() && self.mirror.node().is_quiesced() && member.yank() {
+        for replica in self.mirror.replicas() {
+            replica.refresh_location();
+            if replica.is_silent() && self.mirror.node().is_quiesced() && replica.yank() {
                 self.mirror.stats().warning(&format!(
                     "quorum node '{}': {} is silent, and QEMU has to wait for all requests, so its NBD connection was ended; to use \
                      the child again, restart its server, remove the child, and add a new node for it",
                     self.mirror.bs().name(),
-                    member.label()
+                    replica.label()
                 ));
             }
         }
-        self.mirror.members().iter().any(|member| member.is_slow() || member.is_silent())
+        self.mirror.replicas().iter().any(|replica| replica.is_slow() || replica.is_silent())
             && self.watch.count_second()
     }
 }

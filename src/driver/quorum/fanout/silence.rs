@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::watch::{TICK, TICKS_PER_SECOND};
 use crate::driver::quorum::ledger::{ChildId, Event, Health};
-use crate::driver::quorum::mirror::{Delay, Member, Mirror};
+use crate::driver::quorum::mirror::{Delay, Mirror, Replica};
 use crate::errno::Errno;
 use crate::host::graph::{QuorumEvent, Running};
 
@@ -41,36 +41,40 @@ impl<'a> Silence<'a> {
         timeout: Duration,
     ) -> bool {
         let (pending, others): (Vec<_>, Vec<_>) =
-            mirror.members().iter().enumerate().partition(|(index, _)| running.outcome(*index).is_none());
-        for (index, member) in &others {
-            if self.timed_out.contains(&(*index, member.id)) {
+            mirror.replicas().iter().enumerate().partition(|(index, _)| running.outcome(*index).is_none());
+        for (index, replica) in &others {
+            if self.timed_out.contains(&(*index, replica.id)) {
                 self.timed_out.retain(|(other, _)| other != index);
-                mirror.apply(Event::Answered(member.id));
+                mirror.apply(Event::Answered(replica.id));
             }
         }
         self.show_delays(&pending, timeout);
         mirror.catch_up();
         let answering = || {
-            others.iter().map(|(_, member)| *member).filter(|member| !member.is_slow() && !member.is_silent())
+            others
+                .iter()
+                .map(|(_, replica)| *replica)
+                .filter(|replica| !replica.is_slow() && !replica.is_silent())
         };
         // The first tick may come right after the last answer.
         let has_expired = TICK.saturating_mul(self.ticks) >= timeout;
         self.ticks = self.ticks.saturating_add((answering().count() >= mirror.options().threshold).into());
         // Before the node is ready no probe runs, so only the caller can try a failed member again.
         let usable: Vec<ChildId> = answering()
-            .filter(|member| member.works() || !mirror.is_ready())
-            .map(|member| member.id)
+            .filter(|replica| replica.works() || !mirror.is_ready())
+            .map(|replica| replica.id)
             .collect();
-        let late: Vec<ChildId> = pending.iter().map(|(_, member)| member.id).collect();
+        let late: Vec<ChildId> = pending.iter().map(|(_, replica)| replica.id).collect();
         if !mirror.ledger().can_do_without(&late, &usable, mirror.whole()) {
             self.seek_stand_ins(mirror, has_expired);
             return false;
         }
-        for (index, member) in pending {
-            let is_due = (has_expired || member.is_silent()) && !self.timed_out.contains(&(index, member.id));
-            if is_due && mirror.time_out(member, &usable, timeout) {
-                self.timed_out.push((index, member.id));
-                event.inspect(|event| event.bad(member.child, Some(Errno::ETIMEDOUT)));
+        for (index, replica) in pending {
+            let is_due =
+                (has_expired || replica.is_silent()) && !self.timed_out.contains(&(index, replica.id));
+            if is_due && mirror.time_out(replica, &usable, timeout) {
+                self.timed_out.push((index, replica.id));
+                event.inspect(|event| event.bad(replica.child, Some(Errno::ETIMEDOUT)));
             }
         }
         !late.is_empty() && self.timed_out.len() == late.len()
@@ -87,25 +91,25 @@ impl<'a> Silence<'a> {
         }
     }
 
-    fn show_delays(&mut self, pending: &[(usize, &'a Member)], timeout: Duration) {
+    fn show_delays(&mut self, pending: &[(usize, &'a Replica)], timeout: Duration) {
         let waited = TICK.saturating_mul(self.age);
         self.age = self.age.saturating_add(1);
         if waited.saturating_mul(2) < timeout {
             return;
         }
-        for (_, member) in pending.iter().filter(|(_, member)| !member.works() && !member.is_slow()) {
+        for (_, replica) in pending.iter().filter(|(_, replica)| !replica.works() && !replica.is_slow()) {
             // An identification has a new connection, which lacks the keepalive.
-            member.child.set_socket_options();
+            replica.child.set_socket_options();
         }
-        self.delays = pending.iter().map(|(_, member)| member.delay(waited >= timeout)).collect();
+        self.delays = pending.iter().map(|(_, replica)| replica.delay(waited >= timeout)).collect();
     }
 
     /// Brings other members back into use, as the node can't continue with those that work.
     fn seek_stand_ins(&self, mirror: &Mirror, has_expired: bool) {
-        for member in mirror.members().iter().filter(|_| has_expired) {
-            let is_suspended = mirror.ledger().link(member.id) == Health::Suspended;
+        for replica in mirror.replicas().iter().filter(|_| has_expired) {
+            let is_suspended = mirror.ledger().link(replica.id) == Health::Suspended;
             if is_suspended {
-                mirror.apply(Event::Readmitted(member.id));
+                mirror.apply(Event::Readmitted(replica.id));
             }
         }
         // A drain stops the periodic probe, and waits for this job.

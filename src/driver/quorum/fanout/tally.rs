@@ -4,7 +4,7 @@
 //! The ledger's vote, applied to the buffers that children have read.
 
 use crate::driver::quorum::ledger::{ChildId, Ranges, Section};
-use crate::driver::quorum::mirror::Member;
+use crate::driver::quorum::mirror::Replica;
 use crate::host::graph::ChildOperations;
 use crate::range::{ByteRange, Exact};
 
@@ -37,7 +37,7 @@ impl Tally {
     // on the whole range, on which no two children may agree.
     pub(crate) fn count(
         operations: &mut ChildOperations,
-        answered: &[(usize, &Member)],
+        answered: &[(usize, &Replica)],
         sections: &[Section],
     ) -> Self {
         let mut tally = Self {
@@ -74,7 +74,7 @@ impl Tally {
     fn add(
         &mut self,
         operations: &mut ChildOperations,
-        answered: &[(usize, &Member)],
+        answered: &[(usize, &Replica)],
         section: &Section,
         at: usize,
         piece: ByteRange,
@@ -98,10 +98,10 @@ impl Tally {
 /// What each child has returned for a piece, which is at `at` in the buffers.
 fn answers<'a>(
     operations: &'a ChildOperations,
-    answered: &[(usize, &Member)],
+    answered: &[(usize, &Replica)],
     at: usize,
     piece: ByteRange,
 ) -> Vec<(ChildId, &'a [u8])> {
     let data = |index: usize| operations.bytes(index, at.plus(piece.len())).get(at..).unwrap_or_default();
-    answered.iter().map(|(index, member)| (member.id, data(*index))).collect()
+    answered.iter().map(|(index, replica)| (replica.id, data(*index))).collect()
 }

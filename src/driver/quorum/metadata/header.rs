@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use crate::abi::QBR_REQ_FUA;
 use crate::driver::quorum::fanout::Fanout;
 use crate::driver::quorum::ledger::ChildId;
-use crate::driver::quorum::mirror::Member;
+use crate::driver::quorum::mirror::Replica;
 use crate::driver::quorum::superblock::{
     Candidate, Header, Label, CLAIM, COPIES, DATA_OFFSET, HEADER_BYTES, LABEL_MAGIC, PARTS, RECORD_BYTES,
     RECORD_MAGIC,
@@ -51,7 +51,8 @@ pub(super) async fn read_start(
             _ if is_zero(bytes) => Start::Zeroes,
             _ => Start::Data,
         };
-        let mut starts = read(rq, fanout, range(offset, SECTOR), |member| member.id == child, judge).await?;
+        let mut starts =
+            read(rq, fanout, range(offset, SECTOR), |replica| replica.id == child, judge).await?;
         starts.pop().map_or(Err(Errno::EIO), |(_, start)| start)
     };
     if !begins_with_record {
@@ -68,7 +69,7 @@ pub(super) async fn read_start(
 pub(super) async fn has_data(
     rq: &Request,
     fanout: &Fanout,
-    chosen: impl Fn(&Member) -> bool,
+    chosen: impl Fn(&Replica) -> bool,
 ) -> Result<bool, Errno> {
     let blank = read(rq, fanout, ByteRange::between(0, DATA_OFFSET), chosen, is_zero).await?;
     Ok(blank.iter().any(|(_, is_blank)| *is_blank == Ok(false)))
@@ -109,23 +110,23 @@ impl Reader {
         &self,
         rq: &Request,
         fanout: &Fanout,
-        chosen: impl Fn(&Member) -> bool,
+        chosen: impl Fn(&Replica) -> bool,
     ) -> Result<Headers, Errno> {
         let mirror = fanout.mirror();
-        let begin = |member: &Member| {
-            (member.id, (self.0.lock().remove(&member.id).unwrap_or_default(), Ok(vec![0; HEADER_BYTES])))
+        let begin = |replica: &Replica| {
+            (replica.id, (self.0.lock().remove(&replica.id).unwrap_or_default(), Ok(vec![0; HEADER_BYTES])))
         };
         let mut headers: BTreeMap<ChildId, (Trouble, Result<Vec<u8>, Errno>)> =
-            mirror.members().iter().filter(|member| chosen(member)).map(begin).collect();
+            mirror.replicas().iter().filter(|replica| chosen(replica)).map(begin).collect();
         for (step, (part, (offset, bytes))) in
             (0..PARTS.len()).flat_map(|step| std::iter::repeat(step).zip(PARTS.into_iter().enumerate()))
         {
-            let is_due = |member: &Member| {
+            let is_due = |replica: &Replica| {
                 headers
-                    .get(&member.id)
+                    .get(&replica.id)
                     .is_some_and(|(trouble, header)| header.is_ok() && trouble.part(step) == Some(part))
             };
-            if !mirror.members().iter().any(is_due) {
+            if !mirror.replicas().iter().any(is_due) {
                 continue;
             }
             let range = ByteRange::ALL.advance(offset).truncate(bytes);
@@ -146,7 +147,7 @@ impl Reader {
         }
         let decode = |(child, (trouble, bytes)): (ChildId, (Trouble, Result<Vec<u8>, Errno>))| {
             let unreadable = trouble.bad.and_then(|part| PARTS.get(part)).map(|(offset, _)| *offset);
-            let length = mirror.member_by_id(child).map_or(0, |member| mirror.length_of(member));
+            let length = mirror.replica_by_id(child).map_or(0, |replica| mirror.length_of(replica));
             (
                 child,
                 bytes.map(|bytes| Candidate {
@@ -165,18 +166,18 @@ impl Reader {
 pub(super) async fn read_claims(
     rq: &Request,
     fanout: &Fanout,
-    chosen: impl Fn(&Member) -> bool,
+    chosen: impl Fn(&Replica) -> bool,
 ) -> Result<Vec<(ChildId, (Label, u64))>, Errno> {
     let working: Vec<ChildId> = fanout
         .mirror()
-        .members()
+        .replicas()
         .iter()
-        .filter(|member| member.works() && chosen(member))
-        .map(|member| member.id)
+        .filter(|replica| replica.works() && chosen(replica))
+        .map(|replica| replica.id)
         .collect();
     let decode = |bytes: &[u8]| Label::decode(bytes).ok().zip(Label::claim_in(bytes));
     let claims =
-        read(rq, fanout, range(CLAIM, SECTOR), |member| working.contains(&member.id), decode).await?;
+        read(rq, fanout, range(CLAIM, SECTOR), |replica| working.contains(&replica.id), decode).await?;
     Ok(claims.into_iter().filter_map(|(child, claim)| Some((child, claim.ok()??))).collect())
 }
 
@@ -232,9 +233,9 @@ async fn write_padded(
     mut bytes: Vec<u8>,
 ) -> Result<(), Errno> {
     bytes.resize(range.len(), 0);
-    let members = fanout.mirror().members();
-    let index = members.iter().position(|member| member.id == child).ok_or(Errno::EIO)?;
-    let mut operations = ChildOperations::new(members.len(), range.len().next_multiple_of(PAGE))?;
+    let replicas = fanout.mirror().replicas();
+    let index = replicas.iter().position(|replica| replica.id == child).ok_or(Errno::EIO)?;
+    let mut operations = ChildOperations::new(replicas.len(), range.len().next_multiple_of(PAGE))?;
     operations.store(0, &bytes);
     let job = Job { op: Op::Copy { from: 0, flags: QBR_REQ_FUA }, range, event: None };
     fanout.run_on_headers(rq, &mut operations, job, |other| other == index).await?;
@@ -249,15 +250,15 @@ async fn read<T>(
     rq: &Request,
     fanout: &Fanout,
     range: ByteRange,
-    chosen: impl Fn(&Member) -> bool,
+    chosen: impl Fn(&Replica) -> bool,
     decode: impl Fn(&[u8]) -> T,
 ) -> Result<Vec<(ChildId, Result<T, Errno>)>, Errno> {
-    let members = fanout.mirror().members();
-    let mut operations = ChildOperations::new(members.len(), range.len().next_multiple_of(PAGE))?;
+    let replicas = fanout.mirror().replicas();
+    let mut operations = ChildOperations::new(replicas.len(), range.len().next_multiple_of(PAGE))?;
     let job = Job { op: Op::Read, range, event: None };
-    fanout.run_on_headers(rq, &mut operations, job, |index| members.get(index).is_some_and(&chosen)).await?;
-    let answer = |(index, member): (usize, &Member)| {
-        (member.id, operations.result(index).map(|_| decode(operations.bytes(index, range.len()))))
+    fanout.run_on_headers(rq, &mut operations, job, |index| replicas.get(index).is_some_and(&chosen)).await?;
+    let answer = |(index, replica): (usize, &Replica)| {
+        (replica.id, operations.result(index).map(|_| decode(operations.bytes(index, range.len()))))
     };
-    Ok(members.iter().enumerate().filter(|(_, member)| chosen(member)).map(answer).collect())
+    Ok(replicas.iter().enumerate().filter(|(_, replica)| chosen(replica)).map(answer).collect())
 }

@@ -10,7 +10,7 @@ use super::lease::TAKEOVER;
 use super::store::{FlushFailure, Metadata};
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::{ChildId, Event, Ranges, Stamp};
-use crate::driver::quorum::mirror::{new_id, Member, Mirror};
+use crate::driver::quorum::mirror::{new_id, Mirror, Replica};
 use crate::driver::quorum::options::Action;
 use crate::driver::quorum::roster::{Change, Finding, Kind};
 use crate::driver::quorum::superblock::{
@@ -38,7 +38,7 @@ pub(crate) enum Opening {
 pub(crate) async fn find_members(metadata: &Metadata, rq: &Request) -> Result<bool, Error> {
     let began = metadata.mirror().now();
     let Some(findings) = metadata.plain.open(rq, metadata.fanout()).await? else { return Ok(true) };
-    findings.into_iter().for_each(|(member, finding)| metadata.note_finding(member, finding, began));
+    findings.into_iter().for_each(|(replica, finding)| metadata.note_finding(replica, finding, began));
     metadata.mirror().set_loaded(true);
     Ok(false)
 }
@@ -63,9 +63,10 @@ pub(crate) async fn open(metadata: &Metadata, rq: &Request, opening: Opening) ->
         }
         Opening::Fresh | Opening::AfterReads => {
             let (assembly, began) = take_over(metadata, rq, session).await?;
-            let lacking = |member: &Member| (member.id, mirror.ledger().lacking(member.id, ByteRange::ALL));
+            let lacking =
+                |replica: &Replica| (replica.id, mirror.ledger().lacking(replica.id, ByteRange::ALL));
             let lacked: Vec<_> =
-                mirror.members().iter().filter(|_| opening == Opening::AfterReads).map(lacking).collect();
+                mirror.replicas().iter().filter(|_| opening == Opening::AfterReads).map(lacking).collect();
             let bad_labels = load(metadata, &assembly, session, began);
             keep_votes(mirror, &lacked);
             bad_labels
@@ -83,7 +84,7 @@ pub(crate) async fn open(metadata: &Metadata, rq: &Request, opening: Opening) ->
             Ok(()) => {}
         }
         // A member that fails here is claimed when it is identified.
-        let working = mirror.members().iter().filter(|member| member.works()).map(|member| member.id);
+        let working = mirror.replicas().iter().filter(|replica| replica.works()).map(|replica| replica.id);
         let claim = async |rq: &Request, child| {
             if metadata.claim(rq, child, bad_labels.contains(&child)).await.is_err() {
                 mirror.note(child, Change::Found(Finding::Nothing, mirror.now()));
@@ -111,7 +112,7 @@ fn keep_votes(mirror: &Mirror, lacked: &[(ChildId, Ranges)]) {
 async fn take_over(metadata: &Metadata, rq: &Request, session: u64) -> Result<(Assembly, Stamp), Error> {
     let (mirror, (assembly, began)) = (metadata.mirror(), assemble(metadata, rq).await?);
     // Files and devices have locks.
-    if assembly.is_closed() || !mirror.may_write() || !mirror.members().iter().any(Member::is_remote) {
+    if assembly.is_closed() || !mirror.may_write() || !mirror.replicas().iter().any(Replica::is_remote) {
         return Ok((assembly, began));
     }
     let members: Vec<_> = assembly.headers().map(|(child, header)| (child, header.label)).collect();
@@ -188,10 +189,10 @@ fn load(metadata: &Metadata, assembly: &Assembly, session: u64, began: Stamp) ->
         // The first read may have to rewrite a member. No write is in flight yet.
         metadata.fanout().repairs().start_tracking();
     }
-    for member in mirror.members() {
+    for replica in mirror.replicas() {
         let standing =
-            assembly.standings().find(|(child, ..)| *child == member.id).map(|(_, standing, _)| standing);
-        metadata.note_finding(member, metadata.finding_of(member, standing), began);
+            assembly.standings().find(|(child, ..)| *child == replica.id).map(|(_, standing, _)| standing);
+        metadata.note_finding(replica, metadata.finding_of(replica, standing), began);
     }
     assembly.with_bad_labels()
 }
@@ -199,29 +200,29 @@ fn load(metadata: &Metadata, assembly: &Assembly, session: u64, began: Stamp) ->
 /// Makes the children a new set. Their data is equal.
 async fn create(metadata: &Metadata, rq: &Request, size: i64, chunk: i64, session: u64) -> Result<(), Error> {
     let (mirror, set, began) = (metadata.mirror(), Uuid(random()?), metadata.mirror().now());
-    if mirror.members().len() > MAX_MEMBERS {
+    if mirror.replicas().len() > MAX_MEMBERS {
         return Err(Error::TooManyMembers);
     }
     let wanted = size.saturating_add(DATA_OFFSET);
-    if let Some(Member { child, .. }) =
-        mirror.members().iter().find(|member| member.child.known_length() < wanted)
+    if let Some(Replica { child, .. }) =
+        mirror.replicas().iter().find(|replica| replica.child.known_length() < wanted)
     {
         return Err(Error::TooShort { node: child.node_name(), bytes: child.known_length(), wanted });
     }
     let mut labels = Vec::new();
-    for member in mirror.members() {
+    for replica in mirror.replicas() {
         let label = Label { set, member: Uuid(random()?) };
-        header::write_label(rq, metadata.fanout(), member.id, label).await.map_err(Error::Start)?;
-        labels.push((member.id, label));
+        header::write_label(rq, metadata.fanout(), replica.id, label).await.map_err(Error::Start)?;
+        labels.push((replica.id, label));
     }
     mirror.set_size(size);
     metadata.load(|_, _| Membership::create(&labels, size, chunk, mirror.options().threshold, session));
-    mirror.members().iter().for_each(|member| metadata.note_finding(member, Finding::Member, began));
+    mirror.replicas().iter().for_each(|replica| metadata.note_finding(replica, Finding::Member, began));
     Ok(())
 }
 
 fn refused(mirror: &Mirror, refusal: &Refusal, headers: &Headers) -> Error {
-    let label = |child: &ChildId| mirror.member_by_id(*child).map(Member::label).unwrap_or_default();
+    let label = |child: &ChildId| mirror.replica_by_id(*child).map(Replica::label).unwrap_or_default();
     let list = |members: &[Uuid]| members.iter().map(Uuid::to_string).collect::<Vec<_>>().join(", ");
     let choose = "or name the child whose data is to count with 'qemu-block-rs quorum choose'";
     let reason = match refusal {
@@ -266,11 +267,11 @@ fn refused(mirror: &Mirror, refusal: &Refusal, headers: &Headers) -> Error {
 /// Logs the header of each child, and what an open would decide, as JSON. The node has no data.
 async fn examine(metadata: &Metadata, rq: &Request) -> Result<(), Error> {
     let (mirror, (headers, _)) = (metadata.mirror(), read_patiently(metadata, rq).await?);
-    for (member, (_, candidate)) in mirror.members().iter().zip(&headers) {
+    for (replica, (_, candidate)) in mirror.replicas().iter().zip(&headers) {
         let mut line = describe(candidate);
         let is_current = candidate.as_ref().is_ok_and(|own| own.is_current_among(&candidates(&headers)));
         let more =
-            [("child".to_owned(), member.child.name().into()), ("current".to_owned(), is_current.into())];
+            [("child".to_owned(), replica.child.name().into()), ("current".to_owned(), is_current.into())];
         line.as_object_mut().into_iter().for_each(|line| line.extend(more.clone()));
         report_info(&format!("superblock: {line}"));
     }
@@ -281,14 +282,15 @@ async fn examine(metadata: &Metadata, rq: &Request) -> Result<(), Error> {
             json!({ "verdict": "refused", "reason": refused(mirror, &refusal, &headers).to_string() })
         }
         Ok(assembly) => {
-            let state = |member: &Member| match assembly.standings().find(|(child, ..)| *child == member.id) {
-                Some((_, Standing::Member, true)) => "current",
-                Some((_, Standing::Member, false)) => "stale",
-                Some((_, Standing::Older, _)) => "older",
-                Some((_, Standing::Foreign(_), _)) => "foreign",
-                None => "unreadable",
-            };
-            let children: Vec<&str> = mirror.members().iter().map(state).collect();
+            let state =
+                |replica: &Replica| match assembly.standings().find(|(child, ..)| *child == replica.id) {
+                    Some((_, Standing::Member, true)) => "current",
+                    Some((_, Standing::Member, false)) => "stale",
+                    Some((_, Standing::Older, _)) => "older",
+                    Some((_, Standing::Foreign(_), _)) => "foreign",
+                    None => "unreadable",
+                };
+            let children: Vec<&str> = mirror.replicas().iter().map(state).collect();
             let missing: Vec<String> = assembly.missing().map(|member| member.to_string()).collect();
             json!({ "verdict": "ok", "children": children, "missing": missing })
         }

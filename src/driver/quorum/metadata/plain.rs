@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::header::{self, Start, Starts};
 use crate::driver::quorum::fanout::Fanout;
 use crate::driver::quorum::ledger::ChildId;
-use crate::driver::quorum::mirror::{Member, Mirror};
+use crate::driver::quorum::mirror::{Mirror, Replica};
 use crate::driver::quorum::roster::{Finding, Flaw, Kind, Role};
 use crate::driver::quorum::superblock::DATA_OFFSET;
 use crate::errno::Errno;
@@ -31,7 +31,7 @@ impl Plain {
         &self,
         rq: &Request,
         fanout: &'a Fanout,
-    ) -> Result<Option<Vec<(&'a Member, Finding)>>, Errno> {
+    ) -> Result<Option<Vec<(&'a Replica, Finding)>>, Errno> {
         let mirror = fanout.mirror();
         // Each child has its own job, so the first label starts the timeout of the other children.
         let probe = async |rq: &Request, child| {
@@ -41,8 +41,12 @@ impl Plain {
             }
             (child, start)
         };
-        let children: Vec<_> =
-            mirror.members().iter().filter(|member| answers_reads(member)).map(|member| member.id).collect();
+        let children: Vec<_> = mirror
+            .replicas()
+            .iter()
+            .filter(|replica| answers_reads(replica))
+            .map(|replica| replica.id)
+            .collect();
         let starts = rq.join_all(children.into_iter(), probe).await;
         // A guest can't write a label, but it can write a record. So a record counts only if no child shows
         // anything else.
@@ -53,7 +57,9 @@ impl Plain {
         }
         let is_decided = self.decide(rq, fanout, &starts).await?;
         let finding = |start| if is_decided && is_plain(start) { Finding::Plain } else { Finding::Nothing };
-        Ok(Some(attached(fanout.mirror(), starts).map(|(member, start)| (member, finding(start))).collect()))
+        Ok(Some(
+            attached(fanout.mirror(), starts).map(|(replica, start)| (replica, finding(start))).collect(),
+        ))
     }
 
     /// What one child of an open node is. The bytes of a child that is to be overwritten prove nothing, and are not read.
@@ -61,18 +67,18 @@ impl Plain {
         &self,
         rq: &Request,
         fanout: &Fanout,
-        member: &Member,
+        replica: &Replica,
     ) -> Result<Finding, Errno> {
         let mirror = fanout.mirror();
         let is_undecided = mirror.kind() == Kind::Undecided;
-        let is_asked = |other: &&Member| {
-            (other.id == member.id || (is_undecided && answers_reads(other)))
+        let is_asked = |other: &&Replica| {
+            (other.id == replica.id || (is_undecided && answers_reads(other)))
                 && !matches!(mirror.role(other.id), Role::Joining(_))
         };
-        let asked: Vec<_> = mirror.members().iter().filter(is_asked).map(|other| other.id).collect();
+        let asked: Vec<_> = mirror.replicas().iter().filter(is_asked).map(|other| other.id).collect();
         let probe = async |rq: &Request, child| (child, self.read_start(rq, fanout, child).await);
         let starts = rq.join_all(asked.into_iter(), probe).await;
-        match starts.iter().find(|(child, _)| *child == member.id).map(|(_, start)| *start).transpose()? {
+        match starts.iter().find(|(child, _)| *child == replica.id).map(|(_, start)| *start).transpose()? {
             Some(Start::Label) => return Ok(Finding::Flaw(Flaw::Labelled)),
             Some(Start::Record) => return Ok(Finding::Nothing),
             Some(Start::Zeroes | Start::Data) | None => {}
@@ -95,14 +101,14 @@ impl Plain {
     async fn decide(&self, rq: &Request, fanout: &Fanout, starts: &Starts) -> Result<bool, Errno> {
         let mirror = fanout.mirror();
         let suspect = attached(mirror, starts.clone())
-            .find(|(member, start)| !is_plain(*start) && member.child.known_length() > DATA_OFFSET);
-        let may_be_blank = |member: &Member| starts.contains(&(member.id, Ok(Start::Zeroes)));
+            .find(|(replica, start)| !is_plain(*start) && replica.child.known_length() > DATA_OFFSET);
+        let may_be_blank = |replica: &Replica| starts.contains(&(replica.id, Ok(Start::Zeroes)));
         let is_decided = suspect.is_none()
             || starts.iter().any(|(_, start)| *start == Ok(Start::Data))
             || header::has_data(rq, fanout, may_be_blank).await?;
         mirror.decide(if is_decided { Kind::Plain } else { Kind::Undecided });
         let is_news = !is_decided
-            && mirror.members().iter().any(may_be_blank)
+            && mirror.replicas().iter().any(may_be_blank)
             && !self.has_warned.swap(true, Ordering::Relaxed);
         if let Some((suspect, _)) = suspect.filter(|_| is_news) {
             mirror.stats().warning(&format!(
@@ -121,10 +127,10 @@ fn is_plain(start: Result<Start, Errno>) -> bool {
 }
 
 /// The replication node of a primary answers no read.
-fn answers_reads(member: &Member) -> bool {
-    !member.child.is_replication()
+fn answers_reads(replica: &Replica) -> bool {
+    !replica.child.is_replication()
 }
 
-fn attached(mirror: &Mirror, starts: Starts) -> impl Iterator<Item = (&Member, Result<Start, Errno>)> {
-    starts.into_iter().filter_map(|(child, start)| Some((mirror.member_by_id(child)?, start)))
+fn attached(mirror: &Mirror, starts: Starts) -> impl Iterator<Item = (&Replica, Result<Start, Errno>)> {
+    starts.into_iter().filter_map(|(child, start)| Some((mirror.replica_by_id(child)?, start)))
 }

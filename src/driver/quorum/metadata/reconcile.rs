@@ -13,7 +13,7 @@ use super::store::Metadata;
 use crate::abi::QBR_REQ_FUA;
 use crate::driver::quorum::fanout::{Tally, Tracked, WINNER};
 use crate::driver::quorum::ledger::{ChildId, Event, Ranges, Section};
-use crate::driver::quorum::mirror::{Member, Mirror};
+use crate::driver::quorum::mirror::{Mirror, Replica};
 use crate::errno::Errno;
 use crate::host::graph::{Job, Op, QuorumEvent, QuorumOp};
 use crate::host::Request;
@@ -86,12 +86,12 @@ async fn vote(
     let (fanout, mirror, range) = (metadata.fanout(), metadata.mirror(), section.range);
     let mut operations = fanout.buffers(rq, range.len()).await?;
     let (began, witnesses) = (mirror.now(), &section.sources.clone());
-    let is_source = |(_, member): &&(usize, &Member)| witnesses.contains(&member.id);
-    let (has_absent, members) = (metadata.absent_count() > 0, mirror.members().iter().enumerate());
-    let asked: Vec<(usize, &Member)> = members.filter(|own| is_source(&own) || own.1.works()).collect();
+    let is_source = |(_, replica): &&(usize, &Replica)| witnesses.contains(&replica.id);
+    let (has_absent, replicas) = (metadata.absent_count() > 0, mirror.replicas().iter().enumerate());
+    let asked: Vec<(usize, &Replica)> = replicas.filter(|own| is_source(&own) || own.1.works()).collect();
     let is_asked = |index| asked.iter().any(|(own, _)| *own == index);
     fanout.run(rq, &mut operations, Job { op: Op::Read, range, event: None }, is_asked).await?;
-    let (answered, mute): (Vec<(usize, &Member)>, Vec<_>) =
+    let (answered, mute): (Vec<(usize, &Replica)>, Vec<_>) =
         asked.iter().partition(|(index, _)| operations.result(*index).is_ok());
     if !answered.iter().any(|own| is_source(&own)) || !mirror.ledger().can_reconcile() {
         return Ok(Reconciliation::Unreadable(range, fanout.error_of(&operations)));
@@ -108,25 +108,25 @@ async fn vote(
     if urgency == Urgency::Resync && !tally.ties.is_empty() && may_be_broken {
         return Ok(Reconciliation::Tied(tally.ties));
     }
-    let may_write = mirror.may_write() && answered.iter().all(|(_, member)| member.child.may_be_written());
+    let may_write = mirror.may_write() && answered.iter().all(|(_, replica)| replica.child.may_be_written());
     let job = Job { op: Op::Copy { from: WINNER, flags: QBR_REQ_FUA }, range, event: None };
     if may_write && !tally.losers.is_empty() {
         let _syncing = metadata.updates.read(rq).await?;
         fanout.run(rq, &mut operations, job, |index| tally.losers.contains(&index)).await?;
     }
     let mut outdated: Vec<_> =
-        mute.iter().filter(is_source).map(|(_, member)| (member.id, Ranges::from_iter([range]))).collect();
+        mute.iter().filter(is_source).map(|(_, replica)| (replica.id, Ranges::from_iter([range]))).collect();
     let mut rewritten = Vec::new();
-    for (index, member) in answered.into_iter().filter(|(index, _)| tally.losers.contains(index)) {
+    for (index, replica) in answered.into_iter().filter(|(index, _)| tally.losers.contains(index)) {
         let lost: Ranges =
             tally.differences.iter().filter(|(own, _)| *own == index).map(|(_, part)| *part).collect();
         if let Some(outvoted) = lost.clone().without(&tally.ties).iter().next() {
-            QuorumEvent::new(QuorumOp::Read, outvoted).bad(member.child, None);
+            QuorumEvent::new(QuorumOp::Read, outvoted).bad(replica.child, None);
         }
         if may_write && operations.result(index).is_ok() {
-            rewritten.push((member.id, range.bytes()));
+            rewritten.push((replica.id, range.bytes()));
         } else {
-            outdated.push((member.id, lost));
+            outdated.push((replica.id, lost));
         }
     }
     for tie in tally.ties.iter() {

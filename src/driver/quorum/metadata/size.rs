@@ -7,7 +7,7 @@ use super::store::{Metadata, Retries};
 use crate::abi::{QBR_REQ_MAY_UNMAP, QBR_REQ_ZERO_WRITE};
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::{ChildId, Event};
-use crate::driver::quorum::mirror::Member;
+use crate::driver::quorum::mirror::Replica;
 use crate::driver::quorum::superblock::{DATA_OFFSET, MAX_SIZE};
 use crate::errno::{Errno, ToErrno};
 use crate::host::graph::{FailedOp, Failure, Job, NewLength, Op};
@@ -38,7 +38,7 @@ async fn try_to_grow(metadata: &Metadata, rq: &Request, end: i64) -> Result<(), 
     let chunk = metadata.with_set(|set| set.chunk()).filter(|_| end <= MAX_SIZE).ok_or(Errno::EFBIG)?;
     // A device may have room for the write, and not for the chunk.
     let lengths =
-        mirror.members().iter().filter(|member| member.works()).map(|member| mirror.length_of(member));
+        mirror.replicas().iter().filter(|replica| replica.works()).map(|replica| mirror.length_of(replica));
     let bytes = lengths
         .filter(|length| *length >= end)
         .fold(ByteRange::between(0, end).widen_to(chunk).end(), i64::min);
@@ -68,10 +68,10 @@ pub(crate) async fn resize(metadata: &Metadata, rq: &Request, length: NewLength)
         set_size(metadata, end, ByteRange::ALL.advance(end), &[]);
     }
     settled?;
-    for member in mirror.members().iter().filter(|member| is_shrink && member.works()) {
+    for replica in mirror.replicas().iter().filter(|replica| is_shrink && replica.works()) {
         // This only gives space back: a member may be longer than the disk.
         let bytes = mirror.whole().end().saturating_add(DATA_OFFSET);
-        let _shrunk = member.child.truncate(NewLength { bytes, exact: true, preallocation: 0, flags: 0 });
+        let _shrunk = replica.child.truncate(NewLength { bytes, exact: true, preallocation: 0, flags: 0 });
     }
     Ok(())
 }
@@ -82,35 +82,35 @@ async fn extend(metadata: &Metadata, rq: &Request, length: NewLength, needs_all:
     let added = ByteRange::between(mirror.whole().end(), length.bytes);
     // What a member has had beyond the end of the disk may be anything. So may what an encrypted one gains.
     let used =
-        |member: &Member| if grows_by_zeroes(member) { mirror.length_of(member) } else { length.bytes };
-    let used: Vec<i64> = mirror.members().iter().map(used).collect();
+        |replica: &Replica| if grows_by_zeroes(replica) { mirror.length_of(replica) } else { length.bytes };
+    let used: Vec<i64> = mirror.replicas().iter().map(used).collect();
     let mut stuck = Vec::new();
-    for member in
-        mirror.members().iter().filter(|member| member.works() && mirror.length_of(member) < length.bytes)
+    for replica in
+        mirror.replicas().iter().filter(|replica| replica.works() && mirror.length_of(replica) < length.bytes)
     {
-        if let Err((errno, reason)) = lengthen(member, length) {
+        if let Err((errno, reason)) = lengthen(replica, length) {
             if needs_all {
                 let outcome = format!("the quorum has {} bytes as before", added.offset());
                 return Err(Error::Resize { bytes: length.bytes, reason, outcome, errno });
             }
-            stuck.push((member, errno));
+            stuck.push((replica, errno));
         }
     }
-    let is_long = |member: &Member| member.works() && mirror.length_of(member) >= length.bytes;
+    let is_long = |replica: &Replica| replica.works() && mirror.length_of(replica) >= length.bytes;
     let are_enough = |children: &[ChildId]| {
         let ledger = mirror.ledger();
         children.len() >= mirror.options().threshold
             && children.iter().any(|child| ledger.has_flushed_data(*child))
     };
-    let chosen = |chosen: &dyn Fn(&Member) -> bool| -> Vec<ChildId> {
-        mirror.members().iter().filter(|member| chosen(member)).map(|member| member.id).collect()
+    let chosen = |chosen: &dyn Fn(&Replica) -> bool| -> Vec<ChildId> {
+        mirror.replicas().iter().filter(|replica| chosen(replica)).map(|replica| replica.id).collect()
     };
     let long = chosen(&is_long);
     if !are_enough(&long) {
         return Err(stuck.first().map_or(Errno::EIO, |(_, errno)| *errno).into());
     }
     let is_chosen =
-        |index: usize| mirror.members().get(index).is_some_and(|member| long.contains(&member.id));
+        |index: usize| mirror.replicas().get(index).is_some_and(|replica| long.contains(&replica.id));
     let is_used =
         |index: usize| is_chosen(index) && used.get(index).is_some_and(|used| *used > added.offset());
     let end =
@@ -129,44 +129,44 @@ async fn extend(metadata: &Metadata, rq: &Request, length: NewLength, needs_all:
         |index: &usize| is_chosen(*index) && !unzeroed.contains(index) && operations.result(*index).is_ok();
     let done = (0..used.len())
         .filter(has_zeroes)
-        .filter_map(|index| mirror.members().get(index))
-        .map(|member| member.id);
+        .filter_map(|index| mirror.replicas().get(index))
+        .map(|replica| replica.id);
     let mut done: Vec<ChildId> = done.collect();
     if are_enough(&done) {
-        metadata.check_survivors(rq, &chosen(&|member| !done.contains(&member.id))).await?;
+        metadata.check_survivors(rq, &chosen(&|replica| !done.contains(&replica.id))).await?;
         done.retain(|child| mirror.ledger().works(*child));
     }
     if !are_enough(&done) {
         return Err(long.iter().find_map(|child| mirror.ledger().error(*child)).unwrap_or(Errno::EIO).into());
     }
-    for (member, errno) in stuck {
+    for (replica, errno) in stuck {
         mirror.failures().push(Failure {
-            child: member.child,
+            child: replica.child,
             op: FailedOp::Change,
             range: ByteRange::EMPTY,
             flags: 0,
             errno,
         });
     }
-    set_size(metadata, length.bytes, added, &chosen(&|member| !done.contains(&member.id)));
+    set_size(metadata, length.bytes, added, &chosen(&|replica| !done.contains(&replica.id)));
     metadata.exclude_short_members();
     Ok(())
 }
 
-fn grows_by_zeroes(member: &Member) -> bool {
-    member.child.flags().truncate & QBR_REQ_ZERO_WRITE != 0
+fn grows_by_zeroes(replica: &Replica) -> bool {
+    replica.child.flags().truncate & QBR_REQ_ZERO_WRITE != 0
 }
 
 /// Makes a member long enough for a disk of that length. A device refuses with any error, and has no space.
-fn lengthen(member: &Member, length: NewLength) -> Result<(), (Errno, String)> {
-    if !member.child.may_grow() {
-        return Err((Errno::EPERM, format!("{}: {}", member.label(), Errno::EPERM)));
+fn lengthen(replica: &Replica, length: NewLength) -> Result<(), (Errno, String)> {
+    if !replica.child.may_grow() {
+        return Err((Errno::EPERM, format!("{}: {}", replica.label(), Errno::EPERM)));
     }
-    let flags = if grows_by_zeroes(member) { QBR_REQ_ZERO_WRITE } else { 0 };
+    let flags = if grows_by_zeroes(replica) { QBR_REQ_ZERO_WRITE } else { 0 };
     let length = NewLength { bytes: length.bytes.saturating_add(DATA_OFFSET), exact: false, flags, ..length };
-    member.child.truncate(length).map_err(|(errno, error)| {
+    replica.child.truncate(length).map_err(|(errno, error)| {
         let errno = if [Errno::ENOTSUP, Errno::EINVAL].contains(&errno) { Errno::ENOSPC } else { errno };
-        (errno, format!("{}: {error}", member.label()))
+        (errno, format!("{}: {error}", replica.label()))
     })
 }
 

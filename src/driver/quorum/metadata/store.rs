@@ -13,7 +13,7 @@ use super::lease::Lease;
 use super::plain::Plain;
 use crate::driver::quorum::fanout::Fanout;
 use crate::driver::quorum::ledger::{ChildId, Event, Health, Ledger, Stamp};
-use crate::driver::quorum::mirror::{Member, Mirror};
+use crate::driver::quorum::mirror::{Mirror, Replica};
 use crate::driver::quorum::roster::{Change, Finding, Flaw, Role};
 use crate::driver::quorum::superblock::{
     Candidate, Damage, Foreign, Header, Membership, Standing, Uuid, DATA_OFFSET,
@@ -246,7 +246,7 @@ impl Metadata {
     #[inline]
     fn check_enough(&self, failed: &[ChildId], errno: Errno) -> Result<(), FlushFailure> {
         let mirror = self.mirror();
-        let are_enough = mirror.members().len().saturating_sub(failed.len()) >= mirror.options().threshold;
+        let are_enough = mirror.replicas().len().saturating_sub(failed.len()) >= mirror.options().threshold;
         self.has_flush_failed.store(!are_enough, Ordering::Relaxed);
         are_enough.then_some(()).ok_or(FlushFailure::Children(errno))
     }
@@ -314,7 +314,7 @@ impl Metadata {
                 return false;
             }
             // Look at the members first: one may answer at any time.
-            let is_hopeful = mirror.members().iter().any(Member::is_silent) || has_answered();
+            let is_hopeful = mirror.replicas().iter().any(Replica::is_silent) || has_answered();
             if !is_hopeful || self.fanout.wait(rq, RETRY, has_answered).await.is_err() {
                 return false;
             }
@@ -335,8 +335,8 @@ impl Metadata {
             return false;
         }
         mirror.catch_up();
-        let failed = mirror.members().iter().filter(|member| member.needs_identification());
-        let are_back = rq.join_all(failed, async |rq, member| self.identify(rq, member).await).await;
+        let failed = mirror.replicas().iter().filter(|replica| replica.needs_identification());
+        let are_back = rq.join_all(failed, async |rq, replica| self.identify(rq, replica).await).await;
         // A probe may have identified members since the attempt began.
         if mirror.has_superblocks() {
             mirror.has_quorum()
@@ -375,7 +375,7 @@ impl Metadata {
 
     async fn update(&self, rq: &Request) -> Result<(), Errno> {
         let mirror = self.mirror();
-        if !mirror.may_write() || !mirror.members().iter().all(|member| member.child.may_be_written()) {
+        if !mirror.may_write() || !mirror.replicas().iter().all(|replica| replica.child.may_be_written()) {
             return Err(Errno::EPERM);
         }
         // An idle node can afford the round trip.
@@ -387,8 +387,8 @@ impl Metadata {
             (record.encode(), targets)
         });
         let (bytes, targets) = update.ok_or(Errno::EINVAL)?;
-        let members = targets.into_iter().filter_map(|child| mirror.member_by_id(child));
-        let results = rq.join_all(members, async |rq, member| self.store(rq, member, &bytes).await).await;
+        let replicas = targets.into_iter().filter_map(|child| mirror.replica_by_id(child));
+        let results = rq.join_all(replicas, async |rq, replica| self.store(rq, replica, &bytes).await).await;
         let stored: Vec<ChildId> = results.into_iter().flatten().collect();
         let is_committed = self.with_set(|set| set.end_update(&stored)) == Some(true);
         let was_stuck = std::mem::replace(&mut self.state.lock().is_stuck, !is_committed);
@@ -407,11 +407,11 @@ impl Metadata {
     }
 
     /// Writes the current record to one member. Returns the member's id if it has stored the record.
-    async fn store(&self, rq: &Request, member: &Member, record: &[u8]) -> Option<ChildId> {
-        let _busy = self.busy_headers.lock(rq, member.lock_range()).await.ok()?;
-        let copy = self.ask(|set, ledger| set.spare_copy(member.id, ledger))??;
-        header::write_record(rq, &self.fanout, member.id, copy, record).await.ok()?;
-        self.with_set(|set| set.note_stored(member.id)).map(|()| member.id)
+    async fn store(&self, rq: &Request, replica: &Replica, record: &[u8]) -> Option<ChildId> {
+        let _busy = self.busy_headers.lock(rq, replica.lock_range()).await.ok()?;
+        let copy = self.ask(|set, ledger| set.spare_copy(replica.id, ledger))??;
+        header::write_record(rq, &self.fanout, replica.id, copy, record).await.ok()?;
+        self.with_set(|set| set.note_stored(replica.id)).map(|()| replica.id)
     }
 
     pub(super) fn with_set<T>(&self, change: impl FnOnce(&mut Membership) -> T) -> Option<T> {
@@ -463,9 +463,9 @@ impl Metadata {
     }
 
     /// Reads the claim of a member that works, which shows a failure of the member, or another session.
-    pub(crate) async fn heartbeat(&self, rq: &Request, member: &Member) {
+    pub(crate) async fn heartbeat(&self, rq: &Request, replica: &Replica) {
         let began = clock::coarse();
-        let claims = header::read_claims(rq, &self.fanout, |other| other.id == member.id).await;
+        let claims = header::read_claims(rq, &self.fanout, |other| other.id == replica.id).await;
         match claims.unwrap_or_default().pop() {
             Some((_, (_, claim))) if Some(claim) == self.with_set(|set| set.session()) => {
                 self.lease.renew(began)
@@ -497,7 +497,7 @@ impl Metadata {
         let rival = others.iter().find(|(_, (label, claim))| {
             own.is_empty() || self.with_set(|set| set.is_rival(*label, *claim)) == Some(true)
         });
-        let Some(member) = rival.and_then(|(child, _)| mirror.member_by_id(*child)) else {
+        let Some(replica) = rival.and_then(|(child, _)| mirror.replica_by_id(*child)) else {
             if !own.is_empty() {
                 self.lease.renew(began);
             }
@@ -508,11 +508,11 @@ impl Metadata {
             }
             return;
         };
-        self.supersede(member);
+        self.supersede(replica);
     }
 
     /// Ends all I/O, as the `member` shows that another session has the set.
-    fn supersede(&self, member: &Member) {
+    fn supersede(&self, replica: &Replica) {
         let mirror = self.mirror();
         mirror.set_loaded(false);
         if mirror.supersede() {
@@ -520,7 +520,7 @@ impl Metadata {
                 "quorum node '{}': another process has opened the set, as {} shows, so all requests fail from now on; stop this VM, and \
                  check the file systems of the other one",
                 mirror.bs().name(),
-                member.label()
+                replica.label()
             ));
         }
     }
@@ -570,25 +570,25 @@ fn is_outdated(set: &Membership, ledger: &Ledger) -> bool {
 /// Children that come and go.
 impl Metadata {
     /// Reads the first bytes of a child that needs it, and lets the child work if it is what it should be. Returns whether the child works.
-    pub(crate) async fn identify(&self, rq: &Request, member: &Member) -> bool {
+    pub(crate) async fn identify(&self, rq: &Request, replica: &Replica) -> bool {
         self.mirror().catch_up();
-        if !member.needs_identification() || self.mirror().is_superseded() {
-            return member.works();
+        if !replica.needs_identification() || self.mirror().is_superseded() {
+            return replica.works();
         }
         // The identification of a plain child may read all children.
-        let children = if self.mirror().has_superblocks() { member.lock_range() } else { 0..u64::MAX };
+        let children = if self.mirror().has_superblocks() { replica.lock_range() } else { 0..u64::MAX };
         let Ok(_busy) = self.busy_headers.lock(rq, children).await else { return false };
-        if member.needs_identification() {
+        if replica.needs_identification() {
             let began = self.mirror().now();
             let finding = if self.mirror().has_superblocks() {
-                self.find(rq, member).await
+                self.find(rq, replica).await
             } else {
-                self.plain.find(rq, &self.fanout, member).await
+                self.plain.find(rq, &self.fanout, replica).await
             };
-            self.note_finding(member, finding.unwrap_or(Finding::Nothing), began);
+            self.note_finding(replica, finding.unwrap_or(Finding::Nothing), began);
             self.exclude_short_members();
         }
-        member.works()
+        replica.works()
     }
 
     /// Takes the members out of use that have returned while the disk grew. Their next identification makes them
@@ -597,16 +597,16 @@ impl Metadata {
         let mirror = self.mirror();
         self.with_set(|_| {
             let is_short =
-                |member: &&Member| member.works() && mirror.length_of(member) < mirror.whole().end();
-            for member in mirror.members().iter().filter(is_short) {
-                mirror.note(member.id, Change::Found(Finding::Nothing, mirror.now()));
+                |replica: &&Replica| replica.works() && mirror.length_of(replica) < mirror.whole().end();
+            for replica in mirror.replicas().iter().filter(is_short) {
+                mirror.note(replica.id, Change::Found(Finding::Nothing, mirror.now()));
             }
         });
     }
 
     /// What a child is to the set. Makes the child a member if the operator wants that.
-    async fn find(&self, rq: &Request, member: &Member) -> Result<Finding, Errno> {
-        let (mirror, child) = (self.mirror(), member.id);
+    async fn find(&self, rq: &Request, replica: &Replica) -> Result<Finding, Errno> {
+        let (mirror, child) = (self.mirror(), replica.id);
         let (_, candidate) =
             self.headers.read(rq, &self.fanout, |other| other.id == child).await?.pop().ok_or(Errno::EIO)?;
         let candidate = candidate?;
@@ -619,8 +619,8 @@ impl Metadata {
             Some(Standing::Foreign(reason)) => !reason.may_be_in_use(),
             _ => false,
         };
-        if is_free && matches!(mirror.role(child), Role::Joining(_)) && !self.is_needed(member) {
-            return self.join(rq, member).await;
+        if is_free && matches!(mirror.role(child), Role::Joining(_)) && !self.is_needed(replica) {
+            return self.join(rq, replica).await;
         }
         let claim = candidate.header.as_ref().ok().and_then(|header| header.claim);
         let has_bad_label = candidate.damage() == Some(Damage::Label);
@@ -628,7 +628,7 @@ impl Metadata {
         {
             self.claim(rq, child, has_bad_label).await?;
         }
-        Ok(self.finding_of(member, standing))
+        Ok(self.finding_of(replica, standing))
     }
 
     /// The standing of a child that a later session may be using.
@@ -648,7 +648,7 @@ impl Metadata {
     }
 
     /// What follows from a child's standing; `None` if its header could not be read.
-    pub(super) fn finding_of(&self, member: &Member, standing: Option<Standing>) -> Finding {
+    pub(super) fn finding_of(&self, replica: &Replica, standing: Option<Standing>) -> Finding {
         if standing == Some(Standing::Older)
             && !self.mirror().bs().is_inactive()
             && !self.mirror().is_observing()
@@ -656,34 +656,34 @@ impl Metadata {
             self.mirror().stats().warning(&format!(
                 "quorum node '{}': {} is an older copy of a member, and gets all data again",
                 self.mirror().bs().name(),
-                member.label()
+                replica.label()
             ));
         }
         standing.map_or(Finding::Nothing, Finding::from)
     }
 
     /// Ends an identification that `began` at that time. A member has to be long enough. Warns of each new flaw.
-    pub(super) fn note_finding(&self, member: &Member, finding: Finding, began: Stamp) {
+    pub(super) fn note_finding(&self, replica: &Replica, finding: Finding, began: Stamp) {
         let mirror = self.mirror();
-        let is_short = finding == Finding::Member && !self.fit(member);
+        let is_short = finding == Finding::Member && !self.fit(replica);
         let finding = if is_short { Finding::Flaw(Flaw::Short) } else { finding };
-        if finding == Finding::Flaw(Flaw::Labelled) && mirror.role(member.id).flaw().is_none() {
-            mirror.note_lack(member.id, mirror.whole());
+        if finding == Finding::Flaw(Flaw::Labelled) && mirror.role(replica.id).flaw().is_none() {
+            mirror.note_lack(replica.id, mirror.whole());
         }
         if finding == Finding::Member {
             // Otherwise a write of this session could reach the member in a later session, and overwrite newer data.
-            member.child.set_socket_options();
+            replica.child.set_socket_options();
         }
-        let old = mirror.note(member.id, Change::Found(finding, began));
+        let old = mirror.note(replica.id, Change::Found(finding, began));
         let Finding::Flaw(flaw) = finding else { return };
         if old.flaw() == Some(flaw) || mirror.is_superseded() {
             return;
         }
-        let left = mirror.members().len().saturating_sub(mirror.taken_count());
+        let left = mirror.replicas().len().saturating_sub(mirror.taken_count());
         if left < mirror.options().threshold && mirror.has_rival() && mirror.may_write() {
-            return self.supersede(member);
+            return self.supersede(replica);
         }
-        let (name, node) = (mirror.bs().name(), member.child.node_name());
+        let (name, node) = (mirror.bs().name(), replica.child.node_name());
         let problem = match flaw {
             Flaw::Foreign(Foreign::Claimed | Foreign::Diverged) if !mirror.may_write() || mirror.has_rival() => {
                 "was written by another process, and is not used; another VM may have the set".to_owned()
@@ -697,7 +697,7 @@ impl Metadata {
             ),
             Flaw::Short => format!(
                 "has {} bytes and can't grow, but a member needs {}",
-                member.child.known_length(),
+                replica.child.known_length(),
                 mirror.whole().end().saturating_add(DATA_OFFSET)
             ),
             Flaw::Labelled => format!(
@@ -705,41 +705,41 @@ impl Metadata {
                  examine'; to overwrite that child, remove it, run 'qom-set /quorum/{name} resync new:{node}', and add it"
             ),
         };
-        mirror.stats().warning(&format!("quorum node '{name}': {} {problem}", member.label()));
+        mirror.stats().warning(&format!("quorum node '{name}': {} {problem}", replica.label()));
     }
 
     /// Makes a member long enough for the disk. Returns whether it is.
-    fn fit(&self, member: &Member) -> bool {
+    fn fit(&self, replica: &Replica) -> bool {
         let bytes = self.mirror().whole().end().saturating_add(DATA_OFFSET);
         let length = NewLength { bytes, exact: false, preallocation: 0, flags: 0 };
-        member.child.known_length() >= bytes
-            || (member.child.may_grow() && member.child.truncate(length).is_ok())
+        replica.child.known_length() >= bytes
+            || (replica.child.may_grow() && replica.child.truncate(length).is_ok())
     }
 
     /// Gives a child the label of a new member.
-    async fn join(&self, rq: &Request, member: &Member) -> Result<Finding, Errno> {
-        let label = self.with_set(|set| random().map(|number| set.label_for(member.id, Uuid(number))));
+    async fn join(&self, rq: &Request, replica: &Replica) -> Result<Finding, Errno> {
+        let label = self.with_set(|set| random().map(|number| set.label_for(replica.id, Uuid(number))));
         let label =
-            label.transpose()?.flatten().filter(|_| member.child.may_be_written()).ok_or(Errno::EPERM)?;
-        if !self.fit(member) {
+            label.transpose()?.flatten().filter(|_| replica.child.may_be_written()).ok_or(Errno::EPERM)?;
+        if !self.fit(replica) {
             return Ok(Finding::Flaw(Flaw::Short));
         }
-        header::write_label(rq, &self.fanout, member.id, label).await?;
+        header::write_label(rq, &self.fanout, replica.id, label).await?;
         // Another child may have taken the last place meanwhile.
         let join = |set: &mut Membership| {
-            set.has_room(Some(member.id))
-                .then(|| self.mirror().edit(|ledger| set.join(member.id, label.member, ledger)))
+            set.has_room(Some(replica.id))
+                .then(|| self.mirror().edit(|ledger| set.join(replica.id, label.member, ledger)))
         };
         self.with_set(join).flatten().ok_or(Errno::EPERM)?;
-        self.claim(rq, member.id, false).await?;
+        self.claim(rq, replica.id, false).await?;
         Ok(Finding::Member)
     }
 
     /// Records the removal of a child. A member stays in the set, and is missing.
-    pub(crate) fn note_removal(&self, member: &Member) {
+    pub(crate) fn note_removal(&self, replica: &Replica) {
         let names =
-            self.seat(member.id).map(|_| (member.id, (member.child.name(), member.child.node_name())));
-        self.mirror().note_removal(member, names.is_some());
+            self.seat(replica.id).map(|_| (replica.id, (replica.child.name(), replica.child.node_name())));
+        self.mirror().note_removal(replica, names.is_some());
         self.state.lock().removed.extend(names);
     }
 
@@ -762,11 +762,11 @@ impl Metadata {
     }
 
     /// Whether a member has data that no other has, or is the only one that the superblocks call current.
-    pub(crate) fn is_needed(&self, member: &Member) -> bool {
+    pub(crate) fn is_needed(&self, replica: &Replica) -> bool {
         let is_needed = |set: &Membership, ledger: &Ledger| {
-            let mut others = self.mirror().members().iter().filter(|other| other.id != member.id);
-            let is_last = set.is_current(member.id) && !others.any(|other| set.is_current(other.id));
-            is_last || !ledger.irreplaceable(member.id, set.whole()).is_empty()
+            let mut others = self.mirror().replicas().iter().filter(|other| other.id != replica.id);
+            let is_last = set.is_current(replica.id) && !others.any(|other| set.is_current(other.id));
+            is_last || !ledger.irreplaceable(replica.id, set.whole()).is_empty()
         };
         self.ask(is_needed) == Some(true)
     }
@@ -795,7 +795,7 @@ impl Metadata {
                 })
                 .collect();
         };
-        let missing = set.members().filter(|(child, _)| mirror.member_by_id(*child).is_none());
+        let missing = set.members().filter(|(child, _)| mirror.replica_by_id(*child).is_none());
         let describe = |(id, member): (ChildId, Uuid)| {
             let (name, node) =
                 state.removed.get(&id).cloned().unwrap_or_else(|| (String::new(), member.to_string()));

@@ -3,7 +3,7 @@
 
 //! The list of children and their names.
 
-use super::member::Member;
+use super::replica::Replica;
 use crate::abi::{
     QBR_REQ_FUA, QBR_REQ_MAY_UNMAP, QBR_REQ_NO_FALLBACK, QBR_REQ_WRITE_UNCHANGED, QBR_REQ_ZERO_WRITE,
 };
@@ -16,14 +16,14 @@ use crate::host::Flags;
 pub struct Children {
     list: Vec<Child>,
     /// The state of each child of `list`, at the same index.
-    members: Vec<Member>,
+    replicas: Vec<Replica>,
     /// The number in the name of the next child.
     next_index: u32,
 }
 
 /// A child that has left the list, and is still attached.
 #[derive(Debug)]
-pub struct Removed(pub(crate) Member);
+pub struct Removed(pub(crate) Replica);
 
 impl Children {
     /// All children.
@@ -34,8 +34,8 @@ impl Children {
 
     /// The state of all children.
     #[inline]
-    pub(super) fn members(&self) -> &[Member] {
-        &self.members
+    pub(super) fn replicas(&self) -> &[Replica] {
+        &self.replicas
     }
 
     /// The name for the next child.
@@ -52,8 +52,9 @@ impl Children {
     /// Adds a child that was attached under [`Children::next_name`].
     pub fn add(&mut self, child: Child) {
         self.list.push(child);
-        let row = (0..=self.members.len()).find(|row| self.members.iter().all(|member| member.row != *row));
-        self.members.push(Member::new(child, row.unwrap_or_default()));
+        let row =
+            (0..=self.replicas.len()).find(|row| self.replicas.iter().all(|replica| replica.row != *row));
+        self.replicas.push(Replica::new(child, row.unwrap_or_default()));
         self.next_index = self.next_index.saturating_add(1);
     }
 
@@ -69,7 +70,7 @@ impl Children {
         if Some(name) == self.next_index.checked_sub(1).map(|last| format!("children.{last}")).as_deref() {
             self.next_index = self.next_index.saturating_sub(1);
         }
-        Some(Removed(self.members.remove(index)))
+        Some(Removed(self.replicas.remove(index)))
     }
 
     /// The request flags that the node supports, which depend on the flags of all children.

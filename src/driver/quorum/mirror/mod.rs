@@ -8,7 +8,7 @@
 //! resync.
 
 mod children;
-mod member;
+mod replica;
 mod vacancies;
 
 use std::ops::Deref;
@@ -19,7 +19,7 @@ use std::time::Duration;
 use vacancies::Vacancies;
 
 pub use children::{Children, Removed};
-pub(crate) use member::{new_id, Delay, Member};
+pub(crate) use replica::{new_id, Delay, Replica};
 pub(crate) use vacancies::Vacancy;
 
 use super::ledger::{Caches, ChildId, Event, Flush, Ledger, Losses, Origin, Ranges, Rules, Stamp};
@@ -163,10 +163,10 @@ impl Mirror {
 
     /// How many children another session has claimed or written.
     pub(crate) fn taken_count(&self) -> usize {
-        let is_taken = |member: &&Member| {
-            matches!(self.role(member.id).flaw(), Some(Flaw::Foreign(Foreign::Claimed | Foreign::Diverged)))
+        let is_taken = |replica: &&Replica| {
+            matches!(self.role(replica.id).flaw(), Some(Flaw::Foreign(Foreign::Claimed | Foreign::Diverged)))
         };
-        self.members().iter().filter(is_taken).count()
+        self.replicas().iter().filter(is_taken).count()
     }
 
     /// Whether another session has the set, or may have it: it has some children, and too few others work.
@@ -185,7 +185,7 @@ impl Mirror {
     /// Whether as many children as the threshold work.
     pub(crate) fn has_quorum(&self) -> bool {
         self.catch_up();
-        self.members().iter().filter(|member| member.works()).count() >= self.options.threshold
+        self.replicas().iter().filter(|replica| replica.works()).count() >= self.options.threshold
     }
 
     /// Whether the children are members of a set.
@@ -219,8 +219,8 @@ impl Mirror {
     }
 
     /// How many bytes of the disk a child can hold without growing.
-    pub(crate) fn length_of(&self, member: &Member) -> i64 {
-        member.child.known_length().saturating_sub(self.data_offset()).max(0)
+    pub(crate) fn length_of(&self, replica: &Replica) -> i64 {
+        replica.child.known_length().saturating_sub(self.data_offset()).max(0)
     }
 
     #[inline]
@@ -230,23 +230,23 @@ impl Mirror {
 
     /// The children. A child's index is that of its slot in a job.
     #[inline]
-    pub(crate) fn members(&self) -> &[Member] {
-        self.children.get().members()
+    pub(crate) fn replicas(&self) -> &[Replica] {
+        self.children.get().replicas()
     }
 
-    pub(crate) fn member(&self, child: Child) -> Option<&Member> {
-        self.members().iter().find(|member| member.child == child)
+    pub(crate) fn replica(&self, child: Child) -> Option<&Replica> {
+        self.replicas().iter().find(|replica| replica.child == child)
     }
 
     /// The attached child that the ledger knows as `id`.
-    pub(crate) fn member_by_id(&self, id: ChildId) -> Option<&Member> {
-        self.members().iter().find(|member| member.id == id)
+    pub(crate) fn replica_by_id(&self, id: ChildId) -> Option<&Replica> {
+        self.replicas().iter().find(|replica| replica.id == id)
     }
 
     /// Whether a child is the way to a secondary of COLO, or is about to be.
-    pub(crate) fn leads_to_secondary(&self, member: &Member) -> bool {
-        let is_first = self.members().first().is_some_and(|first| first.id == member.id);
-        member.is_secondary() || (!is_first && member.child.is_replication())
+    pub(crate) fn leads_to_secondary(&self, replica: &Replica) -> bool {
+        let is_first = self.replicas().first().is_some_and(|first| first.id == replica.id);
+        replica.is_secondary() || (!is_first && replica.child.is_replication())
     }
 
     /// Where operations report their failures.
@@ -283,8 +283,8 @@ impl Mirror {
 
     #[cold]
     fn has_revised_any(&self, has_answered: &dyn Fn(usize) -> bool, began: Stamp) -> bool {
-        let answered = self.members().iter().enumerate().filter(|(index, _)| has_answered(*index));
-        let children: Vec<ChildId> = answered.map(|(_, member)| member.id).collect();
+        let answered = self.replicas().iter().enumerate().filter(|(index, _)| has_answered(*index));
+        let children: Vec<ChildId> = answered.map(|(_, replica)| replica.id).collect();
         self.ledger().has_revised(&children, began)
     }
 
@@ -353,7 +353,7 @@ impl Mirror {
     /// Gives the locked ledger an event, and the flight recorder, too.
     fn record(&self, ledger: &mut Ledger, event: Event<'_>) {
         if let Some((child, what)) = event.describe() {
-            let name = self.member_by_id(child).map_or("a detached child", |member| &member.name);
+            let name = self.replica_by_id(child).map_or("a detached child", |replica| &replica.name);
             self.stats.event(format_args!("{name} {what}"));
         }
         ledger.apply(event);
@@ -381,9 +381,9 @@ impl Mirror {
         self.change(|state| {
             let (is_news, began) = (!state.roster.is_superseded(), state.ledger.now());
             state.roster.supersede();
-            self.members()
+            self.replicas()
                 .iter()
-                .for_each(|member| self.cast(state, member.id, Change::Found(Finding::Nothing, began)));
+                .for_each(|replica| self.cast(state, replica.id, Change::Found(Finding::Nothing, began)));
             is_news
         })
     }
@@ -436,7 +436,7 @@ impl Mirror {
     }
 
     /// Makes the `late` member silent, if the `usable` ones can do without it. Returns whether they can.
-    pub(crate) fn time_out(&self, late: &Member, usable: &[ChildId], timeout: Duration) -> bool {
+    pub(crate) fn time_out(&self, late: &Replica, usable: &[ChildId], timeout: Duration) -> bool {
         self.change(|state| {
             let can = state.ledger.can_do_without(&[late.id], usable, self.whole());
             if can {
@@ -450,57 +450,58 @@ impl Mirror {
     /// Records the children with which the node was opened.
     pub(crate) fn note_open(&self) {
         let mut state = self.lock();
-        for member in self.members() {
-            self.attach(&mut state, member, Origin::Open, ByteRange::EMPTY);
+        for replica in self.replicas() {
+            self.attach(&mut state, replica, Origin::Open, ByteRange::EMPTY);
         }
         self.update_atomics(&state);
     }
 
     /// Records a child that was added to the open node. The operator has announced it if it `is_blank`. In a set it lacks everything until
     /// it is identified. A plain child counts as a copy of the node, unless it is blank or was removed earlier.
-    pub(crate) fn note_addition(&self, member: &Member, is_blank: bool) {
+    pub(crate) fn note_addition(&self, replica: &Replica, is_blank: bool) {
         self.change(|state| {
             let kind = state.roster.kind();
-            let earlier =
-                (kind != Kind::Set).then(|| state.vacancies.note_addition(member.id, &member.key)).flatten();
+            let earlier = (kind != Kind::Set)
+                .then(|| state.vacancies.note_addition(replica.id, &replica.key))
+                .flatten();
             let origin = if is_blank || kind == Kind::Set {
                 Origin::Blank
             } else {
                 earlier.map_or(Origin::Copy, Origin::Returned)
             };
-            self.attach(state, member, origin, self.whole());
+            self.attach(state, replica, origin, self.whole());
             earlier.into_iter().for_each(|child| self.record(&mut state.ledger, Event::Forgotten(child)));
             if is_blank {
                 let plain = Change::Found(Finding::Plain, state.ledger.now());
-                self.cast(state, member.id, if kind == Kind::Plain { plain } else { Change::Announced });
+                self.cast(state, replica.id, if kind == Kind::Plain { plain } else { Change::Announced });
             }
         });
     }
 
-    fn attach(&self, state: &mut State, member: &Member, origin: Origin, whole: ByteRange) {
-        self.record(&mut state.ledger, Event::Added { child: member.id, origin, whole });
-        self.cast(state, member.id, Change::Attached);
+    fn attach(&self, state: &mut State, replica: &Replica, origin: Origin, whole: ByteRange) {
+        self.record(&mut state.ledger, Event::Added { child: replica.id, origin, whole });
+        self.cast(state, replica.id, Change::Attached);
         self.update_caches(state);
-        if member.child.is_replication() && state.roster.kind() != Kind::Set {
-            self.cast(state, member.id, Change::Found(Finding::Plain, state.ledger.now()));
+        if replica.child.is_replication() && state.roster.kind() != Kind::Set {
+            self.cast(state, replica.id, Change::Found(Finding::Plain, state.ledger.now()));
         }
     }
 
     fn update_caches(&self, state: &mut State) {
         state.ledger.set_caches(match state.roster.kind() {
             Kind::Set => Caches::Kept,
-            _ if self.members().iter().any(|member| member.child.is_replication()) => Caches::Trusted,
+            _ if self.replicas().iter().any(|replica| replica.child.is_replication()) => Caches::Trusted,
             _ => Caches::Doubted,
         });
-        let hiding = self.members().iter().filter(|member| member.child.hides_crashes());
-        state.ledger.set_hiding(hiding.map(|member| member.id).collect());
+        let hiding = self.replicas().iter().filter(|replica| replica.child.hides_crashes());
+        state.ledger.set_hiding(hiding.map(|replica| replica.id).collect());
     }
 
     /// Records the removal of a child that has left the list. The ledger remembers a member, and the latest plain children. Main loop.
-    pub(crate) fn note_removal(&self, member: &Member, is_member: bool) {
-        let Member { id, child, .. } = *member;
+    pub(crate) fn note_removal(&self, replica: &Replica, is_member: bool) {
+        let Replica { id, child, .. } = *replica;
         // A secondary may fail over, so it must not be resynced if it comes back.
-        let may_return = !self.has_superblocks() && !member.is_secondary() && !child.is_replication();
+        let may_return = !self.has_superblocks() && !replica.is_secondary() && !child.is_replication();
         let vacancy = may_return.then(|| Vacancy {
             id,
             key: child.filename(),
@@ -542,7 +543,7 @@ impl Mirror {
 
     /// Starts to identify the members that need it, and doesn't wait. Only in a request that holds no mutex.
     pub(crate) fn start_probe(&self) {
-        if self.is_ready() && self.members().iter().any(Member::needs_identification) {
+        if self.is_ready() && self.replicas().iter().any(Replica::needs_identification) {
             self.node.start_probe();
         }
     }
@@ -576,17 +577,17 @@ impl Mirror {
     /// Gives the ledger what has happened without it.
     #[cold]
     fn update(&self, state: &mut State) {
-        let replaced = state.replacing.take().and_then(|(child, image)| Some((self.member(child)?, image)));
-        let replaced = replaced.filter(|(member, image)| member.child.image_id() != *image);
+        let replaced = state.replacing.take().and_then(|(child, image)| Some((self.replica(child)?, image)));
+        let replaced = replaced.filter(|(replica, image)| replica.child.image_id() != *image);
         self.failures.take(|failures| {
             let events: Vec<Event<'_>> =
                 failures.iter().filter_map(|failure| self.event_of(failure)).collect();
-            if let Some((member, _)) = replaced {
+            if let Some((replica, _)) = replaced {
                 // The failures of the old node are not those of the new one.
                 let began = state.ledger.now();
-                self.record(&mut state.ledger, Event::Replaced(member.id));
-                self.record(&mut state.ledger, Event::Readmitted(member.id));
-                self.cast(state, member.id, Change::Found(Finding::Plain, began));
+                self.record(&mut state.ledger, Event::Replaced(replica.id));
+                self.record(&mut state.ledger, Event::Readmitted(replica.id));
+                self.cast(state, replica.id, Change::Found(Finding::Plain, began));
             }
             events.iter().for_each(|event| self.record(&mut state.ledger, *event));
             if replaced.is_some() || !events.is_empty() {
@@ -598,21 +599,21 @@ impl Mirror {
     /// What a failed operation means for the ledger.
     fn event_of(&self, failure: &Failure) -> Option<Event<'static>> {
         let Failure { child, op, range, flags, errno } = *failure;
-        let member = self.member(child)?;
-        member.refresh_location();
+        let replica = self.replica(child)?;
+        replica.refresh_location();
         let is_expected = match op {
             // The replication node of a primary answers no read.
             FailedOp::Read => child.is_replication(),
-            FailedOp::BlockStatus => child.is_replication() || !member.is_remote(),
+            FailedOp::BlockStatus => child.is_replication() || !replica.is_remote(),
             FailedOp::Change => errno == Errno::ENOTSUP,
-            FailedOp::Resize => errno == Errno::ENOTSUP || is_refusal(errno) || !member.is_remote(),
+            FailedOp::Resize => errno == Errno::ENOTSUP || is_refusal(errno) || !replica.is_remote(),
             FailedOp::Flush => false,
         };
         if is_expected {
             return None;
         }
         if op == FailedOp::Read && range.offset() >= self.data_offset() {
-            member.note_unreadable(range.shift(self.data_offset().saturating_neg()));
+            replica.note_unreadable(range.shift(self.data_offset().saturating_neg()));
         }
         // The adapter fails a change beyond the end of a short child, and the server never sees it.
         let is_unsent = op == FailedOp::Change && range.end() > child.known_length() && !child.may_grow();
@@ -620,8 +621,8 @@ impl Mirror {
         let has_flushed = op == FailedOp::Flush || (op == FailedOp::Change && flags & QBR_REQ_FUA != 0);
         // Linux drops the pages that it can't write back, also for lack of space, and reports that only once.
         let is_harmless = is_refusal(errno) && !(has_flushed && self.has_superblocks());
-        let has_lost_cache = !is_harmless && !is_unsent && (has_flushed || member.is_remote());
-        Some(Event::Failed { child: member.id, errno, has_lost_cache })
+        let has_lost_cache = !is_harmless && !is_unsent && (has_flushed || replica.is_remote());
+        Some(Event::Failed { child: replica.id, errno, has_lost_cache })
     }
 
     /// Updates the atomics, warns of losses, and wakes the resync. The caller holds the mutex.
@@ -645,7 +646,8 @@ impl Mirror {
                 ranges.bytes_within(ByteRange::ALL)
             ));
         }
-        for Member { name: child, .. } in children.into_iter().filter_map(|child| self.member_by_id(child)) {
+        for Replica { name: child, .. } in children.into_iter().filter_map(|child| self.replica_by_id(child))
+        {
             let name = self.bs().name();
             self.stats.warning(&format!(
                 "quorum node '{name}': {child} has failed with more unflushed writes than the quorum \
@@ -657,8 +659,8 @@ impl Mirror {
 
     fn update_atomics(&self, State { ledger, roster, .. }: &State) {
         debug_assert!(roster.agrees_with(ledger));
-        self.members().iter().for_each(|member| member.publish(ledger, roster));
-        let has_unread = self.members().iter().any(|member| roster.role(member.id) == Role::Unread);
+        self.replicas().iter().for_each(|replica| replica.publish(ledger, roster));
+        let has_unread = self.replicas().iter().any(|replica| roster.role(replica.id) == Role::Unread);
         self.has_unread.store(has_unread && roster.kind() != Kind::Set, Ordering::Release);
         // A read that sees the new time must see the new state too.
         self.first_difference.store(ledger.first_difference(), Ordering::Release);

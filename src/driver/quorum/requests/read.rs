@@ -10,7 +10,7 @@ use crate::driver::quorum::error::Error;
 use crate::driver::quorum::fanout::{Tally, Tracked, WINNER};
 use crate::driver::quorum::ledger::{ChildId, Event, Section, Stamp};
 use crate::driver::quorum::metadata::{self, Reconciliation, Retries, Urgency};
-use crate::driver::quorum::mirror::Member;
+use crate::driver::quorum::mirror::Replica;
 use crate::driver::quorum::options::ReadPattern;
 use crate::errno::Errno;
 use crate::host::graph::{ChildOperations, FailedOp, Failure, Job, Op, QuorumEvent, QuorumOp};
@@ -145,7 +145,7 @@ impl Requests {
         self.let_waiting_reads_go_first();
         let mut answers = self.ask_all(rq, read.range, Some(read.event)).await?;
         self.check_answers(&answers.operations, read)?;
-        let count = self.mirror().members().len();
+        let count = self.mirror().replicas().len();
         if answers.sections.is_none() && copy_if_equal(&answers.operations, count, read.iov, read.range.len())
         {
             return Ok(());
@@ -167,8 +167,8 @@ impl Requests {
             return Err(Miss::Children(Errno::EIO));
         }
         read.iov.writer().write(answers.operations.bytes(WINNER, read.range.len()));
-        for member in tally.losers.iter().filter_map(|index| self.mirror().members().get(*index)) {
-            read.event.bad(member.child, None);
+        for replica in tally.losers.iter().filter_map(|index| self.mirror().replicas().get(*index)) {
+            read.event.bad(replica.child, None);
         }
         self.repair(rq, &mut answers, &tally, read).await;
         Ok(())
@@ -178,7 +178,7 @@ impl Requests {
     #[inline]
     fn check_answers(&self, operations: &ChildOperations, read: &Read<'_>) -> Result<(), Miss> {
         let mirror = self.mirror();
-        if succeeded(operations, mirror.members().len()).count() < mirror.options().threshold {
+        if succeeded(operations, mirror.replicas().len()).count() < mirror.options().threshold {
             return Err(Miss::Children(self.fanout().error_of(operations)));
         }
         if mirror.has_revised(|index| operations.result(index).is_ok(), read.began) {
@@ -219,18 +219,18 @@ impl Requests {
         self.exclude_writes(1)?;
         let answers = self.ask_all(rq, read.range, None).await?;
         // Children that failed the first read have been reported already.
-        for (index, member) in had_answered {
+        for (index, replica) in had_answered {
             if let Err(errno) = answers.operations.result(index) {
-                read.event.bad(member.child, Some(errno));
+                read.event.bad(replica.child, Some(errno));
             }
         }
         Ok(answers)
     }
 
     /// The children whose read has succeeded, with their indices.
-    fn answered(&self, operations: &ChildOperations) -> Vec<(usize, &Member)> {
+    fn answered(&self, operations: &ChildOperations) -> Vec<(usize, &Replica)> {
         self.mirror()
-            .members()
+            .replicas()
             .iter()
             .enumerate()
             .filter(|(index, _)| operations.result(*index).is_ok())
@@ -250,10 +250,11 @@ impl Requests {
     async fn repair(&self, rq: &Request, answers: &mut Answers<'_>, tally: &Tally, read: &Read<'_>) {
         let Read { range, began, .. } = *read;
         let losers =
-            || tally.losers.iter().filter_map(|index| Some((*index, self.mirror().members().get(*index)?)));
+            || tally.losers.iter().filter_map(|index| Some((*index, self.mirror().replicas().get(*index)?)));
         // While a node is inactive, and for a moment after that, it may not write to its children. A secondary that differs may
         // have failed over.
-        let may_write = losers().all(|(_, member)| member.child.may_be_written() && !member.is_secondary());
+        let may_write =
+            losers().all(|(_, replica)| replica.child.may_be_written() && !replica.is_secondary());
         if tally.losers.is_empty() || !tally.may_repair || !may_write || self.mirror().is_observing() {
             return;
         }
@@ -263,7 +264,7 @@ impl Requests {
         // The writes of another process would explain the difference too.
         self.metadata.confirm(rq).await;
         let answered: Vec<ChildId> =
-            self.answered(&answers.operations).iter().map(|(_, member)| member.id).collect();
+            self.answered(&answers.operations).iter().map(|(_, replica)| replica.id).collect();
         // The read has succeeded whatever becomes of this.
         let job = Job { op: Op::Copy { from: WINNER, flags: 0 }, range, event: None };
         if self
@@ -272,10 +273,10 @@ impl Requests {
             .await
             .is_ok()
         {
-            for (index, member) in losers() {
+            for (index, replica) in losers() {
                 let has_succeeded = answers.operations.result(index).is_ok();
                 self.mirror().apply(Event::Copied {
-                    child: member.id,
+                    child: replica.id,
                     range,
                     began,
                     answered: &answered,
@@ -310,10 +311,11 @@ impl Requests {
     ) -> Result<(), Miss> {
         let Read { iov, event, .. } = *read;
         let at = ByteRange::between(read.range.offset(), range.offset()).len();
-        let is_source = |member: &Member| sources.is_none_or(|sources| sources.contains(&member.id));
-        let candidates = self.mirror().members().iter().enumerate().filter(|(_, member)| is_source(member));
+        let is_source = |replica: &Replica| sources.is_none_or(|sources| sources.contains(&replica.id));
+        let candidates =
+            self.mirror().replicas().iter().enumerate().filter(|(_, replica)| is_source(replica));
         let mut result = Err(Errno::EIO);
-        for (index, member) in candidates {
+        for (index, replica) in candidates {
             if self.fanout().has_timeout() {
                 let mut operations = self.fanout().buffers(rq, range.len()).await?;
                 let job = Job { op: Op::Read, range, event: Some(event) };
@@ -321,7 +323,7 @@ impl Requests {
                 let copy = |_| iov.copy_in(at, operations.bytes(index, range.len()), range.len());
                 result = operations.result(index).map(copy);
             } else {
-                let (child, range) = (member.child, range.shift(self.mirror().data_offset()));
+                let (child, range) = (replica.child, range.shift(self.mirror().data_offset()));
                 let note = |errno: &Errno| {
                     self.mirror().failures().push(Failure {
                         child,
@@ -331,7 +333,7 @@ impl Requests {
                         errno: *errno,
                     })
                 };
-                result = member
+                result = replica
                     .refusal()
                     .map_or_else(|| child.read(iov.part().after(at), range).inspect_err(note), Err);
                 if let Err(errno) = result {

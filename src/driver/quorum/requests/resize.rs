@@ -7,7 +7,7 @@ use super::shared::Requests;
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::{ChildId, Event};
 use crate::driver::quorum::metadata;
-use crate::driver::quorum::mirror::{Member, Mirror};
+use crate::driver::quorum::mirror::{Mirror, Replica};
 use crate::errno::Errno;
 use crate::host::graph::{self, Child, FailedOp, NewLength, QuorumEvent, QuorumOp};
 use crate::host::Request;
@@ -34,9 +34,9 @@ impl Requests {
 
         // A shrink can't be undone. So check first that all children can be resized.
         let (mut children, mut lost) = (Vec::new(), Vec::new());
-        for member in mirror.members() {
-            match prepare(mirror, member, old, is_shrink) {
-                Ok(()) => children.push(member.child),
+        for replica in mirror.replicas() {
+            match prepare(mirror, replica, old, is_shrink) {
+                Ok(()) => children.push(replica.child),
                 Err(failure) if failure.errno == Errno::ENOMEDIUM => lost.push(failure),
                 Err(failure) => return Err(failure.of(length, "no data was lost".to_owned())),
             }
@@ -53,8 +53,9 @@ impl Requests {
                 // A child that reported an error may have shrunk nevertheless.
                 let doubtful =
                     failures.iter().map(|failure| failure.child).filter(|child| child.length() != Ok(old));
-                for member in done.iter().copied().chain(doubtful).filter_map(|child| mirror.member(child)) {
-                    mirror.note_lack(member.id, changed);
+                for replica in done.iter().copied().chain(doubtful).filter_map(|child| mirror.replica(child))
+                {
+                    mirror.note_lack(replica.id, changed);
                 }
             }
             let outcome = put_back(mirror, &done, &failures, length, old);
@@ -62,8 +63,8 @@ impl Requests {
             return Err(failure.map_or(Errno::EIO.into(), |failure| failure.of(length, outcome)));
         }
 
-        let missing = mirror.members().iter().filter(|member| !done.contains(&member.child));
-        let failed: Vec<ChildId> = missing.map(|member| member.id).collect();
+        let missing = mirror.replicas().iter().filter(|replica| !done.contains(&replica.child));
+        let failed: Vec<ChildId> = missing.map(|replica| replica.id).collect();
         mirror.apply(Event::Resized { length: length.bytes, changed, failed: &failed });
         let event = QuorumEvent::new(QuorumOp::Write, ByteRange::EMPTY);
         for failure in failures.iter().chain(&lost) {
@@ -80,10 +81,10 @@ fn exactly(bytes: i64) -> NewLength {
 
 /// Restores a child to the quorum's length `old`, if an earlier failure has left it with another. Before a shrink, tests whether
 /// the child is resizable by growing it briefly: a device, or an image on a server, accepts only its current length.
-fn prepare(mirror: &Mirror, member: &Member, old: i64, is_shrink: bool) -> Result<(), Failure> {
-    let child = member.child;
-    if let Some(errno) = member.refusal() {
-        return Err(Failure { child, errno, reason: format!("{}: {errno}", member.label()) });
+fn prepare(mirror: &Mirror, replica: &Replica, old: i64, is_shrink: bool) -> Result<(), Failure> {
+    let child = replica.child;
+    if let Some(errno) = replica.refusal() {
+        return Err(Failure { child, errno, reason: format!("{}: {errno}", replica.label()) });
     }
     if child.length() == Ok(old) {
         if !is_shrink {

@@ -7,7 +7,7 @@ use super::shared::Requests;
 use crate::abi::QBR_BLOCK_ZERO;
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::Section;
-use crate::driver::quorum::mirror::Member;
+use crate::driver::quorum::mirror::Replica;
 use crate::driver::quorum::options::{Options, ReadPattern};
 use crate::driver::quorum::vote;
 use crate::errno::Errno;
@@ -35,17 +35,20 @@ impl Requests {
         if self.mirror().has_superblocks() {
             return Ok(self.mirror().whole().end());
         }
-        let answers =
-            self.mirror().members().iter().map(|member| member.child.length().map(|length| (member, length)));
+        let answers = self
+            .mirror()
+            .replicas()
+            .iter()
+            .map(|replica| replica.child.length().map(|length| (replica, length)));
         let (lengths, errors): (Vec<_>, Vec<_>) = answers.partition(Result::is_ok);
         let error = vote::on_errors(errors.into_iter().filter_map(Result::err).enumerate());
         Ok(self.length_from(lengths.into_iter().flatten().collect()).ok_or(error.unwrap_or(Errno::EIO))?)
     }
 
     /// Records the range between the child's end and the node's `length` as missed.
-    pub(crate) fn note_other_length(&self, member: &Member, length: i64) {
-        let own = member.child.known_length();
-        self.mirror().note_lack(member.id, ByteRange::between(own.min(length), own.max(length)));
+    pub(crate) fn note_other_length(&self, replica: &Replica, length: i64) {
+        let own = replica.child.known_length();
+        self.mirror().note_lack(replica.id, ByteRange::between(own.min(length), own.max(length)));
     }
 
     /// Checks that the plain children have one length, except those that are known to be short or long.
@@ -53,14 +56,14 @@ impl Requests {
     /// # Errors
     /// The first two children that differ. One may be the disk of another VM.
     pub(crate) fn check_lengths(&self) -> Result<(), Error> {
-        let members = self.mirror().members();
-        let shortest = members.iter().map(|member| member.child.known_length()).min().unwrap_or(0);
+        let replicas = self.mirror().replicas();
+        let shortest = replicas.iter().map(|replica| replica.child.known_length()).min().unwrap_or(0);
         let ledger = self.mirror().ledger();
         let mut in_sync =
-            members.iter().filter(|member| !ledger.lacks(member.id, ByteRange::ALL.advance(shortest)));
+            replicas.iter().filter(|replica| !ledger.lacks(replica.id, ByteRange::ALL.advance(shortest)));
         let Some(first) = in_sync.next() else { return Ok(()) };
         let describe =
-            |member: &Member| format!("{} has {} bytes", member.label(), member.child.known_length());
+            |replica: &Replica| format!("{} has {} bytes", replica.label(), replica.child.known_length());
         in_sync
             .find(|other| other.child.known_length() != first.child.known_length())
             .map_or(Ok(()), |other| Err(Error::Lengths(describe(first), describe(other))))
@@ -70,12 +73,12 @@ impl Requests {
     ///
     /// A child that has missed a change beyond its own end or the node's end can't make the node longer than the other children.
     /// Examples are a child that was added with excess length, and a child that failed to shrink.
-    fn length_from(&self, lengths: Vec<(&Member, i64)>) -> Option<i64> {
+    fn length_from(&self, lengths: Vec<(&Replica, i64)>) -> Option<i64> {
         let mut most = i64::MAX;
         if self.mirror().may_differ(ByteRange::ALL) {
             let (end, ledger) = (self.mirror().bs().known_length(), self.mirror().ledger());
-            let in_sync = lengths.iter().filter(|(member, length)| {
-                !ledger.lacks(member.id, ByteRange::ALL.advance(end.min(*length)))
+            let in_sync = lengths.iter().filter(|(replica, length)| {
+                !ledger.lacks(replica.id, ByteRange::ALL.advance(end.min(*length)))
             });
             most = in_sync.map(|(_, length)| *length).max().unwrap_or(end);
         }
@@ -106,7 +109,7 @@ impl Requests {
         let mut zeroes = range.bytes();
         let mut data = 0;
         let mut answered = Vec::new();
-        for (index, member) in mirror.members().iter().enumerate() {
+        for (index, replica) in mirror.replicas().iter().enumerate() {
             match operations.result(index) {
                 Ok(status) if status & i64::from(QBR_BLOCK_ZERO) != 0 => {
                     zeroes = zeroes.min(operations.reach(index))
@@ -115,11 +118,11 @@ impl Requests {
                 Ok(_) => data = operations.reach(index).max(data),
                 Err(_) => continue,
             }
-            answered.push(member);
+            answered.push(replica);
         }
         if mirror.has_revised(|index| operations.result(index).is_ok(), began) {
             data = data.max(zeroes);
-        } else if degraded.is_some() || answered.len() < mirror.members().len() {
+        } else if degraded.is_some() || answered.len() < mirror.replicas().len() {
             let section = degraded.unwrap_or_else(|| mirror.ledger().first_section(range));
             if self.decide(&answered, &section) {
                 zeroes = zeroes.min(section.range.bytes());
@@ -139,11 +142,11 @@ impl Requests {
 
     /// Whether the `answered` children determine the result of a read of the section, provided that they agree. Some of them may
     /// fail that read, so the other children must be too few to win a vote.
-    fn decide(&self, answered: &[&Member], section: &Section) -> bool {
+    fn decide(&self, answered: &[&Replica], section: &Section) -> bool {
         let Options { threshold, pattern, .. } = *self.mirror().options();
-        let has_answered = |source: &&_| answered.iter().any(|member| member.id == **source);
+        let has_answered = |source: &&_| answered.iter().any(|replica| replica.id == **source);
         let sources = section.sources.iter().filter(has_answered).count();
-        let others = self.mirror().members().len().saturating_sub(answered.len());
+        let others = self.mirror().replicas().len().saturating_sub(answered.len());
         let is_majority = pattern == ReadPattern::Quorum && answered.len() >= threshold && others < threshold;
         sources > 0 && (others == 0 || (is_majority && !section.is_unreconciled()))
     }

@@ -34,7 +34,7 @@ pub use permission::permissions;
 use super::error::Error;
 use super::ledger::{ChildId, Event, Health};
 use super::metadata::Metadata;
-use super::mirror::{Member, Mirror, FIRST_DELAY};
+use super::mirror::{Mirror, Replica, FIRST_DELAY};
 use super::report::Resynced;
 use crate::host::graph::{Child, Permissions, ScrubReport};
 use crate::host::{Mutex, Request};
@@ -102,7 +102,7 @@ impl Resync {
     ) -> Permissions {
         if !mirror.bs().is_inactive()
             && (mirror.may_differ(ByteRange::ALL)
-                || !mirror.members().iter().all(Member::works)
+                || !mirror.replicas().iter().all(Replica::works)
                 || self.scrub.is_running())
         {
             // The node may have become active, or a short child may grow now.
@@ -112,12 +112,12 @@ impl Resync {
     }
 
     /// What the status says of a child's resync.
-    pub(super) fn status(&self, metadata: &Metadata, member: &Member) -> Resynced {
+    pub(super) fn status(&self, metadata: &Metadata, replica: &Replica) -> Resynced {
         let has_work =
-            Target::all(metadata).any(|target| target.member.id == member.id && self.needs_turn(target));
+            Target::all(metadata).any(|target| target.replica.id == replica.id && self.needs_turn(target));
         Resynced {
             has_work,
-            copied_bytes: self.state.lock().progress.get(&member.id).map_or(0, |progress| progress.copied),
+            copied_bytes: self.state.lock().progress.get(&replica.id).map_or(0, |progress| progress.copied),
         }
     }
 
@@ -164,7 +164,7 @@ impl Resync {
                 copied = self.compare(rq, metadata).await;
             }
             for target in
-                Target::all(metadata).filter(|target| target.member.works() && self.needs_turn(*target))
+                Target::all(metadata).filter(|target| target.replica.works() && self.needs_turn(*target))
             {
                 copied = copied.saturating_add(self.take_turn(rq, target).await);
             }
@@ -187,9 +187,9 @@ impl Resync {
     async fn probe(&self, rq: &Request, metadata: &Metadata) {
         let mirror = metadata.mirror();
         for target in Target::all(metadata).filter(|_| !mirror.node().is_quiesced()) {
-            self.state.lock().progress.entry(target.member.id).or_default().has_failed |=
-                target.member.has_failed();
-            if !mirror.has_superblocks() || target.member.is_left_to_resync() {
+            self.state.lock().progress.entry(target.replica.id).or_default().has_failed |=
+                target.replica.has_failed();
+            if !mirror.has_superblocks() || target.replica.is_left_to_resync() {
                 target.probe(rq).await;
             }
         }
@@ -215,7 +215,7 @@ impl Resync {
 
     /// Returns how many bytes were copied.
     async fn take_turn(&self, rq: &Request, target: Target<'_>) -> i64 {
-        let child = target.member.id;
+        let child = target.replica.id;
         let mut progress = self.state.lock().progress.get(&child).cloned().unwrap_or_default();
         let before = progress.copied;
         Turn { target, pace: &self.pace, progress: &mut progress }.run(rq).await;
@@ -233,7 +233,7 @@ impl Resync {
         let (pause, has_changed) =
             (state.pause.take().unwrap_or(FIRST_DELAY), std::mem::take(&mut state.has_changed));
         state.waited = state.waited.saturating_add(pause);
-        state.progress.retain(|child, _| mirror.member_by_id(*child).is_some());
+        state.progress.retain(|child, _| mirror.replica_by_id(*child).is_some());
         let State { progress, comparison, .. } = &mut *state;
         for progress in progress.values_mut().chain([&mut comparison.progress]) {
             progress.note_pause(pause);
@@ -242,10 +242,10 @@ impl Resync {
             }
         }
         drop(state);
-        for member in mirror.members() {
-            let is_suspended = mirror.ledger().link(member.id) == Health::Suspended;
-            if is_suspended && member.serve_suspension(pause) {
-                mirror.apply(Event::Readmitted(member.id));
+        for replica in mirror.replicas() {
+            let is_suspended = mirror.ledger().link(replica.id) == Health::Suspended;
+            if is_suspended && replica.serve_suspension(pause) {
+                mirror.apply(Event::Readmitted(replica.id));
             }
         }
     }
@@ -257,7 +257,7 @@ impl Resync {
         let is_unreconciled = mirror.bs().is_writable() && !mirror.ledger().unreconciled().is_empty();
         metadata.mirror().is_ready()
             && (is_unreconciled
-                || Target::all(metadata).any(|target| !target.member.works() || self.needs_turn(target)))
+                || Target::all(metadata).any(|target| !target.replica.works() || self.needs_turn(target)))
     }
 
     /// Whether rounds are needed although all children are in sync.
@@ -267,8 +267,8 @@ impl Resync {
 
     /// Whether something is to be written to a child, or flushed.
     fn needs_turn(&self, target: Target<'_>) -> bool {
-        let (mirror, child, range) = (target.fanout.mirror(), target.member.id, target.writable_range());
-        let may_have_bad_sectors = (mirror.has_superblocks() && target.member.has_unreadable())
+        let (mirror, child, range) = (target.fanout.mirror(), target.replica.id, target.writable_range());
+        let may_have_bad_sectors = (mirror.has_superblocks() && target.replica.has_unreadable())
             || self.state.lock().progress.get(&child).is_some_and(Progress::is_searching);
         let ledger = mirror.ledger();
         mirror.bs().is_writable()

@@ -59,7 +59,7 @@ impl Permission {
 
     /// Lets the round that begins write, if the children allow it. In a coroutine of the main loop.
     pub(super) fn begin_round(&self, mirror: &Mirror) {
-        if !mirror.members().iter().all(|member| member.child.may_be_written()) {
+        if !mirror.replicas().iter().all(|replica| replica.child.may_be_written()) {
             self.is_wanted.store(true, Ordering::Relaxed);
             if let Err(error) = mirror.node().refresh_permissions() {
                 self.give_back(mirror);

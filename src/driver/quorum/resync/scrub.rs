@@ -186,7 +186,7 @@ impl Pass {
             return Vec::new();
         }
         if let Some((Split { minority, .. }, ranges)) = self.in_repair.take() {
-            let left = minority.into_iter().filter(|child| mirror.member_by_id(*child).is_some());
+            let left = minority.into_iter().filter(|child| mirror.replica_by_id(*child).is_some());
             let lacked = left.map(|child| mirror.ledger().lacking(child, ByteRange::ALL));
             let repaired = lacked.fold(ranges, |ranges, lacked| ranges.without(&lacked));
             self.repaired = self.repaired.saturating_add(repaired.bytes_within(ByteRange::ALL));
@@ -310,7 +310,7 @@ async fn compare(rq: &Request, metadata: &Metadata, Chunk { range, has_failed, .
     let sections: Vec<_> = mirror.ledger().sections(range).collect();
     for section in sections {
         sources.retain(|source| {
-            source.member.works() && section.sources.contains(&source.member.id) && section.is_definite()
+            source.replica.works() && section.sources.contains(&source.replica.id) && section.is_definite()
         });
     }
     if sources.len() < 2 {
@@ -327,7 +327,7 @@ async fn compare(rq: &Request, metadata: &Metadata, Chunk { range, has_failed, .
     }
     let is_complete = sources.len() == count;
     let differences = vote_on_sectors(&operations, &sources, range, is_complete);
-    let answered: Vec<ChildId> = sources.iter().map(|source| source.member.id).collect();
+    let answered: Vec<ChildId> = sources.iter().map(|source| source.replica.id).collect();
     if !reading.begin_repair() || mirror.ledger().has_revised(&answered, began) {
         return Finding::Disturbed {
             ranges: differences.values().flat_map(Ranges::iter).collect(),
@@ -335,10 +335,10 @@ async fn compare(rq: &Request, metadata: &Metadata, Chunk { range, has_failed, .
         };
     }
     for source in sources {
-        let has_lost = |split: &Split| split.minority.contains(&source.member.id);
+        let has_lost = |split: &Split| split.minority.contains(&source.replica.id);
         let lost = differences.iter().filter(|(split, _)| split.as_ref().is_some_and(has_lost));
         if let Some(first) = lost.flat_map(|(_, ranges)| ranges.iter()).min_by_key(|range| range.offset()) {
-            QuorumEvent::new(QuorumOp::Read, first).bad(source.member.child, None);
+            QuorumEvent::new(QuorumOp::Read, first).bad(source.replica.child, None);
         }
     }
     Finding::Compared { differences, is_complete }
@@ -358,7 +358,7 @@ fn vote_on_sectors(
     if buffers.windows(2).all(|pair| pair.first() == pair.last()) {
         return differences;
     }
-    let id = |position: usize| sources.get(position).map(|source| source.member.id);
+    let id = |position: usize| sources.get(position).map(|source| source.replica.id);
     for sector in range.sectors() {
         let at = ByteRange::between(range.offset(), sector.offset()).len();
         let data = buffers.iter().filter_map(|buffer| buffer.get(at..at.plus(sector.len())));

@@ -7,7 +7,7 @@ use crate::abi::QBR_REQ_MAY_UNMAP;
 use crate::driver::quorum::fanout::{Fanout, Tally, WINNER};
 use crate::driver::quorum::ledger::{ChildId, Event, Ranges, Section};
 use crate::driver::quorum::metadata::Metadata;
-use crate::driver::quorum::mirror::Member;
+use crate::driver::quorum::mirror::Replica;
 use crate::driver::quorum::roster::Role;
 use crate::driver::quorum::vote::is_zero;
 use crate::errno::Errno;
@@ -47,53 +47,53 @@ pub(super) struct Target<'a> {
     pub(super) metadata: &'a Metadata,
     pub(super) fanout: &'a Fanout,
     pub(super) index: usize,
-    pub(super) member: &'a Member,
+    pub(super) replica: &'a Replica,
 }
 
 impl<'a> Target<'a> {
     /// All children that the resync may use. A secondary may have failed over, so it is left alone.
     pub(super) fn all(metadata: &'a Metadata) -> impl Iterator<Item = Self> {
         let fanout = metadata.fanout();
-        let targets = fanout.mirror().members().iter().enumerate().map(move |(index, member)| Self {
+        let targets = fanout.mirror().replicas().iter().enumerate().map(move |(index, replica)| Self {
             metadata,
             fanout,
             index,
-            member,
+            replica,
         });
-        targets.filter(|target| !target.fanout.mirror().leads_to_secondary(target.member))
+        targets.filter(|target| !target.fanout.mirror().leads_to_secondary(target.replica))
     }
 
     /// The part of the node that can be written to the child: a short child grows only if the node's users may resize.
     pub(super) fn writable_range(self) -> ByteRange {
-        let (whole, child) = (self.fanout.mirror().whole(), self.member.child);
+        let (whole, child) = (self.fanout.mirror().whole(), self.replica.child);
         if child.may_grow() {
             whole
         } else {
-            whole.truncate(self.fanout.mirror().length_of(self.member))
+            whole.truncate(self.fanout.mirror().length_of(self.replica))
         }
     }
 
     /// Identifies a child that needs it, or finds out whether a plain child that has failed works again.
     pub(super) async fn probe(self, rq: &Request) {
         let began = self.fanout.mirror().now();
-        if self.fanout.mirror().role(self.member.id) != Role::Plain {
-            self.metadata.identify(rq, self.member).await;
+        if self.fanout.mirror().role(self.replica.id) != Role::Plain {
+            self.metadata.identify(rq, self.replica).await;
             return;
         }
-        if !self.member.has_failed() || !self.flush(rq).await {
+        if !self.replica.has_failed() || !self.flush(rq).await {
             return;
         }
         // QEMU passes no flush on to a server that was not written since the last one.
-        if self.member.is_remote() || self.member.has_unreadable() {
+        if self.replica.is_remote() || self.replica.has_unreadable() {
             // Each probe takes another sector, as any one of them may be bad.
-            let all = ByteRange::ALL.truncate(self.member.child.known_length());
+            let all = ByteRange::ALL.truncate(self.replica.child.known_length());
             let number = i64::try_from(began.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16).unwrap_or(0);
             let offset = number.checked_rem(all.bytes() / SECTOR).unwrap_or(0).saturating_mul(SECTOR);
             if !self.can_read(rq, all.advance(offset).truncate(SECTOR)).await {
                 return;
             }
         }
-        self.fanout.mirror().apply(Event::Recovered { child: self.member.id, began });
+        self.fanout.mirror().apply(Event::Recovered { child: self.replica.id, began });
     }
 
     /// Flushes the child. Returns whether that has succeeded.
@@ -102,7 +102,7 @@ impl<'a> Target<'a> {
         let flush = self.fanout.mirror().begin_child_flush();
         let has_succeeded = self.run(rq, &mut operations, Op::Flush, ByteRange::EMPTY).await.is_ok();
         if has_succeeded {
-            self.fanout.mirror().end_child_flush(self.member.id, &flush);
+            self.fanout.mirror().end_child_flush(self.replica.id, &flush);
         }
         has_succeeded
     }
@@ -117,8 +117,8 @@ impl<'a> Target<'a> {
     pub(super) fn section(self, range: ByteRange, reason: Reason) -> Option<Section> {
         let ledger = self.fanout.mirror().ledger();
         let mut section = ledger.first_section(range);
-        let is_source = section.sources.contains(&self.member.id);
-        section.sources.retain(|source| *source != self.member.id);
+        let is_source = section.sources.contains(&self.replica.id);
+        section.sources.retain(|source| *source != self.replica.id);
         self.drop_absent_sources(&mut section);
         (is_source == (reason == Reason::Unreadable) && section.is_definite()).then_some(section)
     }
@@ -126,7 +126,7 @@ impl<'a> Target<'a> {
     /// Lets the copy of a section do without the votes of members that are away, unless all sources are.
     pub(super) fn drop_absent_sources(self, section: &mut Section) {
         let is_present =
-            |source: &ChildId| !self.fanout.mirror().member_by_id(*source).is_some_and(Member::is_away);
+            |source: &ChildId| !self.fanout.mirror().replica_by_id(*source).is_some_and(Replica::is_away);
         if section.sources.iter().any(is_present) {
             section.sources.retain(is_present);
         }
@@ -142,11 +142,11 @@ impl<'a> Target<'a> {
         let Ok(mut operations) = self.fanout.buffers(rq, range.len()).await else {
             return Outcome::Postponed;
         };
-        let mut sources: Vec<(usize, &Member)> = mirror
-            .members()
+        let mut sources: Vec<(usize, &Replica)> = mirror
+            .replicas()
             .iter()
             .enumerate()
-            .filter(|(_, member)| section.sources.contains(&member.id))
+            .filter(|(_, replica)| section.sources.contains(&replica.id))
             .collect();
         let (count, is_source) = (sources.len(), |index| sources.iter().any(|(source, _)| *source == index));
         if self
@@ -169,7 +169,7 @@ impl<'a> Target<'a> {
                 Outcome::Unreadable(range)
             };
         }
-        let answered: Vec<ChildId> = sources.iter().map(|(_, member)| member.id).collect();
+        let answered: Vec<ChildId> = sources.iter().map(|(_, replica)| replica.id).collect();
         if mirror.ledger().has_revised(&answered, began) {
             return Outcome::Postponed;
         }
@@ -178,7 +178,7 @@ impl<'a> Target<'a> {
             if is_zero { Op::WriteZeroes(QBR_REQ_MAY_UNMAP) } else { Op::Copy { from: WINNER, flags: 0 } };
         let has_succeeded = self.run(rq, &mut operations, op, range).await.is_ok();
         mirror.apply(Event::Copied {
-            child: self.member.id,
+            child: self.replica.id,
             range,
             began,
             answered: &answered,

@@ -45,9 +45,9 @@ impl Turn<'_> {
         if self.mirror().has_superblocks() {
             self.rewrite_unreadable(rq).await;
         }
-        while self.may_go_on() && target.member.works() {
+        while self.may_go_on() && target.replica.works() {
             let chunks = self.next_batch(count);
-            let needs_flush = self.mirror().ledger().needs_flush(target.member.id);
+            let needs_flush = self.mirror().ledger().needs_flush(target.replica.id);
             if !needs_flush {
                 self.progress.note_flush();
             } else if chunks.is_empty() || self.progress.is_flush_due() {
@@ -75,13 +75,13 @@ impl Turn<'_> {
     }
 
     fn may_go_on(&self) -> bool {
-        !self.mirror().node().is_quiesced() && !self.target.member.is_secondary()
+        !self.mirror().node().is_quiesced() && !self.target.replica.is_secondary()
     }
 
     /// Up to `count` chunks that the child lacks, from the cursor on, or from the start if there is none behind the cursor. The
     /// cursor moves on whatever becomes of the chunks, so one that always fails doesn't hold up the others.
     fn next_batch(&mut self, count: usize) -> Vec<ByteRange> {
-        let (all, child) = (self.target.writable_range(), self.target.member.id);
+        let (all, child) = (self.target.writable_range(), self.target.replica.id);
         let ledger = self.target.fanout.mirror().ledger();
         let first_from = |offset| ledger.first_lacking(child, all.advance(offset));
         let mut next = first_from(self.progress.cursor).or_else(|| first_from(0));
@@ -131,7 +131,7 @@ impl Turn<'_> {
             let section = target.section(range, Reason::Lacked).filter(|section| !section.sources.is_empty());
             let is_starved =
                 section.as_ref().is_some_and(|section| !self.mirror().ledger().can_copy(section));
-            if is_starved || !self.may_go_on() || !target.member.works() || began.elapsed() > SLICE {
+            if is_starved || !self.may_go_on() || !target.replica.works() || began.elapsed() > SLICE {
                 self.progress.suspects.push(range);
                 return self.note_starvation(is_starved.then_some(range));
             }
@@ -161,17 +161,17 @@ impl Turn<'_> {
     // DIVERGES: a sector that one member can't read is rewritten; with the C driver it stays unreadable.
     async fn rewrite_unreadable(&mut self, rq: &Request) {
         let (began, target, all) = (Instant::now(), self.target, self.target.writable_range());
-        let failed = target.member.take_unreadable();
+        let failed = target.replica.take_unreadable();
         if self.progress.unreadable.is_empty() {
             let chunks = failed.within(all).flat_map(|range| range.widen_to(BLOCK).chunks(CHUNK));
             self.progress.unreadable = chunks
                 .map(|chunk| (ByteRange::between(chunk.offset(), chunk.end().min(all.end())), false))
                 .collect();
         }
-        while self.may_go_on() && target.member.works() && began.elapsed() < SLICE {
+        while self.may_go_on() && target.replica.works() && began.elapsed() < SLICE {
             let Some((range, is_bad)) = self.progress.unreadable.pop() else { break };
             let has_other_source =
-                |section: Section| section.sources.len() > 1 && section.sources.contains(&target.member.id);
+                |section: Section| section.sources.len() > 1 && section.sources.contains(&target.replica.id);
             if !self.mirror().ledger().sections(range).any(has_other_source) {
                 continue;
             }
@@ -184,7 +184,7 @@ impl Turn<'_> {
                 self.progress.unreadable.extend(halves.unwrap_or_else(|| vec![(range, true)]));
                 target.probe(rq).await;
                 // This failure is no news.
-                target.member.take_unreadable();
+                target.replica.take_unreadable();
             }
         }
     }
@@ -211,7 +211,7 @@ impl Turn<'_> {
         self.mirror().stats().warning(&format!(
             "quorum node '{}': the resync of {} can't get {} bytes at offset {}, and goes on trying: children that are in sync there {reason}",
             self.mirror().bs().name(),
-            self.target.member.label(),
+            self.target.replica.label(),
             range.bytes(),
             range.offset()
         ));

@@ -33,9 +33,9 @@ pub(crate) fn new_id() -> ChildId {
     ChildId(NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// The state of one child, from attach to detach. Any thread.
+/// The state of one child, plain or a member, from attach to detach. Any thread.
 #[derive(Debug)]
-pub(crate) struct Member {
+pub(crate) struct Replica {
     pub(crate) id: ChildId,
     pub(crate) child: Child,
     /// The child's name, such as "children.0".
@@ -44,7 +44,7 @@ pub(crate) struct Member {
     pub(crate) row: usize,
     /// The file name of the child's image when it was attached.
     pub(super) key: String,
-    /// Copies of the answers of the ledger and the roster; see [`Member::publish`].
+    /// Copies of the answers of the ledger and the roster; see [`Replica::publish`].
     refusal: AtomicI32,
     works: AtomicBool,
     is_silent: AtomicBool,
@@ -86,7 +86,7 @@ struct History {
     is_yanked: bool,
 }
 
-impl Member {
+impl Replica {
     /// A child that works. Main loop.
     pub(super) fn new(child: Child, row: usize) -> Self {
         Self {
@@ -220,7 +220,7 @@ impl Member {
         self.is_remote.load(Ordering::Relaxed)
     }
 
-    /// Updates [`Member::is_remote`], as a block job may have replaced the child's node. Main loop, or in a request.
+    /// Updates [`Replica::is_remote`], as a block job may have replaced the child's node. Main loop, or in a request.
     pub(crate) fn refresh_location(&self) {
         self.is_remote.store(self.child.is_remote(), Ordering::Relaxed);
     }
@@ -237,7 +237,7 @@ impl Member {
         }
     }
 
-    /// Whether a read has failed since [`Member::take_unreadable`].
+    /// Whether a read has failed since [`Replica::take_unreadable`].
     pub(crate) fn has_unreadable(&self) -> bool {
         !self.history.lock().unreadable.is_empty()
     }
