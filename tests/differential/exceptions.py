@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 """The findings that "Where we are worse, and why" in docs/divergences.md admits, by the name of the row.
 
-Each function gets the Evidence of a finding. No row admits wrong data or a crash.
+Each function gets the Evidence of a finding. No row admits a crash. Wrong data is admitted only in a qcow2 image
+that two processes have written at the same time.
 """
 
 from verdict import SECONDS, excess_operations
@@ -78,8 +79,8 @@ def other_clients(e):
     second_writers = [one for one in e.past if one.vm and one.step.kind.startswith("img_") and one.changes_data]
     if e.rule == "space":
         return bool(second_writers) and any(one.wrong or one.status for one in e.c.outcomes.values())
-    return (e.rule == "changes data where C refuses" and e.now in second_writers
-            and "Invalid argument" in e.theirs.message)
+    return (e.rule in ("changes data where C refuses", "wrong data", "failed")
+            and any("Invalid argument" in e.c.outcomes[one.step.number].message for one in second_writers))
 
 
 def extra_work_of_gluster(e):

@@ -438,11 +438,17 @@ def img_write(w, command):
         w.tool(f"{command} -t {cache(w)} {options} {w.words(w.top)}")
 
 
+def note_new_tables(w):
+    """A VM caches the tables of its qcow2 image, so a tool that changes them is a second writer."""
+    w.outcome.changes_data |= bool(w.vm) and w.top.format == "qcow2"
+
+
 @tool(6, "snapshots", action=("create", "apply", "apply", "delete"), is_valid=MOSTLY)
 def img_snapshot(w, action, is_valid):
     name = snapshot_name(w, action, is_valid)
     with snapshotting(w, action, name, w.content.uncached()):
         w.tool(f"qemu-img snapshot -{action[0]} {name} '{w.url(w.top)}'")
+    note_new_tables(w)
 
 
 @tool(2, "reopen and resize", mib=(1, 8, -3), preallocation=("off", "off", "falloc", "full"))
@@ -458,6 +464,7 @@ def img_resize(w, mib, preallocation):
                            "bitmap --remove", "check -r all"))
 def img_metadata(w, command):
     w.tool(f"qemu-img {command} {w.words(w.top)}{' bitmap' * command.startswith('bitmap')}")
+    note_new_tables(w)
 
 
 @tool(3, command=("create", "commit", "rebase -b ''"), is_local=BOTH)
