@@ -7,13 +7,13 @@ import signal
 from concurrent.futures import ThreadPoolExecutor
 
 from lib.harness import cases, check, check_equal, test
-from lib.nbd import WRITE
+from lib.nbd import WRITE, Client
 from lib.qmp import Daemon, Machine, QmpError
 from lib.quorum import answer, quorum_node
 from test_quorum_faults import cluster, guest_of, wait_for_message
 from test_quorum_kept import cut_power, when_connected
 from test_quorum_members import (HEADER, MIB, NEW, OLD, REPAIRS, act, check_healed, check_reads, members, nodes_of,
-                                 wait_until_in_sync, write)
+                                 qcow2_on, wait_until_in_sync, write)
 
 SUPERSEDED = "another process has opened the set"
 
@@ -85,6 +85,35 @@ def paused_vm_takes_the_set_when_it_runs(t):
             wait_for_message(old, SUPERSEDED)
             check_reads(t, new, NEW)
             check_healed(new, servers, NEW)
+
+
+@test()
+def paused_vm_does_not_write_with_the_qcow2_tables_of_before_the_old_vms_last_write(t):
+    with members(t, "abc", 2) as (old, *servers):
+        old.add(node := quorum_node(nodes_of(servers), 2))
+        check_equal(old.job("blockdev-create", {"options": {"driver": "qcow2", "file": "q", "size": MIB}}), None)
+        old.add(qcow2_on("q"))
+        with Machine(t.cell, t.work, "-S", "-blockdev", json.dumps(qcow2_on(node))) as new:
+            with Client(t.work, old.export("top"), "top") as guest:
+                guest.write(0, OLD[:512])
+            old.quit()
+            new.command("cont")
+            wait_for_message(new, "start this VM again")
+            with Client(t.work, new.export("top"), "top") as guest:
+                check(answer(guest.write, 65536, NEW[:512])[0], "the VM has written")
+
+
+@test()
+def paused_vm_does_not_take_the_set_from_a_vm_that_was_started_later(t):
+    with members(t, "abc", 2) as (crashed, *servers), Daemon(t.cell, t.work) as later:
+        crashed.add(node := quorum_node(nodes_of(servers), 2))
+        crashed.kill()
+        with Machine(t.cell, t.work, "-S", "-blockdev", json.dumps(node)) as paused:
+            later.add(node)
+            paused.command("cont")
+            wait_for_message(paused, SUPERSEDED)
+        write(t, later, NEW)
+        check_healed(later, servers, NEW)
 
 
 @test()

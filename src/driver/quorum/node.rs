@@ -213,11 +213,15 @@ impl Quorum {
     #[inline]
     pub async fn read(&self, rq: &Request, iov: &GuestIov<'_>, range: ByteRange) -> Result<(), Error> {
         self.resync.note_guest();
-        let _observing = self.start.before_query(rq, self.metadata()).await?;
+        let observing = self.start.before_read(rq, self.metadata(), range).await?;
         // With `fifo` only a read that the other children have failed needs an unread child.
         let is_fifo = self.mirror().options().pattern == ReadPattern::Fifo;
         let requests = if is_fifo { &self.requests } else { self.enter(rq).await };
-        requests.read(rq, iov, range).await
+        requests.read(rq, iov, range).await?;
+        if observing.is_some() {
+            self.start.note_read(iov, range);
+        }
+        Ok(())
     }
 
     /// Writes a range.

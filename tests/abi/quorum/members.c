@@ -2128,18 +2128,55 @@ TEST(sector_that_was_read_before_the_vm_ran_stays)
 
 TEST(session_that_can_not_begin_fails_the_request_and_begins_later)
 {
+    struct quorum_request *rq;
+    struct voters voters;
+
+    crash_with_a_marked_chunk(&voters, 2);
+    vm_is_in_prelaunch = true;
+    OPEN(&voters, AB ONE);
+    disk_fail(voters.disk[1], QBR_CHILD_READ, EIO);
+    rq = start(&voters, Q_ZERO, 0);
+    CHECK_CONTAINS(voters_resync(&voters, "lost:disk1"), "has taken the set");
+    pass_seconds(&voters, 2);
+    CHECK_INT(quorum_finish(rq), -EIO);
+    CHECK_CONTAINS(warnings_keep(0), "may have had newer data");
+    disk_restart(voters.disk[1]);
+    check_succeeds_within(&voters, start(&voters, Q_ZERO, 0), 4);
+    heal(&voters);
+    finish(&voters);
+}
+
+TEST(closed_set_survives_the_loss_of_a_member_before_the_vm_runs)
+{
     struct voters voters;
 
     create(&voters, 2, ONE);
     quorum.close(&voters.bs);
     vm_is_in_prelaunch = true;
     OPEN(&voters, AB ONE);
-    disk_fail(voters.disk[1], QBR_CHILD_WRITE, ENOSPC);
+    disk_fail(voters.disk[1], QBR_CHILD_WRITE, EIO);
+    vm_is_running = true;
+    write_durably(&voters, 0);
+    finish(&voters);
+}
+
+TEST(vm_writes_nothing_if_data_has_changed_that_it_has_read_before_it_ran)
+{
+    struct quorum_request *rq;
+    struct voters voters;
+
+    crash_with_a_marked_chunk(&voters, 2);
+    vm_is_in_prelaunch = true;
+    OPEN(&voters, AB ONE);
+    CHECK(reads_news(&voters, 0));
+    /* The older VM writes to a marked chunk, which changes no record. */
+    corrupt_durably(voters.disk[0], DATA_OFFSET);
+    corrupt_durably(voters.disk[1], DATA_OFFSET);
+    rq = start(&voters, Q_ZERO, 0);
+    pass_seconds(&voters, 4);
+    CHECK_INT(quorum_finish(rq), -EIO);
+    CHECK_CONTAINS(warnings_keep(0), "start this VM again");
     CHECK_INT(quorum_write_news(&voters.bs, 0, BYTES), -EIO);
-    CHECK_CONTAINS(warnings_keep(0), "Cannot write the superblocks of enough members: No space");
-    disk_restart(voters.disk[1]);
-    check_succeeds_within(&voters, start(&voters, Q_ZERO, 0), 4);
-    heal(&voters);
     finish(&voters);
 }
 

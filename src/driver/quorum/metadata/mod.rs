@@ -7,6 +7,7 @@
 mod header;
 mod kept;
 mod lease;
+mod observation;
 mod open;
 mod plain;
 mod reconcile;

@@ -7,6 +7,7 @@ use serde_json::{json, Value};
 
 use super::header::{self, Headers};
 use super::lease::TAKEOVER;
+use super::observation::Observation;
 use super::store::{FlushFailure, Metadata};
 use crate::driver::quorum::error::Error;
 use crate::driver::quorum::ledger::{ChildId, Event, Ranges, Stamp};
@@ -25,12 +26,14 @@ use crate::range::ByteRange;
 const ATTEMPTS: usize = 10;
 
 /// Why a set is opened.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Opening {
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Opening<'a> {
     /// The node is opened or activated.
     Fresh,
-    /// The session of a node begins that has served reads already.
-    AfterReads,
+    /// Likewise, in a VM that has not run yet. If another VM may have the set, the node only observes it.
+    BeforeVm(&'a Observation),
+    /// The session of a node begins that has observed its set.
+    AfterReads(&'a Observation),
     Action(Action),
 }
 
@@ -44,12 +47,13 @@ pub(crate) async fn find_members(metadata: &Metadata, rq: &Request) -> Result<bo
 }
 
 /// Opens the set of the children, or carries out an action. A writable node has the permission to write to its children.
-pub(crate) async fn open(metadata: &Metadata, rq: &Request, opening: Opening) -> Result<(), Error> {
+pub(crate) async fn open(metadata: &Metadata, rq: &Request, opening: Opening<'_>) -> Result<(), Error> {
     let mirror = metadata.mirror();
     // No round of the resync may use what an inactive node has read.
     metadata.mirror().set_loaded(false);
     mirror.decide(Kind::Set);
     let session = u64::try_from(random()? >> 64).unwrap_or_default();
+    let has_observed = matches!(opening, Opening::AfterReads(_));
     let bad_labels = match opening {
         Opening::Action(Action::Examine) => return examine(metadata, rq).await,
         Opening::Action(Action::Create { size, chunk }) => {
@@ -61,12 +65,11 @@ pub(crate) async fn open(metadata: &Metadata, rq: &Request, opening: Opening) ->
             let assembly = Assembly::choose(&winner, &candidates(&headers), session);
             load(metadata, &assembly.map_err(|refusal| refused(mirror, &refusal, &headers))?, session, began)
         }
-        Opening::Fresh | Opening::AfterReads => {
-            let (assembly, began) = take_over(metadata, rq, session).await?;
+        Opening::Fresh | Opening::BeforeVm(_) | Opening::AfterReads(_) => {
+            let (assembly, began) = take_over(metadata, rq, session, opening).await?;
             let lacking =
                 |replica: &Replica| (replica.id, mirror.ledger().lacking(replica.id, ByteRange::ALL));
-            let lacked: Vec<_> =
-                mirror.replicas().iter().filter(|_| opening == Opening::AfterReads).map(lacking).collect();
+            let lacked: Vec<_> = mirror.replicas().iter().filter(|_| has_observed).map(lacking).collect();
             let bad_labels = load(metadata, &assembly, session, began);
             keep_votes(mirror, &lacked);
             bad_labels
@@ -78,7 +81,7 @@ pub(crate) async fn open(metadata: &Metadata, rq: &Request, opening: Opening) ->
         metadata.settle(rq).await.map_err(Error::Start)?;
         match metadata.flush(rq, None).await {
             // Each member may have lost a vote. The resync makes one complete.
-            Err(FlushFailure::NoCompleteMember) if opening == Opening::AfterReads => {}
+            Err(FlushFailure::NoCompleteMember) if has_observed => {}
             Err(FlushFailure::NoCompleteMember) => return Err(Error::Start(Errno::EIO)),
             Err(FlushFailure::Children(errno) | FlushFailure::Own(errno)) => return Err(Error::Start(errno)),
             Ok(()) => {}
@@ -92,9 +95,23 @@ pub(crate) async fn open(metadata: &Metadata, rq: &Request, opening: Opening) ->
         };
         rq.join_all(working.collect::<Vec<_>>().into_iter(), claim).await;
     }
+    if let Opening::AfterReads(observation) = opening {
+        if !observation.still_holds(rq, metadata).await? {
+            return Err(give_up(
+                mirror,
+                "another VM has changed data that QEMU may have cached; start this VM again",
+            ));
+        }
+    }
     metadata.mirror().set_loaded(!mirror.bs().is_inactive() && !mirror.is_observing());
     mirror.wake_resync();
     Ok(())
+}
+
+/// Makes all further requests fail.
+fn give_up(mirror: &Mirror, reason: &str) -> Error {
+    mirror.supersede();
+    Error::Assembly(reason.to_owned())
 }
 
 /// Keeps the data that reads have returned before the session: a member that has lost a vote stays no source.
@@ -109,8 +126,19 @@ fn keep_votes(mirror: &Mirror, lacked: &[(ChildId, Ranges)]) {
 }
 
 /// Like [`assemble`]. If another session may still be writing, a writable node first stops that session.
-async fn take_over(metadata: &Metadata, rq: &Request, session: u64) -> Result<(Assembly, Stamp), Error> {
+async fn take_over(
+    metadata: &Metadata,
+    rq: &Request,
+    session: u64,
+    opening: Opening<'_>,
+) -> Result<(Assembly, Stamp), Error> {
     let (mirror, (assembly, began)) = (metadata.mirror(), assemble(metadata, rq).await?);
+    if matches!(opening, Opening::AfterReads(observation) if observation.is_overtaken(&assembly, session)) {
+        return Err(give_up(
+            mirror,
+            "another process has opened the set since this VM was started; stop this VM",
+        ));
+    }
     // Files and devices have locks.
     if assembly.is_closed() || !mirror.may_write() || !mirror.replicas().iter().any(Replica::is_remote) {
         return Ok((assembly, began));
@@ -118,6 +146,11 @@ async fn take_over(metadata: &Metadata, rq: &Request, session: u64) -> Result<(A
     let members: Vec<_> = assembly.headers().map(|(child, header)| (child, header.label)).collect();
     if members.len() < mirror.options().threshold {
         return Err(Error::Start(Errno::EIO));
+    }
+    if let Opening::BeforeVm(observation) = opening {
+        observation.begin(&assembly);
+        mirror.set_observing(true);
+        return Ok((assembly, began));
     }
     let claim = async |rq: &Request, (child, label)| {
         header::write_claim(rq, metadata.fanout(), child, label, session).await.ok().map(|()| child)
@@ -232,6 +265,9 @@ fn refused(mirror: &Mirror, refusal: &Refusal, headers: &Headers) -> Error {
         Refusal::SeveralSets => {
             "the children are members of different sets; compare them with 'qemu-block-rs quorum examine'"
                 .to_owned()
+        }
+        Refusal::NoRecord if candidates(headers).len() < headers.len() => {
+            "no superblock could be read".to_owned()
         }
         Refusal::NoRecord => {
             "no valid superblock was found; if 'qemu-block-rs quorum create' was interrupted, run it again"

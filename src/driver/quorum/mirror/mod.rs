@@ -176,10 +176,11 @@ impl Mirror {
 
     /// Why the operator's commands are refused, if the set is not this node's to change.
     pub(crate) fn command_refusal(&self) -> Option<&'static str> {
-        if self.is_observing() {
-            return Some("the quorum only reads its members until the VM has started; try again then");
+        if self.has_rival() {
+            return Some("another VM has opened the set");
         }
-        self.has_rival().then_some("another VM has opened the set")
+        (self.has_superblocks() && self.bs().is_writable() && !self.is_ready())
+            .then_some("the quorum only reads its members until the VM has started and has taken the set")
     }
 
     /// Whether as many children as the threshold work.

@@ -228,6 +228,12 @@ impl Assembly {
         members.filter_map(|(child, _)| Some((child.child, child.header.as_ref().ok()?)))
     }
 
+    /// The sessions that have written a member's record, or have claimed a member.
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = u64> + '_ {
+        let writers = self.record.history.iter().map(|point| point.session);
+        writers.chain(self.headers().filter_map(|(_, header)| header.claim))
+    }
+
     /// What each child is, and whether it has all flushed data.
     pub(crate) fn standings(&self) -> impl Iterator<Item = (ChildId, Standing, bool)> + '_ {
         self.children.iter().map(|(child, standing)| {
