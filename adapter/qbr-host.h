@@ -365,6 +365,11 @@ QBR_HOST_API bool qbr_host_child_is_on_gluster(BdrvChild *child);
  */
 QBR_HOST_API bool qbr_host_child_yank(BdrvChild *child);
 /*
+ * Ends the current connection of an NBD child, if the caller's operation is the only one in flight. The node
+ * connects again later. Returns whether a connection was ended. In the thread that has started the operation.
+ */
+QBR_HOST_API bool qbr_host_child_disconnect(BdrvChild *child);
+/*
  * Has the kernel discard what the server of an NBD child has not received, when the current connection is closed or the process dies.
  * Turns TCP keepalive on, without which a request that a dead host had received would wait for ever.
  * Does nothing for other children. In a request, while the child has no other operation that could make it reconnect.

@@ -655,6 +655,13 @@ bool qbr_host_child_yank(BdrvChild *child)
     return true;
 }
 
+bool qbr_host_child_disconnect(BdrvChild *child)
+{
+    int fd = qatomic_read(&qbr_protocol_node(child)->in_flight) == 1 ? qbr_nbd_socket(child) : -1;
+
+    return fd >= 0 && shutdown(fd, SHUT_RDWR) == 0;
+}
+
 char *qbr_host_child_filename(BdrvChild *child)
 {
     BlockDriverState *bs = qbr_protocol_node(child);

@@ -98,6 +98,7 @@ absent! {
     qbr_host_child_hides_reconnects(child: *mut BdrvChild) -> bool;
     qbr_host_child_has_remote_format(child: *mut BdrvChild) -> bool;
     qbr_host_child_is_on_gluster(child: *mut BdrvChild) -> bool;
+    qbr_host_child_disconnect(child: *mut BdrvChild) -> bool;
     qbr_host_child_set_socket_options(child: *mut BdrvChild);
     qbr_host_child_yank(child: *mut BdrvChild) -> bool;
     qbr_host_quorum_schedule_resync(node: *mut QbrQuorumNode, delay_ms: u32);

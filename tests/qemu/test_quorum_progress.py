@@ -70,6 +70,22 @@ def servers_of_an_idle_guest_are_restarted_in_turn_without_an_error(t):
             guest.flush()
 
 
+def drain_of_an_idle_guest(t, silent_count):
+    with members(t, "abc", 2, program=Machine, variables=QUICK) as (qemu, *servers):
+        qemu.add(quorum_node(nodes_of(servers), 2))
+        for server in servers[:silent_count]:
+            server.stop()
+        wait_for(lambda: list(states(qemu).values()).count("silent") == silent_count, 30, "the timeouts")
+        qemu.command("stop")
+        for server in servers:
+            server.go_on()
+        wait_until_in_sync(qemu)
+
+
+cases("quorum_progress", [(f"drain of an idle guest ends, and loses no member, with {count} silent",
+                           drain_of_an_idle_guest, count) for count in (1, 3)])
+
+
 @test()
 def vm_migrates_after_the_node_of_a_dead_member_was_deleted(t):
     def migrate():

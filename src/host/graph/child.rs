@@ -192,6 +192,14 @@ impl Child {
         unsafe { raw::qbr_host_child_yank(self.as_raw()) }
     }
 
+    /// Ends the child's current NBD connection, if the caller's operation is the only one in flight. The child
+    /// connects again later. Returns whether a connection was ended. In the request that has started the operation.
+    #[must_use]
+    pub fn disconnect(self) -> bool {
+        // SAFETY: valid by the constructor's contract.
+        unsafe { raw::qbr_host_child_disconnect(self.as_raw()) }
+    }
+
     /// Whether a format that caches its tables, such as qcow2, is above a remote node.
     #[must_use]
     pub fn has_remote_format(self) -> bool {

@@ -192,6 +192,22 @@ bool qbr_host_child_yank(BdrvChild *child)
     return disk->is_nbd;
 }
 
+bool qbr_host_child_disconnect(BdrvChild *child)
+{
+    struct disk *disk = child_disk(child);
+    unsigned in_flight = 0;
+
+    for (QbrChildOp op = 0; op < CHILD_OPS; op++) {
+        in_flight += disk->calls[op] - disk->ended[op];
+    }
+    if (!disk->is_nbd || in_flight != 1) {
+        return false;
+    }
+    disk->has_lost_connection = true;
+    disk_resume(disk);
+    return true;
+}
+
 char *qbr_host_child_filename(BdrvChild *child)
 {
     CHECK(!qbr_host_in_coroutine());

@@ -25,8 +25,9 @@ use super::settings::Settings;
 use super::superblock::DATA_OFFSET;
 use super::vote;
 use crate::errno::Errno;
-use crate::host::graph::{ChildOperations, Job, Target};
+use crate::host::graph::{ChildOperations, Job, Op, Target};
 use crate::host::{Pool, PoolGuard, Request};
+use crate::range::ByteRange;
 
 /// The way to the children of a node. Any thread.
 #[derive(Debug)]
@@ -114,7 +115,7 @@ impl Fanout {
         } else {
             job
         };
-        self.run_unshifted(rq, operations, job, wanted, Replica::refusal).await
+        self.run_unshifted(rq, operations, job, wanted, Replica::refusal, None).await
     }
 
     /// Like [`Fanout::run`], with offsets from the start of the children. The job also reaches children that wait to be identified.
@@ -127,7 +128,23 @@ impl Fanout {
     ) -> Result<(), Errno> {
         let refusal =
             |replica: &Replica| replica.refusal().filter(|_| !replica.works() && !replica.has_failed());
-        self.run_unshifted(rq, operations, job, wanted, refusal).await.inspect(|()| self.mirror.catch_up())
+        self.run_unshifted(rq, operations, job, wanted, refusal, None)
+            .await
+            .inspect(|()| self.mirror.catch_up())
+    }
+
+    /// Reads a range of the header of the member with that index, as a heartbeat.
+    pub(crate) async fn run_heartbeat(
+        &self,
+        rq: &Request,
+        operations: &mut ChildOperations,
+        range: ByteRange,
+        index: usize,
+    ) -> Result<(), Errno> {
+        let (job, replica) = (Job { op: Op::Read, range, event: None }, self.mirror.replicas().get(index));
+        self.run_unshifted(rq, operations, job, |other| other == index, Replica::refusal, replica).await?;
+        self.mirror.catch_up();
+        operations.result(index).map(drop)
     }
 
     #[inline]
@@ -138,6 +155,7 @@ impl Fanout {
         job: Job<'_>,
         wanted: impl Fn(usize) -> bool,
         refusal: impl Fn(&Replica) -> Option<Errno>,
+        heartbeat: Option<&Replica>,
     ) -> Result<(), Errno> {
         let replicas = self.mirror.replicas();
         let target = |index: usize| match replicas.get(index).filter(|_| wanted(index)) {
@@ -152,7 +170,7 @@ impl Fanout {
         if running.has_ended() {
             return Ok(());
         }
-        let mut silence = Silence::default();
+        let mut silence = Silence::new(heartbeat);
         let schedule_tick = || {
             if !needs_all {
                 self.watch.schedule(self.mirror.node());

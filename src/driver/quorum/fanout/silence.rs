@@ -6,6 +6,9 @@
 //! The timeout runs while as many other members as the threshold answer, even if they answer with errors.
 //! Once it has expired, the job waits only until the node can continue with the members that work *now*.
 //! These need not have taken part in the job: the request is repeated with them.
+//!
+//! A heartbeat is not abandoned, as no guest waits for it. If a drain does, the heartbeat ends its connection.
+//! Unlike a write it can do no harm later, so the member may connect again.
 
 use std::time::Duration;
 
@@ -14,6 +17,9 @@ use crate::driver::quorum::ledger::{ChildId, Event, Health};
 use crate::driver::quorum::mirror::{Delay, Mirror, Replica};
 use crate::errno::Errno;
 use crate::host::graph::{QuorumEvent, Running};
+
+/// After this many ticks a drain stops waiting for the heartbeat of a member that the node can do without.
+const HEARTBEAT_TICKS: u32 = 2 * TICKS_PER_SECOND;
 
 /// Follows the operations of one job that are still in flight.
 #[derive(Debug, Default)]
@@ -26,10 +32,17 @@ pub(super) struct Silence<'a> {
     pub(super) timed_out: Vec<(usize, ChildId)>,
     /// Show other jobs, and the status, which members this job has waited long for.
     delays: Vec<Delay<'a>>,
+    heartbeat: Option<(&'a Replica, Delay<'a>)>,
 }
 
 impl<'a> Silence<'a> {
-    /// Counts one tick. Returns whether all operations in flight have timed out.
+    /// For a job that is the `heartbeat` of that member, or for any other job.
+    #[inline]
+    pub(super) fn new(heartbeat: Option<&'a Replica>) -> Self {
+        Self { heartbeat: heartbeat.map(|replica| (replica, replica.heartbeat())), ..Self::default() }
+    }
+
+    /// Counts one tick. Returns whether to abandon the operations in flight, as all of them have timed out.
     // DIVERGES: a member that is silent while enough others have answered counts as failed after a timeout;
     // the C driver waits for it without a limit.
     #[cold]
@@ -65,7 +78,11 @@ impl<'a> Silence<'a> {
             .map(|replica| replica.id)
             .collect();
         let late: Vec<ChildId> = pending.iter().map(|(_, replica)| replica.id).collect();
-        if !mirror.ledger().can_do_without(&late, &usable, mirror.whole()) {
+        let is_needed = !mirror.ledger().can_do_without(&late, &usable, mirror.whole());
+        if mirror.node().is_quiesced() {
+            self.make_way(is_needed);
+        }
+        if is_needed {
             self.seek_stand_ins(mirror, has_expired);
             return false;
         }
@@ -77,7 +94,7 @@ impl<'a> Silence<'a> {
                 event.inspect(|event| event.bad(replica.child, Some(Errno::ETIMEDOUT)));
             }
         }
-        !late.is_empty() && self.timed_out.len() == late.len()
+        !late.is_empty() && self.timed_out.len() == late.len() && self.heartbeat.is_none()
     }
 
     /// Ends a job whose operations have completed, or were abandoned.
@@ -88,6 +105,16 @@ impl<'a> Silence<'a> {
             self.delays.clear();
             // The next round reports the new states.
             mirror.wake_resync();
+        }
+    }
+
+    /// Ends a heartbeat that holds up a drain. If that is impossible, the heartbeat becomes an ordinary job.
+    fn make_way(&mut self, is_needed: bool) {
+        let Some((replica, _)) = self.heartbeat else { return };
+        let is_due =
+            replica.is_overdue() || replica.is_silent() || (!is_needed && self.age > HEARTBEAT_TICKS);
+        if is_due && !replica.child.disconnect() {
+            self.heartbeat = None;
         }
     }
 

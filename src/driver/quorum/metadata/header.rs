@@ -162,22 +162,33 @@ impl Reader {
     }
 }
 
-/// The claims of the `chosen` members that work: a label and a session.
+/// Sends a heartbeat. Returns the session that has claimed the member, if the member answers with a claim.
+pub(super) async fn heartbeat(rq: &Request, fanout: &Fanout, child: ChildId) -> Option<u64> {
+    let replicas = fanout.mirror().replicas();
+    let index = replicas.iter().position(|replica| replica.id == child)?;
+    let mut operations = ChildOperations::new(replicas.len(), PAGE).ok()?;
+    fanout.run_heartbeat(rq, &mut operations, range(CLAIM, SECTOR), index).await.ok()?;
+    decode_claim(operations.bytes(index, SECTOR)).map(|(_, session)| session)
+}
+
+fn decode_claim(bytes: &[u8]) -> Option<(Label, u64)> {
+    Label::decode(bytes).ok().zip(Label::claim_in(bytes))
+}
+
+/// The claims of the members that work: a label and a session.
 pub(super) async fn read_claims(
     rq: &Request,
     fanout: &Fanout,
-    chosen: impl Fn(&Replica) -> bool,
 ) -> Result<Vec<(ChildId, (Label, u64))>, Errno> {
     let working: Vec<ChildId> = fanout
         .mirror()
         .replicas()
         .iter()
-        .filter(|replica| replica.works() && chosen(replica))
+        .filter(|replica| replica.works())
         .map(|replica| replica.id)
         .collect();
-    let decode = |bytes: &[u8]| Label::decode(bytes).ok().zip(Label::claim_in(bytes));
     let claims =
-        read(rq, fanout, range(CLAIM, SECTOR), |replica| working.contains(&replica.id), decode).await?;
+        read(rq, fanout, range(CLAIM, SECTOR), |replica| working.contains(&replica.id), decode_claim).await?;
     Ok(claims.into_iter().filter_map(|(child, claim)| Some((child, claim.ok()??))).collect())
 }
 

@@ -465,11 +465,8 @@ impl Metadata {
     /// Reads the claim of a member that works, which shows a failure of the member, or another session.
     pub(crate) async fn heartbeat(&self, rq: &Request, replica: &Replica) {
         let began = clock::coarse();
-        let claims = header::read_claims(rq, &self.fanout, |other| other.id == replica.id).await;
-        match claims.unwrap_or_default().pop() {
-            Some((_, (_, claim))) if Some(claim) == self.with_set(|set| set.session()) => {
-                self.lease.renew(began)
-            }
+        match header::heartbeat(rq, &self.fanout, replica.id).await {
+            Some(claim) if Some(claim) == self.with_set(|set| set.session()) => self.lease.renew(began),
             Some(_) => self.confirm(rq).await,
             None => {}
         }
@@ -491,7 +488,7 @@ impl Metadata {
             return;
         }
         let began = clock::coarse();
-        let claims = header::read_claims(rq, &self.fanout, |_| true).await.unwrap_or_default();
+        let claims = header::read_claims(rq, &self.fanout).await.unwrap_or_default();
         let (own, others): (Vec<_>, Vec<_>) =
             claims.into_iter().partition(|(_, (_, claim))| Some(*claim) == session);
         let rival = others.iter().find(|(_, (label, claim))| {

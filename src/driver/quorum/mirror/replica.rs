@@ -53,6 +53,8 @@ pub(crate) struct Replica {
     /// The jobs that have waited for the member for half of the timeout, and for all of it.
     slow_jobs: AtomicU32,
     overdue_jobs: AtomicU32,
+    /// The heartbeats that can make way for a drain by themselves.
+    heartbeats: AtomicU32,
     /// The periodic probes since the member last worked.
     failed_probes: AtomicU32,
     /// Whether COLO has started with this child as a secondary's disk. It stays set after a stop.
@@ -63,7 +65,7 @@ pub(crate) struct Replica {
     history: Mutex<History>,
 }
 
-/// Counts a job that has waited long for a member, until it is dropped.
+/// Counts a job that waits for a member, until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Delay<'a>(&'a AtomicU32);
 
@@ -102,6 +104,7 @@ impl Replica {
             needs_identification: AtomicBool::new(false),
             slow_jobs: AtomicU32::new(0),
             overdue_jobs: AtomicU32::new(0),
+            heartbeats: AtomicU32::new(0),
             failed_probes: AtomicU32::new(0),
             is_secondary: AtomicBool::new(false),
             is_remote: AtomicBool::new(child.is_remote()),
@@ -173,6 +176,12 @@ impl Replica {
         Delay(jobs)
     }
 
+    /// Records a heartbeat. Meanwhile the member is not yanked.
+    pub(crate) fn heartbeat(&self) -> Delay<'_> {
+        self.heartbeats.fetch_add(1, Ordering::Relaxed);
+        Delay(&self.heartbeats)
+    }
+
     /// Whether a job has waited for the member for at least half of the timeout.
     pub(crate) fn is_slow(&self) -> bool {
         self.slow_jobs.load(Ordering::Relaxed) > 0 || self.is_overdue()
@@ -227,7 +236,9 @@ impl Replica {
 
     /// Ends the child's NBD connection. Returns whether it had one, and this is the first time. Main loop.
     pub(crate) fn yank(&self) -> bool {
-        self.child.yank() && !std::mem::replace(&mut self.history.lock().is_yanked, true)
+        self.heartbeats.load(Ordering::Relaxed) == 0
+            && self.child.yank()
+            && !std::mem::replace(&mut self.history.lock().is_yanked, true)
     }
 
     pub(super) fn note_unreadable(&self, range: ByteRange) {
