@@ -230,6 +230,8 @@ impl Report {
             }
         }
         for replica in mirror.replicas() {
+            // A member may have been identified since its failure.
+            let error = replica.take_error().filter(|_| mirror.has_superblocks() && replica.works());
             if said.children.contains(&replica.id) {
                 if is_in_sync(metadata, replica) && !is_searching {
                     said.children.retain(|child| *child != replica.id);
@@ -237,6 +239,7 @@ impl Report {
                 }
             } else if let Some(problem) = problem(metadata, replica) {
                 said.children.push(replica.id);
+                let problem = error.map_or(problem, |errno| format!("has failed ({errno})"));
                 let bytes = mirror.ledger().lacking_bytes(replica.id, whole);
                 mirror.stats().warning(&format!(
                     "quorum node '{name}' is degraded: {} {problem}, and lacks {bytes} bytes so far",

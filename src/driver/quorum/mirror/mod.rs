@@ -613,6 +613,7 @@ impl Mirror {
         if is_expected {
             return None;
         }
+        replica.note_error(errno);
         if op == FailedOp::Read && range.offset() >= self.data_offset() {
             replica.note_unreadable(range.shift(self.data_offset().saturating_neg()));
         }

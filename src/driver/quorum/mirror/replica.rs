@@ -80,6 +80,8 @@ impl Drop for Delay<'_> {
 struct History {
     /// The ranges of failed reads.
     unreadable: Ranges,
+    /// The last error that no message has reported.
+    error: Option<Errno>,
     /// How often the child has fallen silent, and when last.
     timeouts: Option<(u32, Instant)>,
     /// What is left of the child's suspension.
@@ -239,6 +241,15 @@ impl Replica {
         self.heartbeats.load(Ordering::Relaxed) == 0
             && self.child.yank()
             && !std::mem::replace(&mut self.history.lock().is_yanked, true)
+    }
+
+    pub(super) fn note_error(&self, errno: Errno) {
+        self.history.lock().error = Some(errno);
+    }
+
+    /// The child's last error since the last call.
+    pub(crate) fn take_error(&self) -> Option<Errno> {
+        self.history.lock().error.take()
     }
 
     pub(super) fn note_unreadable(&self, range: ByteRange) {

@@ -25,6 +25,10 @@ const PIECE: usize = 8 << 10;
 /// The unit of a vote.
 const SECTOR: u32 = 512;
 
+/// How often a read is repeated on members that are full. They can be read, but each flush that fails takes them
+/// out of use until their next identification.
+const FULL_ATTEMPTS: u32 = 8;
+
 /// One attempt at a read.
 #[derive(Debug, Clone, Copy)]
 struct Read<'a> {
@@ -71,6 +75,7 @@ impl Requests {
         range.check_memory(iov.bytes())?;
         let (mirror, event) = (self.mirror(), QuorumEvent::new(QuorumOp::Read, range));
         let (mut retries, mut has_asked_again) = (Retries::default(), false);
+        let mut full_attempts = 0..FULL_ATTEMPTS;
         loop {
             let read = Read { iov, range, event, began: mirror.now() };
             let has_left_out_children = mirror.may_differ(range);
@@ -79,6 +84,11 @@ impl Requests {
                 Ok(()) => return Ok(()),
                 Err(Miss::Revised) => {}
                 Err(Miss::Children(_)) if self.metadata.has_stand_in(rq, read.began, &mut retries).await => {}
+                Err(Miss::Children(Errno::ENOSPC))
+                    if mirror.has_superblocks() && full_attempts.next().is_some() =>
+                {
+                    self.metadata.has_returned(rq, &mut Retries::default()).await;
+                }
                 // A plain child is a source again. Ask once, or a bad sector could loop beside writes.
                 Err(Miss::Children(_))
                     if has_left_out_children
