@@ -148,7 +148,7 @@ static void qbr_node_unref(QbrQuorumNode *node)
  * closed, or is drained; the timer then expires again. With the graph locked: a writer may drain or close the
  * node, and would wait for a request in flight.
  */
-static BlockDriverState *qbr_begin_timed_request(QbrQuorumNode *node, QEMUTimer *timer)
+static inline BlockDriverState *qbr_begin_timed_request(QbrQuorumNode *node, QEMUTimer *timer)
 {
     BlockDriverState *bs = node->bs;
 
