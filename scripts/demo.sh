@@ -12,6 +12,8 @@ source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 # sudo hands on what begins with QBR_.
 export QBR_DEMO_SUITE=${QBR_DEMO_SUITE:-${DEMO_SUITE:-}}
+is_debian || QBR_DEMO_SUITE=${QBR_DEMO_SUITE:-trixie}
+need_debian "$@"
 need_root "$@"
 need_mounts
 
@@ -35,10 +37,7 @@ result() { printf '    %s%s%s\n' "$green" "$*" "$plain"; }
 
 # --- where the commands run --------------------------------------------------------------------------------------
 
-codename=$(. /etc/os-release && echo "${VERSION_CODENAME:-}")
-case $codename in bookworm | trixie) ;; *) [[ -n $QBR_DEMO_SUITE ]] ||
-    die "this shows Debian 12 or 13, and this machine runs neither: choose with DEMO_SUITE=bookworm or DEMO_SUITE=trixie" ;; esac
-suite=${QBR_DEMO_SUITE:-$codename}
+suite=${QBR_DEMO_SUITE:-$(host_suite)}
 case $suite in
 bookworm) release=12 series=7.2 ;;
 trixie) release=13 series=10.0 ;;
@@ -48,7 +47,7 @@ esac
 # Why the installed QEMU is not the one to show; nothing when it is.
 why_not_installed() {
     local version
-    [[ -z $QBR_DEMO_SUITE ]] || { echo "DEMO_SUITE asks for it"; return; }
+    [[ -z $QBR_DEMO_SUITE ]] || { echo "DEMO_SUITE asks for it, or this is another distribution"; return; }
     package_installed qemu-utils || { echo "no QEMU is installed on this machine"; return; }
     version=$(dpkg-query -W -f '${Version}' qemu-utils)
     [[ $version == 1:${series}[.+]* && $version != *~bpo* ]] ||
@@ -207,7 +206,12 @@ reason=$(why_not_installed)
 if [[ -n $reason ]]; then
     tree=$suite
     step "Debian $release's QEMU from a private tree, as $reason"
-    debian "QBR_BUILD=$QBR_BUILD/in-$suite" "QBR_SRC=${QBR_SRC:-$QBR_BUILD/src}" "$QBR_TOP/scripts/modules.sh" > /dev/null
+    if [[ $QBR_BUILD/roots/$suite -ef / ]]; then
+        # This script runs in that tree, so make check can use the same archive.
+        "$QBR_TOP/scripts/test/cell.sh" --prepare-only "debian$release"
+    else
+        debian "QBR_BUILD=$QBR_BUILD/in-$suite" "QBR_SRC=${QBR_SRC:-$QBR_BUILD/src}" "$QBR_TOP/scripts/modules.sh" > /dev/null
+    fi
     modules=$QBR_BUILD/in-$suite/modules
 else
     tree=''

@@ -7,6 +7,7 @@ set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
+need_debian "$@"
 need_root "$@"
 need_mounts
 need_packages python3 e2fsprogs iproute2

@@ -5,8 +5,10 @@
 #   say TEXT, step TEXT, die TEXT          progress and errors, on standard error
 #   cannot TEXT                            like die, with exit status 77: what this machine can't do; `make check` skips it
 #   run_logged NAME CMD...                 run CMD with its output in build/log/NAME.log; on failure show the end of it
+#   run_long NAME CMD...                   the same, and show the time and the last line of the log twice a minute
 #   need_root "$@"                         re-run the calling script with sudo when not root: for what starts servers or mounts
 #   need_build "$@"                        the same, but only where files in the build folder are root's: for all that just builds
+#   need_debian "$@"                       on another distribution, re-run the calling script in the private tree of Debian 13
 #   need_mounts                            end with a clear message where file systems can't be mounted
 #   hand_to_builder DIRECTORY              give it to a user id that nothing else has; "${AS_BUILDER[@]}" CMD runs CMD with that id
 #   need_packages PACKAGE...               install the packages that are missing, and only those; nothing with QBR_NO_INSTALL=1
@@ -73,6 +75,19 @@ run_logged() {
     return "$status"
 }
 
+run_long() {
+    local status=0 began=$SECONDS ticker line shown=''
+    # The ticker ends when its input is closed, also if this script is killed.
+    exec {ticker}> >(until read -rt 30 || (($? < 128)); do
+        line=$(tail -n 1 "$QBR_LOG/$1.log" | sed 's/^ *//' | cut -c 1-90)
+        say "$((SECONDS - began)) s: $([[ $line != "$shown" ]] && echo "$line" || echo 'still running')"
+        shown=$line
+    done)
+    run_logged "$@" || status=$?
+    exec {ticker}>&-
+    return "$status"
+}
+
 # Whether root's rights are there, or can be had by sudo. QBR_NO_ROOT=1: don't ask for them.
 may_be_root() { ((EUID == 0)) || { [[ -z ${QBR_NO_ROOT:-} ]] && command -v sudo > /dev/null; }; }
 
@@ -108,6 +123,28 @@ need_build() {
 need_mounts() {
     unshare --mount --propagation private true 2> /dev/null ||
         cannot "this needs to mount file systems, and may not do so here; in a container: --privileged"
+}
+
+# Whether this machine has the packages of Debian 12 or 13. Proxmox has Debian's os-release, and its own QEMU and Ceph.
+is_debian() {
+    case $(. /etc/os-release 2> /dev/null && echo "${ID:-} ${VERSION_CODENAME:-}") in
+    'debian bookworm' | 'debian trixie') command -v apt-get > /dev/null && ! command -v pveversion > /dev/null ;;
+    *) return 1 ;;
+    esac
+}
+
+# The script calls it first thing, with its own arguments.
+need_debian() {
+    local name keep=()
+    ! is_debian || return 0
+    need_root "$@"
+    step "this is not Debian 12 or 13, so everything runs in a private tree of Debian 13"
+    "$QBR_TOP/scripts/servers/root.sh" create trixie
+    [[ ! -d ${QEMU:-} ]] || export QBR_MOUNT=$QEMU
+    for name in QEMU DRIVER STEPS; do
+        [[ -z ${!name:-} ]] || keep+=("$name=${!name}")
+    done
+    exec "$QBR_TOP/scripts/servers/in-root" trixie "${keep[@]}" bash "$(realpath "$0")" "$@"
 }
 
 # Any process with the id of a build could change its files through /proc/PID/cwd, and so the scripts that root runs at
@@ -219,7 +256,7 @@ debian_mirror() {
 
 # Proxy, certificates, credentials and date checks. No hook, and nothing that weakens the check of signatures.
 apt_transport_settings() {
-    apt-config dump | grep -Ei '^(Acquire::(https?|ftp|tor|Check-Valid-Until|Check-Date|ForceIPv[46])(::[^ ]*)?|Dir::Etc::netrc(parts)?) "' || true
+    apt-config dump 2> /dev/null | grep -Ei '^(Acquire::(https?|ftp|tor|Check-Valid-Until|Check-Date|ForceIPv[46])(::[^ ]*)?|Dir::Etc::netrc(parts)?) "' || true
 }
 
 # What scripts/build/archive.sh needs, besides Rust.
@@ -227,17 +264,22 @@ archive_packages() {
     echo gcc g++ libc6-dev binutils pkg-config libclang-dev libglusterfs-dev librados-dev libradospp-dev libcryptsetup-dev libssl-dev
 }
 
+# Whether the version $1 is $2 or newer.
+is_at_least() { printf '%s\n' "$2" "$1" | sort -VC; }
+
 # Whether the program $1 exists and is 1.85 or newer.
 rust_is_new() {
     local version
     version=$("$1" --version 2> /dev/null | awk '{ print $2 }') && [[ $version == [0-9]*.[0-9]* ]] || return 1
-    [[ $(printf '%s\n' 1.85 "$version" | sort -V | head -n 1) == 1.85 ]]
+    is_at_least "$version" 1.85
 }
 
 # The packages with this release's own Rust, or nothing when there is a cargo and a rustc that will do.
 rust_packages() {
     if [[ -n ${QBR_NO_INSTALL:-} ]] || { rust_is_new cargo && rust_is_new rustc; }; then return; fi
     if [[ $(host_suite) != bookworm ]]; then
+        is_debian || is_at_least "$(apt-cache show --no-all-versions rustc 2> /dev/null | sed -n 's/^Version: //p')" 1.85 ||
+            die "Rust 1.85 or newer is needed. Put its cargo and rustc into PATH, for example with rustup"
         echo rustc cargo
     # Debian 12's plain rustc is 1.63; the -web packages replace it, which is the user's decision when it is there.
     elif package_installed rustc || package_installed cargo; then

@@ -8,7 +8,10 @@ qemu_source_version() {
 }
 
 # What fetching a source package needs.
-source_packages() { echo dpkg-dev patch xz-utils ca-certificates debian-archive-keyring; }
+source_packages() {
+    echo dpkg-dev patch xz-utils ca-certificates
+    ! is_debian || echo debian-archive-keyring
+}
 
 # The Debian packages that configuring QEMU version $1 needs, with the libraries that show in its headers and those of the
 # drivers that exist here.
@@ -30,12 +33,12 @@ qemu_python() {
     local src=$1 need have venv=$QBR_BUILD/tools/meson
     need=$(sed -n 's/^meson *=.*accepted *= *">=\([0-9.]*\)".*/\1/p' "$src/pythondeps.toml" 2>/dev/null | head -1)
     have=$(/usr/bin/meson --version 2>/dev/null || echo 0)
-    if [[ -z $need ]] || dpkg --compare-versions "$have" ge "$need"; then
+    if [[ -z $need ]] || is_at_least "$have" "$need"; then
         echo /usr/bin/python3
         return
     fi
     have=$("$venv/bin/meson" --version 2>/dev/null || echo 0)
-    if dpkg --compare-versions "$have" lt "$need"; then
+    if ! is_at_least "$have" "$need"; then
         step "meson $need or newer is needed and this system has an older one: putting meson 1.7 into ${venv#"$QBR_BUILD/"} under the build folder"
         rm -rf "$venv"
         run_logged meson-venv /usr/bin/python3 -m venv "$venv"

@@ -12,6 +12,7 @@
 #
 # apt's own sources are neither used nor changed: a private configuration with deb-src lines only, with its own lists and cache,
 # stands in their place. Of the host's configuration it has only proxy, credentials, certificates and date checks.
+# On another distribution, such as Ubuntu, `installed` takes the source from the host's own repositories.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -35,6 +36,7 @@ write_sources() {
     main=$(debian_mirror main)
     [[ -n $main ]] || die "apt has no source of the origin Debian, so QEMU's source cannot be fetched; run 'apt-get update', or name a mirror" \
         "(QBR_MIRROR; for qemu-block-rs-auto, MIRROR in /etc/default/qemu-block-rs)"
+    [[ -f $KEYRING ]] || die "$KEYRING is missing (package debian-archive-keyring)"
     security=$(debian_mirror security)
     for suite in "${suites[@]}"; do
         echo "deb-src [signed-by=$KEYRING] $main $suite main"
@@ -122,7 +124,7 @@ fetch() {
     mkdir -p "$files" || die "$files could not be made"
     # apt keeps a file that is there only if it has the checksum in the lists.
     (cd "$files" && private_apt apt-get -q source --download-only --only-source "qemu=$version") > "$log" 2>&1 < /dev/null || return 1
-    step "unpacking it with Debian's patches"
+    step "unpacking it with the distribution's patches"
     (cd "$tmp" && run_logged qemu-unpack dpkg-source --no-check -x "$files"/*.dsc tree) ||
         die "the source of QEMU $version could not be unpacked"
     # The sources of firmware are two thirds of the tree, and no build here reads them.
@@ -139,7 +141,6 @@ fetch() {
 prepare() {
     # shellcheck disable=SC2046
     need_packages $(source_packages)
-    [[ -f $KEYRING ]] || die "$KEYRING is missing (package debian-archive-keyring)"
     mkdir -p "$SRC" "$APT_DIR" "$QBR_LOG"
     exec 9> "$SRC/.lock"
     flock 9
@@ -166,8 +167,31 @@ by_number() {
     echo "$folder"
 }
 
+# from_own_sources VERSION: on another distribution, fetches from a private copy of apt's sources, made into deb-src.
+from_own_sources() {
+    local list parts file folder=$SRC/qemu-${1#*:}
+    eval "$(apt-config shell list Dir::Etc::sourcelist/f parts Dir::Etc::sourceparts/d)"
+    rm -rf "$APT_DIR"/{sources.list,sources.list.d,updated}
+    mkdir -p "$APT_DIR"/{sources.list.d,lists/partial,cache/archives/partial}
+    # A source may have a password.
+    chmod 700 "$APT_DIR/sources.list.d"
+    for file in "$list" "$parts"*.list "$parts"*.sources; do
+        [[ ! -r $file ]] || sed -E 's/^[[:space:]]*deb[[:space:]]/deb-src /; s/^Types:.*/Types: deb-src/' "$file" \
+            >> "$APT_DIR/sources.list.d/${file##*/}"
+    done
+    echo "Dir::Etc::sourceparts \"$APT_DIR/sources.list.d\";" >> "$APT_DIR/apt.conf"
+    step "reading the source package lists of this machine's apt sources (private copy)"
+    # Many repositories have no source packages.
+    private_apt apt-get -q update > "$QBR_LOG/apt-sources.log" 2>&1 < /dev/null || true
+    grep -qxF "$1" <<< "$(known_versions)" || fail_with_log apt-sources \
+        "apt's sources lack the source of the installed QEMU, $1. Update QEMU, or unpack that source and set QEMU_SOURCE=FOLDER"
+    fetch "$1" "$folder" || fail_with_log qemu-source "the source of QEMU $1 could not be downloaded"
+    echo "$folder"
+}
+
 installed() {
     local binary source wanted folder f versions newer advice own_lists_are_incomplete listed=''
+    command -v dpkg-query > /dev/null || die "without dpkg the source of the installed QEMU can't be fetched; set QEMU_SOURCE=FOLDER"
     binary=$(dpkg-query -W -f '${Version}' qemu-utils 2> /dev/null || true)
     [[ -n $binary ]] ||
         die "no distribution QEMU is installed here (package qemu-utils): apt-get install qemu-utils"
@@ -180,6 +204,10 @@ installed() {
         done
     done
     prepare
+    if [[ $(. /etc/os-release && echo "${ID:-}") != debian && -z ${QBR_MIRROR:-} ]]; then
+        from_own_sources "$source"
+        return
+    fi
     suites=("$(host_suite)")
     [[ $source != *~bpo* ]] || suites=("${suites[0]}-backports")
     refresh_lists

@@ -20,6 +20,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 source "$(dirname "${BASH_SOURCE[0]}")/../build/qemu-common.sh"
 
 KEYRING=/usr/share/keyrings/debian-archive-keyring.gpg
+PATH=$PATH:/usr/sbin:/sbin
 
 usage() {
     sed -n '5,9s/^# \{0,1\}//p' "${BASH_SOURCE[0]}" >&2
@@ -122,10 +123,17 @@ stamp_matches() { [[ -f $2/.complete && $(< "$2/.complete") == "$(packages "$1" 
 
 bootstrap() {
     local suite=${1%%-*} tmp=$2 proxy='' cache=$QBR_BUILD/cache/apt/$1
-    [[ -x /usr/sbin/debootstrap && -f $KEYRING ]] || need_packages debootstrap debian-archive-keyring
-    [[ -e /usr/share/debootstrap/scripts/$suite ]] || die "debootstrap on this machine does not know $suite"
-    eval "$(apt-config shell proxy Acquire::http::Proxy)"
+    local debootstrap=(debootstrap "--keyring=$KEYRING") tools=$QBR_BUILD/tools/debootstrap
+    eval "$(apt-config shell proxy Acquire::http::Proxy 2> /dev/null)"
     [[ ${proxy:-DIRECT} == DIRECT ]] || export http_proxy=$proxy
+    if is_debian; then
+        [[ -x /usr/sbin/debootstrap && -f $KEYRING ]] || need_packages debootstrap debian-archive-keyring
+        [[ -e /usr/share/debootstrap/scripts/$suite ]] || die "debootstrap on this machine does not know $suite"
+    else
+        "$QBR_TOP/scripts/servers/debootstrap.sh" fetch "$(mirror main http://deb.debian.org/debian/)" "$tools"
+        debootstrap=(env "DEBOOTSTRAP_DIR=$tools/usr/share/debootstrap" "$tools/usr/sbin/debootstrap" --arch=amd64
+            "--keyring=$tools$KEYRING" --force-check-gpg)
+    fi
     rm -rf --one-file-system "$tmp"
     mkdir -p "$tmp" "$cache/partial"
     # debootstrap takes a container without this right for a file system that is mounted with noexec.
@@ -133,7 +141,7 @@ bootstrap() {
         cannot "this needs to make device files, and may not do so in $tmp; in a container: --privileged, and not rootless"
     rm "$tmp/null"
     step "making a Debian $suite tree (about a minute)"
-    run_logged "root-$suite" debootstrap --variant=minbase --keyring="$KEYRING" --cache-dir="$cache" \
+    run_logged "root-$suite" "${debootstrap[@]}" --variant=minbase --cache-dir="$cache" \
         "$suite" "$tmp" "$(mirror main http://deb.debian.org/debian/)" ||
         die "debootstrap $suite failed"
 }
@@ -157,7 +165,7 @@ install_packages() {
         run_logged "root-$suite" tree_apt "$root" dist-upgrade || die "upgrading the $suite tree failed"
     say "installing its packages"
     # shellcheck disable=SC2046
-    run_logged "root-$suite" tree_apt "$root" install $(packages "$suite") || die "installing packages in the $suite tree failed"
+    run_long "root-$suite" tree_apt "$root" install $(packages "$suite") || die "installing packages in the $suite tree failed"
     if ((${#newer[@]})); then
         run_logged "root-$suite" tree_apt "$root" install --download-only -t "${newer[@]}" ||
             cannot "the packages of ${newer[0]} could not be fetched"
@@ -187,8 +195,9 @@ create() {
 }
 
 versions() {
-    dpkg-query --admindir="$1/var/lib/dpkg" -W -f '${db:Status-Abbrev}${Package}=${Version}\n' \
-        qemu-utils glusterfs-server ceph-osd rustc rustc-web 2> /dev/null | sed -n 's/^ii *//p'
+    awk '/^Package: / { name = $2 } /^Status: / { is_installed = $4 == "installed" }
+        /^Version: / && is_installed && name ~ /^(qemu-utils|glusterfs-server|ceph-osd|rustc|rustc-web)$/ { print name "=" $2 }' \
+        "$1/var/lib/dpkg/status"
 }
 
 # Processes whose root directory is this tree.
@@ -222,6 +231,7 @@ run)
     ;;
 create)
     need_root "$@"
+    is_debian || "$QBR_TOP/scripts/servers/debootstrap.sh" programs
     need_mounts
     create "$suite" "$root"
     ;;

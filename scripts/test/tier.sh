@@ -11,8 +11,16 @@ source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
 source "$(dirname "${BASH_SOURCE[0]}")/../build/qemu-common.sh"
 
 tier=${1:-}
+if [[ -n ${QEMU:-} ]]; then
+    [[ $tier == check && -f $QEMU/VERSION && -f $QEMU/block/meson.build ]] ||
+        die "QEMU=$QEMU: only make check takes this variable, and it has to name a source directory of QEMU"
+    QEMU=$(realpath "$QEMU")
+fi
 runner=(python3 "$QBR_TOP/scripts/test/runner.py" "$tier" "$(host_suite)")
 [[ ${STEPS:-} != list ]] || exec "${runner[@]}"
+
+# With QBR_NO_INSTALL=1 the user vouches for this machine's own tools, which are enough for make quick.
+[[ $tier == quick && -n ${QBR_NO_INSTALL:-} ]] || need_debian "$@"
 
 # What the steps need on this machine. It is installed beforehand, as two apt-get can't run at the same time.
 packages() {
@@ -22,7 +30,7 @@ packages() {
     source_packages
     qemu_packages 7.2
     blkio_packages 10.0
-    echo librbd-dev python3-rados glusterfs-common libgnutls28-dev libfdt-dev libslirp-dev flex bison debootstrap e2fsprogs iproute2 strace
+    echo clang-19 librbd-dev python3-rados glusterfs-common libgnutls28-dev libfdt-dev libslirp-dev flex bison debootstrap e2fsprogs iproute2 strace
 }
 
 if ((EUID)) && [[ $tier != quick ]]; then
