@@ -21,6 +21,16 @@ if drivers.length() > 0
     error('give -Dqemu_source=FOLDER and -Dqemu_build=FOLDER (or run scripts/modules.sh, which does)')
   endif
 
+  # With these files among the arguments, the check runs again when they change.
+  run_command('true', files(qemu_source / 'block/io.c', qemu_source / 'block/nbd.c'), check: true)
+  review = run_command(find_program('python3'), files('scripts/build/review-qemu.py'), '--check', qemu_source, drivers,
+                       check: false)
+  if review.returncode() != 0
+    error(review.stderr().strip())
+  elif review.stderr() != ''
+    message(review.stderr().strip())
+  endif
+
   qemu_cflags = run_command(find_program('python3'), files('scripts/build/qemu-cflags.py'), qemu_build,
                             check: true).stdout().strip().split('\n')
   # The names of source files in messages don't tell where it was built.
@@ -119,7 +129,9 @@ headers = files('include/qemu-block-rs.h', 'adapter/qbr-host.h')
 install_headers(headers, subdir: 'qemu-block-rs')
 install_data('include/qemu-block-rs.h', install_dir: data / 'include')
 install_subdir('adapter', install_dir: data)
-install_data('scripts/build/integrate.py', install_dir: data / 'scripts/build', install_mode: 'rwxr-xr-x')
+install_data('scripts/build/integrate.py', 'scripts/build/review-qemu.py', install_dir: data / 'scripts/build',
+             install_mode: 'rwxr-xr-x')
+install_data('scripts/build/review-qemu.json', install_dir: data / 'scripts/build')
 install_man('docs/qemu-block-rs.7')
 configure_file(input: 'packaging/qemu-block-rs.pc.in',
                output: 'qemu-block-rs.pc',

@@ -60,6 +60,8 @@ need_packages binutils $(qemu_packages "$number") $(blkio_packages "$number") $r
 src=$("$QBR_TOP/scripts/build/qemu-source.sh" "${QEMU_SOURCE:-installed}")
 [[ $version == *" $(< "$src/VERSION") "* || $version == *" $(< "$src/VERSION")" ]] ||
     die "$src is QEMU $(< "$src/VERSION"), but the installed one is: $version"
+# meson checks this too, but a warning would stay in its log.
+python3 "$QBR_TOP/scripts/build/review-qemu.py" --check "$src" "${DRIVERS[@]}" || die "the drivers don't fit this QEMU"
 headers=$WORK/qemu
 "$QBR_TOP/scripts/build/qemu-headers.sh" --release-config --pkgversion "$pkgversion" --to "$headers" "$src" > /dev/null
 

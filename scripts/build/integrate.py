@@ -393,6 +393,9 @@ def apply(tree, names, archive):
     """Bring the tree to the wanted state; returns whether anything had to be done."""
     tree.check_unchanged()
     files = wanted_files(tree.original, names, archive)
+    review = [sys.executable, os.path.join(TOP, "scripts", "build", "review-qemu.py"), "--check", tree.path, *names]
+    if subprocess.run(review, check=False).returncode:
+        raise Refused(f"{tree.path}: QEMU's private code is not as the drivers assume; nothing was changed")
     settings = {"version": read(tree.at("VERSION")).decode().strip(), "drivers": names, "archive": archive}
     if tree.record is None:
         tree.record = {"files": {}}

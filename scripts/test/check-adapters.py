@@ -164,11 +164,10 @@ def check_module_block(source, texts):
     report(name, [] if have == want else [f"expected {want}", f"found    {have}"])
 
 
-def check_nbd_channel(source):
-    """QBR_NBD_CHANNEL of qbr-compat.h depends on it."""
-    with open(os.path.join(source, "block", "nbd.c"), encoding="utf-8") as stream:
-        is_first = re.search(r"struct BDRVNBDState \{\s*QIOChannel \*ioc;", stream.read())
-    report(f"the NBD driver of {os.path.basename(source)} has its channel as its first field", [] if is_first else ["see QBR_NBD_CHANNEL"])
+def check_assumptions(source):
+    done = subprocess.run([sys.executable, os.path.join(TOP, "scripts", "build", "review-qemu.py"), "--check", source, *EXPECTED],
+                          capture_output=True, text=True, check=False)
+    report(f"the private code of {os.path.basename(source)} is as the adapters assume", done.stderr.splitlines() if done.returncode else [])
 
 
 def main():
@@ -193,7 +192,7 @@ def main():
         print("skip - module_block.py finds the tables # no QEMU source in build/src (scripts/build/qemu-source.sh 10.0)")
     for source in sources:
         check_module_block(os.path.normpath(source), texts)
-        check_nbd_channel(os.path.normpath(source))
+        check_assumptions(os.path.normpath(source))
     return 1 if failed else 0
 
 

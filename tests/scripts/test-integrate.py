@@ -17,7 +17,8 @@ TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))
 BUILD = os.environ.get("QBR_BUILD") or os.path.join(TOP, "build")
 SOURCES = os.environ.get("QBR_SRC") or os.path.join(BUILD, "src")
 FILES = ["VERSION", "configure", "meson.build", "block/meson.build", "block/gluster.c", "block/rbd.c", "block/quorum.c",
-         "block/replication.c", "meson_options.txt", "scripts/meson-buildoptions.sh", "qapi/block-core.json"]
+         "block/replication.c", "meson_options.txt", "scripts/meson-buildoptions.sh", "qapi/block-core.json",
+         "block/io.c", "block/nbd.c"]
 failed = 0
 
 
@@ -64,7 +65,8 @@ class Bench:
         for name in ("adapter", "include"):
             shutil.copytree(os.path.join(TOP, name), os.path.join(self.project, name))
         os.makedirs(os.path.join(self.project, "scripts/build"))
-        shutil.copy2(os.path.join(TOP, "scripts/build/integrate.py"), os.path.join(self.project, "scripts/build"))
+        for name in ("integrate.py", "review-qemu.py", "review-qemu.json"):
+            shutil.copy2(os.path.join(TOP, "scripts/build", name), os.path.join(self.project, "scripts/build"))
         with open(self.archive, "wb") as stream:
             stream.write(b"!<arch>\n")
         self.before = snapshot(self.tree)
@@ -164,6 +166,16 @@ def unknown_text_is_refused(bench):
     assert snapshot(bench.tree) == before
 
 
+def other_private_state_of_nbd_is_refused(bench):
+    nbd = text_of(bench.tree, "block/nbd.c").replace("struct BDRVNBDState {", "struct BDRVNBDState { int first;")
+    with open(os.path.join(bench.tree, "block/nbd.c"), "w", encoding="utf-8") as stream:
+        stream.write(nbd)
+    before = snapshot(bench.tree)
+    done, output = bench.run("apply")
+    assert not done and "quorum would crash" in output, output
+    assert snapshot(bench.tree) == before
+
+
 def misleading_text_in_an_adapter_is_refused(bench):
     append(bench.project, "adapter/qbr-host.c", "static BlockDriverState *surprise;\n")
     done, output = bench.run("apply")
@@ -204,7 +216,8 @@ def setting_under_a_condition_is_refused(bench):
 
 TESTS = [apply_and_revert, second_apply_touches_nothing, new_adapter_is_taken_over, all_four_drivers,
          rbd_looks_for_librados_alone, gluster_has_its_options_once, foreign_change_is_refused, unknown_text_is_refused,
-         misleading_text_in_an_adapter_is_refused, cache_default_of_a_distribution_is_kept, setting_under_a_condition_is_refused]
+         misleading_text_in_an_adapter_is_refused, cache_default_of_a_distribution_is_kept, setting_under_a_condition_is_refused,
+         other_private_state_of_nbd_is_refused]
 
 
 def main():

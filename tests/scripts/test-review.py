@@ -23,6 +23,7 @@ static void tracked_request_begin(Request *req,
     insert(req);
 }
 """
+NBD = "typedef struct BDRVNBDState {\n    QIOChannel *ioc; /* A comment. */\n} BDRVNBDState;\n"
 
 
 class Bench:
@@ -32,7 +33,7 @@ class Bench:
         self.folder = folder
         shutil.copy(os.path.join(TOP, "scripts", "build", "review-qemu.py"), folder)
         for name, text in (("review-qemu.json", '{"functions": {}, "options": []}'), ("VERSION", "10.0.13\n"), ("block/io.c", IO),
-                           ("debian/rules", "configure --enable-modules\n"), ("debian/control", "# --enable-rbd\n")):
+                           ("block/nbd.c", NBD), ("debian/rules", "configure --enable-modules\n"), ("debian/control", "# --enable-rbd\n")):
             self.write(name, text)
         self.review("--accept")
 
@@ -45,6 +46,24 @@ class Bench:
     def review(self, *words):
         return subprocess.run([sys.executable, f"{self.folder}/review-qemu.py", *words, self.folder], capture_output=True, text=True, check=True).stdout
 
+    def check(self, driver, **variables):
+        return subprocess.run([sys.executable, f"{self.folder}/review-qemu.py", "--check", self.folder, driver],
+                              env=variables, capture_output=True, text=True, check=False)
+
+
+def other_first_field_of_nbd_stops_every_build_of_quorum(bench):
+    bench.write("block/nbd.c", NBD.replace("{", "{ int first;"))
+    assert "quorum would crash" in bench.review()
+    assert bench.check("quorum", QBR_UNTESTED_QEMU="1").returncode == 1
+    assert bench.check("rbd").returncode == 0
+
+
+def changed_function_is_a_warning_only_on_request(bench):
+    bench.write("block/io.c", IO.replace("insert(req);", "wait(req);"))
+    assert bench.check("rbd").returncode == 1
+    done = bench.check("rbd", QBR_UNTESTED_QEMU="1")
+    assert done.returncode == 0 and "warning: block/io.c" in done.stderr, done
+
 
 def other_comments_and_other_functions_are_no_finding(bench):
     bench.write("VERSION", "10.0.14\n")
@@ -54,7 +73,7 @@ def other_comments_and_other_functions_are_no_finding(bench):
 
 def changed_function_is_named(bench):
     bench.write("block/io.c", IO.replace("insert(req);", "insert(req);\n    wait(req);"))
-    assert bench.review() == "block/io.c has changed in tracked_request_begin\n"
+    assert bench.review().startswith("block/io.c has changed in tracked_request_begin, so")
 
 
 def functions_of_another_tested_version_are_no_finding(bench):
@@ -76,10 +95,12 @@ def other_minor_version_is_a_finding(bench):
 
 
 def version_between_tested_ones_is_reviewed_as_they_are(bench):
-    bench.write("VERSION", "10.1.0\n")
+    bench.write("VERSION", "10.2.0\n")
+    bench.review("--accept")
+    bench.write("VERSION", "11.0.0\n")
     assert bench.review() == ""
     bench.write("block/io.c", IO.replace("insert(req);", "insert(req);\n    wait(req);"))
-    assert bench.review() == "block/io.c has changed in tracked_request_begin\n"
+    assert bench.review().startswith("block/io.c has changed in tracked_request_begin, so")
 
 
 def untested_version_is_not_configured(bench):
@@ -109,7 +130,8 @@ def versions_between_tested_ones_are_configured_and_compiled(bench):
 TESTS = [other_comments_and_other_functions_are_no_finding, changed_function_is_named, functions_of_another_tested_version_are_no_finding,
          new_option_and_new_macro_are_named, other_minor_version_is_a_finding, untested_version_is_not_configured,
          untested_version_is_not_compiled_unless_asked_for, version_between_tested_ones_is_reviewed_as_they_are,
-         versions_between_tested_ones_are_configured_and_compiled]
+         versions_between_tested_ones_are_configured_and_compiled, other_first_field_of_nbd_stops_every_build_of_quorum,
+         changed_function_is_a_warning_only_on_request]
 
 
 def main():
