@@ -48,7 +48,7 @@ BdrvChild *qbr_host_child_open(BlockDriverState *bs, QDict *options, const char 
     return child;
 }
 
-BdrvChild *qbr_host_child_attach(BlockDriverState *bs, BlockDriverState *node, const char *name, uint32_t role,
+BdrvChild * GRAPH_WRLOCK qbr_host_child_attach(BlockDriverState *bs, BlockDriverState *node, const char *name, uint32_t role,
                                  Error **errp)
 {
     /* Attaching takes the reference over, also when it fails. */
@@ -56,7 +56,7 @@ BdrvChild *qbr_host_child_attach(BlockDriverState *bs, BlockDriverState *node, c
     return bdrv_attach_child(bs, node, name, &child_of_bds, role, errp);
 }
 
-void qbr_host_child_detach(BlockDriverState *bs, BdrvChild *child)
+void GRAPH_WRLOCK qbr_host_child_detach(BlockDriverState *bs, BdrvChild *child)
 {
     bdrv_unref_child(bs, child);
 }
@@ -65,11 +65,12 @@ void qbr_host_children_close(BlockDriverState *bs, BdrvChild *const *children, s
 {
     size_t i;
 
-    qbr_graph_wrlock_drained(bs);
+    /* After an open that has failed, nobody holds the lock of the event loop. */
+    qbr_graph_wrlock_drained(bs, NULL);
     for (i = 0; i < count; i++) {
         bdrv_unref_child(bs, children[i]);
     }
-    qbr_graph_wrunlock_drained(bs);
+    qbr_graph_wrunlock_drained(bs, NULL);
 }
 
 void qbr_host_child_drained_begin(BdrvChild *child)
@@ -121,7 +122,7 @@ int64_t qbr_host_child_length(BdrvChild *child)
     return qbr_host_bs_length(child->bs);
 }
 
-const void *qbr_host_child_image(BdrvChild *child)
+const void * GRAPH_RDLOCK qbr_host_child_image(BdrvChild *child)
 {
     return bdrv_skip_filters(child->bs);
 }
@@ -148,7 +149,7 @@ uint32_t qbr_host_child_zero_alignment(BdrvChild *child)
     return MAX(child->bs->bl.pwrite_zeroes_alignment, child->bs->bl.request_alignment);
 }
 
-bool qbr_host_child_is_only_parent_of(BdrvChild *child, BlockDriverState *node)
+bool GRAPH_RDLOCK qbr_host_child_is_only_parent_of(BdrvChild *child, BlockDriverState *node)
 {
     return child->bs == node && QLIST_FIRST(&node->parents) == child && QLIST_NEXT(child, next_parent) == NULL;
 }
@@ -184,7 +185,7 @@ static bool qbr_child_reaches(BdrvChild *child, int64_t end)
 }
 
 /* Whether an NBD server has returned with a shorter export. QEMU aborts at a read beyond the new end. */
-static bool coroutine_fn qbr_child_has_shrunk(BdrvChild *child)
+static bool coroutine_fn GRAPH_RDLOCK qbr_child_has_shrunk(BdrvChild *child)
 {
     BlockDriverState *bs = child->bs;
 
@@ -196,7 +197,7 @@ static bool coroutine_fn qbr_child_has_shrunk(BdrvChild *child)
 }
 
 /* A transfer between a child and either guest memory or one buffer of the driver's. */
-static int coroutine_fn qbr_child_transfer(QbrChildIo *io)
+static int coroutine_fn GRAPH_RDLOCK qbr_child_transfer(QbrChildIo *io)
 {
     QEMUIOVector local;
     QEMUIOVector *qiov = io->qiov;
@@ -214,7 +215,7 @@ static int coroutine_fn qbr_child_transfer(QbrChildIo *io)
         : qbr_host_child_write(io->child, io->offset, io->bytes, qiov, io->qiov_offset, io->flags);
 }
 
-int64_t qbr_host_child_run(QbrChildIo *io)
+int64_t GRAPH_RDLOCK qbr_host_child_run(QbrChildIo *io)
 {
     switch (io->op) {
     case QBR_CHILD_READ:
@@ -239,13 +240,13 @@ int64_t qbr_host_child_run(QbrChildIo *io)
     return -EINVAL;
 }
 
-int coroutine_fn qbr_host_child_read(BdrvChild *child, int64_t offset, int64_t bytes, QEMUIOVector *qiov, size_t qiov_offset,
+int coroutine_fn GRAPH_RDLOCK qbr_host_child_read(BdrvChild *child, int64_t offset, int64_t bytes, QEMUIOVector *qiov, size_t qiov_offset,
                                      uint32_t flags)
 {
     return bdrv_co_preadv_part(child, offset, bytes, qiov, qiov_offset, flags);
 }
 
-int coroutine_fn qbr_host_child_write(BdrvChild *child, int64_t offset, int64_t bytes, QEMUIOVector *qiov, size_t qiov_offset,
+int coroutine_fn GRAPH_RDLOCK qbr_host_child_write(BdrvChild *child, int64_t offset, int64_t bytes, QEMUIOVector *qiov, size_t qiov_offset,
                                       uint32_t flags)
 {
     /* The block layer's own flush for FUA is skipped if this is the first write since the last flush. */
@@ -256,7 +257,7 @@ int coroutine_fn qbr_host_child_write(BdrvChild *child, int64_t offset, int64_t 
     return emulated && ret >= 0 ? bdrv_co_flush(child->bs) : ret;
 }
 
-int coroutine_fn qbr_host_filter_flush(BlockDriverState *bs)
+int coroutine_fn GRAPH_RDLOCK qbr_host_filter_flush(BlockDriverState *bs)
 {
     BdrvChild *child;
     int ret = QBR_CHILD_IS_INSERTED(bs->file->bs) ? 0 : -ENOMEDIUM;
@@ -310,12 +311,14 @@ static void coroutine_fn qbr_child_entry(void *opaque)
 {
     QbrChildIo *io = opaque;
 
+    /* The request that has started the operation holds the lock until the operation ends, or leaves that to a hold. */
+    assume_graph_lock();
     do {
         io = io->done(io, qbr_host_child_run(io));
     } while (io);
 }
 
-void qbr_host_child_start(QbrChildIo *io)
+void GRAPH_RDLOCK qbr_host_child_start(QbrChildIo *io)
 {
     qemu_coroutine_enter(qemu_coroutine_create(qbr_child_entry, io));
 }
@@ -326,7 +329,7 @@ void qbr_host_child_start(QbrChildIo *io)
  * Whether all that is below a node has its images. A node that is inactive has to say so if it hasn't: after a migration that has failed
  * it may stay inactive for that very reason, and QEMU aborts if a write gets as far as that.
  */
-static bool qbr_is_complete(BlockDriverState *bs)
+static bool GRAPH_RDLOCK qbr_is_complete(BlockDriverState *bs)
 {
     BdrvChild *child;
 
@@ -338,7 +341,7 @@ static bool qbr_is_complete(BlockDriverState *bs)
     return true;
 }
 
-bool qbr_filter_is_inserted(BlockDriverState *bs)
+bool GRAPH_RDLOCK qbr_filter_is_inserted(BlockDriverState *bs)
 {
     BdrvChild *child;
 
@@ -354,7 +357,7 @@ bool qbr_filter_is_inserted(BlockDriverState *bs)
 }
 
 /* DIVERGES: a quorum is there although a child has lost its image. */
-bool qbr_quorum_is_inserted(BlockDriverState *bs)
+bool GRAPH_RDLOCK qbr_quorum_is_inserted(BlockDriverState *bs)
 {
     return !qbr_host_bs_is_inactive(bs) || qbr_is_complete(bs);
 }
@@ -366,7 +369,7 @@ void qbr_host_quorum_report_bad(uint32_t type, int error, BdrvChild *child, int6
     qbr_send_quorum_report_bad(type, error < 0 ? strerror(-error) : NULL, child->bs->node_name, sector, sectors);
 }
 
-void qbr_host_quorum_failure(BlockDriverState *bs, int64_t sector, int64_t sectors)
+void GRAPH_RDLOCK qbr_host_quorum_failure(BlockDriverState *bs, int64_t sector, int64_t sectors)
 {
     qapi_event_send_quorum_failure(bdrv_get_device_or_node_name(bs), sector, sectors);
 }

@@ -3,7 +3,8 @@
 /*
  * Every difference between the QEMU versions that the adapters support, and nothing else.
  *
- * Tested: 7.2 (Debian 12), 10.0 (Debian 13), 10.2, 11.1 (backports of Debian 13). 10.1 and 11.0 are accepted, as they lie between these.
+ * docs/building-into-qemu.md says how each version is tested. Distributions backport changes, so a condition tests
+ * for a macro or a header where there is one, and only otherwise for the version.
  */
 #ifndef QBR_COMPAT_H
 #define QBR_COMPAT_H
@@ -14,32 +15,35 @@
 #define QBR_QEMU_IS(major, minor) (QEMU_VERSION_MAJOR == (major) && QEMU_VERSION_MINOR == (minor))
 
 /* The adapters rely on rules of the block layer that no compiler checks. scripts/build/qemu-common.sh reads this list. */
-#if !(QBR_QEMU_IS(7, 2) || QBR_QEMU_IS(10, 0) || QBR_QEMU_IS(10, 1) || QBR_QEMU_IS(10, 2) || QBR_QEMU_IS(11, 0) || \
-      QBR_QEMU_IS(11, 1)) && !defined(QBR_UNTESTED_QEMU)
+#if !(QBR_QEMU_IS(7, 2) || QBR_QEMU_IS(8, 2) || QBR_QEMU_IS(9, 1) || QBR_QEMU_IS(9, 2) || QBR_QEMU_IS(10, 0) || \
+      QBR_QEMU_IS(10, 1) || QBR_QEMU_IS(10, 2) || QBR_QEMU_IS(11, 0) || QBR_QEMU_IS(11, 1)) && \
+    !defined(QBR_UNTESTED_QEMU)
 #error "qemu-block-rs was not tested with this version of QEMU. To try it anyway: configure --extra-cflags=-DQBR_UNTESTED_QEMU"
 #endif
 
 /* --- Headers: the event loop's moved in 11.0 -------------------------------------------------------------------------------- */
 
-#if QBR_QEMU_AT_LEAST(11, 0)
+#if __has_include("qemu/aio.h")
 #include "qemu/aio.h"
 #else
 #include "block/aio.h"
 #endif
 
-/* --- Headers: the object model's data types moved in 10.0 ------------------------------------------------------------------- */
+/* --- Headers: the block backend's and the object model's moved in 10.0 ------------------------------------------------------ */
 
-#if QBR_QEMU_AT_LEAST(10, 0)
+#if __has_include("system/block-backend.h")
 #define QBR_BLOCK_BACKEND_H "system/block-backend.h"
-#include "block/block-io.h"
-#include "block/graph-lock.h"
+#else
+#define QBR_BLOCK_BACKEND_H "sysemu/block-backend.h"
+#endif
+
+#if __has_include("qobject/qdict.h")
 #include "qobject/qdict.h"
 #include "qobject/qnum.h"
 #include "qobject/qbool.h"
 #include "qobject/qlist.h"
 #include "qobject/qstring.h"
 #else
-#define QBR_BLOCK_BACKEND_H "sysemu/block-backend.h"
 #include "qapi/qmp/qdict.h"
 #include "qapi/qmp/qnum.h"
 #include "qapi/qmp/qbool.h"
@@ -47,16 +51,40 @@
 #include "qapi/qmp/qstring.h"
 #endif
 
-/* --- Members of struct BlockDriver that were renamed on the way to 10.0 ----------------------------------------------------- */
+/* --- The block graph's lock came with 8.0, and with it the annotations that clang checks ------------------------------------ */
 
-#if QBR_QEMU_AT_LEAST(10, 0)
+#include "block/block-io.h"
+
+#if __has_include("block/graph-lock.h")
+#define QBR_HAS_GRAPH_LOCK 1
+#include "block/graph-lock.h"
+#else
+#define QBR_HAS_GRAPH_LOCK 0
+#define GRAPH_RDLOCK
+#define GRAPH_WRLOCK
+#define TSA_ACQUIRE_SHARED(lock)
+#define TSA_RELEASE_SHARED(lock)
+#define assume_graph_lock() ((void)0)
+#define bdrv_graph_rdlock_main_loop() ((void)0)
+#define bdrv_graph_rdunlock_main_loop() ((void)0)
+#define bdrv_graph_co_rdlock() ((void)0)
+#define bdrv_graph_co_rdunlock() ((void)0)
+#endif
+
+/* --- Members of struct BlockDriver that were renamed in 8.0 and 9.1 --------------------------------------------------------- */
+
+#if QBR_QEMU_AT_LEAST(9, 1)
 #define QBR_BDRV_PROTOCOL_OPEN bdrv_open
+#else
+#define QBR_BDRV_PROTOCOL_OPEN bdrv_file_open
+#endif
+
+#if QBR_HAS_GRAPH_LOCK
 #define QBR_BDRV_GETLENGTH bdrv_co_getlength
 #define QBR_BDRV_GET_ALLOCATED_FILE_SIZE bdrv_co_get_allocated_file_size
 #define QBR_BDRV_GET_INFO bdrv_co_get_info
 #define QBR_BDRV_IS_INSERTED bdrv_co_is_inserted
 #else
-#define QBR_BDRV_PROTOCOL_OPEN bdrv_file_open
 #define QBR_BDRV_GETLENGTH bdrv_getlength
 #define QBR_BDRV_GET_ALLOCATED_FILE_SIZE bdrv_get_allocated_file_size
 #define QBR_BDRV_GET_INFO bdrv_get_info
@@ -75,8 +103,8 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
     }
 }
 
-/* Whether the length may change below a filter is inherited since 10.0. */
-#if QBR_QEMU_AT_LEAST(10, 0)
+/* Whether the length may change below a filter is inherited since 8.0. */
+#if QBR_QEMU_AT_LEAST(8, 0)
 #define QBR_HAS_VARIABLE_LENGTH
 #else
 #define QBR_HAS_VARIABLE_LENGTH .has_variable_length = true,
@@ -84,7 +112,7 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 
 /* --- Block status: a boolean until 10.0, a set of flags since 10.1 ---------------------------------------------------------- */
 
-#if QBR_QEMU_AT_LEAST(10, 1)
+#ifdef BDRV_WANT_ZERO
 #define QBR_BLOCK_STATUS_MODE(mode) (mode)
 #define QBR_CO_BLOCK_STATUS(driver) qbr_##driver##_co_block_status
 #define QBR_DEFINE_CO_BLOCK_STATUS(driver)
@@ -102,9 +130,9 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
     }
 #endif
 
-/* --- Write-zeroes: 7.2 applies discard=ignore to those of a parent node, but not to those of a device or an export ---------- */
+/* --- Write-zeroes: before 9.1, discard=ignore applies to those of a parent node, but not of a device or an export ----------- */
 
-#if QBR_QEMU_AT_LEAST(10, 0)
+#if QBR_QEMU_AT_LEAST(9, 1)
 #define QBR_CO_PWRITE_ZEROES(driver) qbr_##driver##_co_pwrite_zeroes
 #define QBR_DEFINE_CO_PWRITE_ZEROES(driver)
 #else
@@ -120,30 +148,27 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
     }
 #endif
 
-/* --- The block graph's lock came with 8.0 ----------------------------------------------------------------------------------- */
-
-#if !QBR_QEMU_AT_LEAST(10, 0)
-#define bdrv_graph_rdlock_main_loop() ((void)0)
-#define bdrv_graph_rdunlock_main_loop() ((void)0)
-#define bdrv_graph_co_rdlock() ((void)0)
-#define bdrv_graph_co_rdunlock() ((void)0)
-#endif
+/* --- The write lock of the block graph -------------------------------------------------------------------------------------- */
 
 /* The children of @bs change, with no request in flight: its flush goes through their list, and sleeps in between. */
 #if QBR_QEMU_AT_LEAST(10, 1)
-#define qbr_graph_wrlock_drained(bs) ((void)(bs), bdrv_graph_wrlock_drained())
-#define qbr_graph_wrunlock_drained(bs) ((void)(bs), bdrv_graph_wrunlock())
-#elif QBR_QEMU_AT_LEAST(10, 0)
-#define qbr_graph_wrlock_drained(bs) ((void)(bs), bdrv_graph_wrlock())
-#define qbr_graph_wrunlock_drained(bs) ((void)(bs), bdrv_graph_wrunlock())
+#define qbr_graph_wrlock_drained(bs, locked) ((void)(bs), bdrv_graph_wrlock_drained())
+#define qbr_graph_wrunlock_drained(bs, locked) ((void)(bs), bdrv_graph_wrunlock())
+#elif QBR_QEMU_AT_LEAST(9, 0)
+#define qbr_graph_wrlock_drained(bs, locked) ((void)(bs), bdrv_graph_wrlock())
+#define qbr_graph_wrunlock_drained(bs, locked) ((void)(bs), bdrv_graph_wrunlock())
+#elif QBR_HAS_GRAPH_LOCK
+/* While they wait, these release the lock of the event loop of the node @locked, which may be NULL. */
+#define qbr_graph_wrlock_drained(bs, locked) bdrv_graph_wrlock(locked)
+#define qbr_graph_wrunlock_drained(bs, locked) bdrv_graph_wrunlock(locked)
 #else
-#define qbr_graph_wrlock_drained(bs) bdrv_drained_begin(bs)
-#define qbr_graph_wrunlock_drained(bs) bdrv_drained_end(bs)
+#define qbr_graph_wrlock_drained(bs, locked) bdrv_drained_begin(bs)
+#define qbr_graph_wrunlock_drained(bs, locked) bdrv_drained_end(bs)
 #endif
 
 /* --- Changes of children: their callers lock out requests since 8.0, before that the driver has to ---------------------------- */
 
-#if QBR_QEMU_AT_LEAST(10, 0)
+#if QBR_HAS_GRAPH_LOCK
 #define QBR_ADD_CHILD(driver) qbr_##driver##_add_child
 #define QBR_DEL_CHILD(driver) qbr_##driver##_del_child
 #define QBR_DEFINE_ADD_DEL_CHILD(driver)
@@ -168,7 +193,7 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 /* --- Functions that changed --------------------------------------------------------------------------------------------------- */
 
 /* Called in coroutines only since 8.0, before that anywhere. */
-#if QBR_QEMU_AT_LEAST(10, 0)
+#if QBR_HAS_GRAPH_LOCK
 #define QBR_CHILD_GETLENGTH(bs) bdrv_co_getlength(bs)
 #define QBR_CHILD_IS_INSERTED(bs) bdrv_co_is_inserted(bs)
 #else
@@ -176,14 +201,14 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 #define QBR_CHILD_IS_INSERTED(bs) bdrv_is_inserted(bs)
 #endif
 
-#if QBR_QEMU_AT_LEAST(10, 0)
+#if QBR_HAS_GRAPH_LOCK
 #define QBR_CHILD_IS_ALLOCATED_ABOVE bdrv_co_is_allocated_above
 #else
 #define QBR_CHILD_IS_ALLOCATED_ABOVE bdrv_is_allocated_above
 #endif
 
 /* The lock of a node's list of requests was one of coroutines. */
-#if QBR_QEMU_AT_LEAST(10, 0)
+#if QBR_QEMU_AT_LEAST(8, 2)
 #define qbr_requests_lock(bs) qemu_mutex_lock(&(bs)->reqs_lock)
 #define qbr_requests_unlock(bs) qemu_mutex_unlock(&(bs)->reqs_lock)
 #else
@@ -192,7 +217,7 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 #endif
 
 /* An optional string had a flag beside it. */
-#if QBR_QEMU_AT_LEAST(10, 0)
+#if QBR_QEMU_AT_LEAST(8, 0)
 #define qbr_send_quorum_report_bad(type, error, node, sector, sectors) \
     qapi_event_send_quorum_report_bad(type, error, node, sector, sectors)
 #else
@@ -206,7 +231,7 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
  * Whoever works on a node from the main loop held the lock of the node's event loop, and gave it back while it waited for
  * something that needs it there. The node may move to another event loop meanwhile, the lock stays that of the one where it was.
  */
-#if QBR_QEMU_AT_LEAST(10, 0)
+#if QBR_QEMU_AT_LEAST(9, 0)
 #define qbr_context_lock(ctx) ((void)(ctx))
 #define qbr_context_unlock(ctx) ((void)(ctx))
 #define QBR_CLOSE(driver) qbr_##driver##_close
@@ -236,7 +261,7 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 #endif
 
 /* A reopen drains the nodes itself since 8.0, and all of them since 10.2. */
-#if QBR_QEMU_AT_LEAST(10, 0)
+#if QBR_QEMU_AT_LEAST(8, 0)
 #define qbr_reopen_drain_begin(bs) ((void)0)
 #define qbr_reopen_drain_end(bs) ((void)0)
 #else
@@ -253,16 +278,12 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 
 /*
  * The connection of an NBD node, or NULL. QEMU has no function for it; it is the first field of the driver's private state.
- * scripts/test/check-adapters.py checks that, so a version that nobody has checked goes without.
+ * Each way to build runs scripts/build/review-qemu.py, which checks that.
  */
-#ifdef QBR_UNTESTED_QEMU
-#define QBR_NBD_CHANNEL(bs) NULL
-#else
 #define QBR_NBD_CHANNEL(bs) (*(QIOChannel **) (bs)->opaque)
-#endif
 
 /* A section of the migration stream that comes before the guest's memory: since 8.0. */
-#if QBR_QEMU_AT_LEAST(10, 0)
+#if QBR_QEMU_AT_LEAST(8, 0)
 #define QBR_EARLY_SETUP .early_setup = true,
 #else
 #define QBR_EARLY_SETUP
@@ -274,7 +295,7 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
     backup_job_create(NULL, bs, target, 0, MIRROR_SYNC_MODE_NONE, NULL, 0, false, false, NULL, perf,          \
                       BLOCKDEV_ON_ERROR_REPORT, BLOCKDEV_ON_ERROR_REPORT, ON_CBW_ERROR_BREAK_GUEST_WRITE,    \
                       JOB_INTERNAL, cb, opaque, NULL, errp)
-#elif QBR_QEMU_AT_LEAST(10, 0)
+#elif QBR_QEMU_AT_LEAST(9, 1)
 #define qbr_backup_job_create(bs, target, perf, cb, opaque, errp)                                              \
     backup_job_create(NULL, bs, target, 0, MIRROR_SYNC_MODE_NONE, NULL, 0, false, false, NULL, perf,          \
                       BLOCKDEV_ON_ERROR_REPORT, BLOCKDEV_ON_ERROR_REPORT, JOB_INTERNAL, cb, opaque, NULL, errp)

@@ -135,7 +135,7 @@ void **qbr_host_bs_state(BlockDriverState *bs)
 }
 
 /* A drain reaches the parents of a node, but not its children. A request keeps the graph from changing. */
-bool qbr_host_bs_is_draining(BlockDriverState *bs)
+bool GRAPH_RDLOCK qbr_host_bs_is_draining(BlockDriverState *bs)
 {
     BdrvChild *edge;
 

@@ -9,6 +9,9 @@
  *
  * Threads: a service may be called only where a BlockDriver callback runs (main loop or a coroutine), except those marked
  * "any thread". Strings passed in are not kept. Strings returned belong to the caller and are freed with qbr_host_free().
+ *
+ * The graph lock: the adapters mark each service that needs it with GRAPH_RDLOCK or GRAPH_WRLOCK. A request holds
+ * the read lock. The main thread may always read, as only that thread changes the graph.
  */
 #ifndef QBR_HOST_H
 #define QBR_HOST_H

@@ -126,7 +126,9 @@ static void qbr_watch_timer_cb(void *opaque)
 {
     QbrQuorumNode *node = opaque;
 
+    bdrv_graph_rdlock_main_loop();
     qbr_quorum_watch(node->bs);
+    bdrv_graph_rdunlock_main_loop();
 }
 
 void qbr_host_quorum_schedule_watch(QbrQuorumNode *node, uint32_t delay_ms)
@@ -148,7 +150,7 @@ static void qbr_node_unref(QbrQuorumNode *node)
  * closed, or is drained; the timer then expires again. With the graph locked: a writer may drain or close the
  * node, and would wait for a request in flight.
  */
-static inline BlockDriverState *qbr_begin_timed_request(QbrQuorumNode *node, QEMUTimer *timer)
+static inline BlockDriverState * GRAPH_RDLOCK qbr_begin_timed_request(QbrQuorumNode *node, QEMUTimer *timer)
 {
     BlockDriverState *bs = node->bs;
 
@@ -445,45 +447,53 @@ bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node)
     return qatomic_read(&node->bs->quiesce_counter) > 0;
 }
 
-void coroutine_fn qbr_host_quorum_hold(QbrQuorumNode *node)
+/*
+ * Makes a hold, or a new coroutine, count as a request. A request of the node is running, and has held the lock for a
+ * while. So no writer is about to take the lock, and this doesn't wait.
+ */
+static void coroutine_fn TSA_ACQUIRE_SHARED(graph_lock) qbr_begin_request(BlockDriverState *bs)
 {
-    bdrv_inc_in_flight(node->bs);
-    /* The request has held the lock for a while, so no writer is about to take it, and this doesn't wait. */
+    bdrv_inc_in_flight(bs);
     bdrv_graph_co_rdlock();
 }
 
-static void coroutine_fn qbr_release_entry(void *opaque)
+static void coroutine_fn TSA_RELEASE_SHARED(graph_lock) qbr_end_request(void *bs)
 {
     bdrv_graph_co_rdunlock();
-    bdrv_dec_in_flight(opaque);
+    bdrv_dec_in_flight(bs);
+}
+
+void coroutine_fn TSA_ACQUIRE_SHARED(graph_lock) qbr_host_quorum_hold(QbrQuorumNode *node)
+{
+    qbr_begin_request(node->bs);
 }
 
 void qbr_host_quorum_release(QbrQuorumNode *node)
 {
-    qemu_coroutine_enter(qemu_coroutine_create(qbr_release_entry, node->bs));
+    qemu_coroutine_enter(qemu_coroutine_create(qbr_end_request, node->bs));
 }
 
-static void coroutine_fn qbr_flush_entry(void *opaque)
+static void coroutine_fn qbr_flush_entry(void *bs)
 {
-    bdrv_co_flush(opaque);
-    qbr_release_entry(opaque);
+    qbr_begin_request(bs);
+    bdrv_co_flush(bs);
+    qbr_end_request(bs);
 }
 
 void coroutine_fn qbr_host_quorum_start_flush(QbrQuorumNode *node)
 {
-    qbr_host_quorum_hold(node);
     qemu_coroutine_enter(qemu_coroutine_create(qbr_flush_entry, node->bs));
 }
 
-static void coroutine_fn qbr_probe_entry(void *opaque)
+static void coroutine_fn qbr_probe_entry(void *bs)
 {
-    qbr_quorum_co_probe(opaque, false);
-    qbr_release_entry(opaque);
+    qbr_begin_request(bs);
+    qbr_quorum_co_probe(bs, false);
+    qbr_end_request(bs);
 }
 
 void coroutine_fn qbr_host_quorum_start_probe(QbrQuorumNode *node)
 {
-    qbr_host_quorum_hold(node);
     qemu_coroutine_enter(qemu_coroutine_create(qbr_probe_entry, node->bs));
 }
 
@@ -525,7 +535,7 @@ static bool qbr_has_driver(BlockDriverState *bs, const char *name)
     return bs->drv && g_str_equal(bs->drv->format_name, name);
 }
 
-bool qbr_host_child_is_replication(BdrvChild *child)
+bool GRAPH_RDLOCK qbr_host_child_is_replication(BdrvChild *child)
 {
     BlockDriverState *bs;
 
@@ -538,7 +548,7 @@ bool qbr_host_child_is_replication(BdrvChild *child)
 }
 
 /* The node at the bottom of the child's image; backing files don't count. */
-static inline BlockDriverState *qbr_protocol_node(BdrvChild *child)
+static inline BlockDriverState * GRAPH_RDLOCK qbr_protocol_node(BdrvChild *child)
 {
     BlockDriverState *bs = child->bs;
 
@@ -548,7 +558,7 @@ static inline BlockDriverState *qbr_protocol_node(BdrvChild *child)
     return bs;
 }
 
-bool qbr_host_child_allow_reads(BdrvChild *child)
+bool GRAPH_RDLOCK qbr_host_child_allow_reads(BdrvChild *child)
 {
     BlockDriverState *bs = child->bs;
     bool is_plain = qbr_has_driver(bs, "raw") || (bs->drv && bs->drv->protocol_name && QLIST_EMPTY(&bs->children));
@@ -559,7 +569,7 @@ bool qbr_host_child_allow_reads(BdrvChild *child)
     return !(bs->open_flags & BDRV_O_NO_IO);
 }
 
-bool qbr_host_child_is_remote(BdrvChild *child)
+bool GRAPH_RDLOCK qbr_host_child_is_remote(BdrvChild *child)
 {
     static const char *const local[] = { "file", "host_device", "nvme", "null-co", "null-aio", NULL };
     BlockDriverState *bs = child->bs;
@@ -573,7 +583,7 @@ bool qbr_host_child_is_remote(BdrvChild *child)
     return QLIST_EMPTY(&bs->children) && bs->drv && !g_strv_contains(local, bs->drv->format_name);
 }
 
-bool qbr_host_child_hides_reconnects(BdrvChild *child)
+bool GRAPH_RDLOCK qbr_host_child_hides_reconnects(BdrvChild *child)
 {
     BlockDriverState *bs = qbr_protocol_node(child);
     QObject *delay = qbr_has_driver(bs, "nbd") && bs->options ? qdict_get(bs->options, "reconnect-delay") : NULL;
@@ -585,7 +595,7 @@ bool qbr_host_child_hides_reconnects(BdrvChild *child)
     return delay && qdict_get_try_int(bs->options, "reconnect-delay", 0) > 0;
 }
 
-bool qbr_host_child_has_remote_format(BdrvChild *child)
+bool GRAPH_RDLOCK qbr_host_child_has_remote_format(BdrvChild *child)
 {
     BlockDriverState *bs;
 
@@ -597,13 +607,13 @@ bool qbr_host_child_has_remote_format(BdrvChild *child)
     return false;
 }
 
-bool qbr_host_child_is_on_gluster(BdrvChild *child)
+bool GRAPH_RDLOCK qbr_host_child_is_on_gluster(BdrvChild *child)
 {
     return qbr_has_driver(qbr_protocol_node(child), "gluster");
 }
 
 /* The socket of the NBD node that has the child's image, or -1. */
-static int qbr_nbd_socket(BdrvChild *child)
+static int GRAPH_RDLOCK qbr_nbd_socket(BdrvChild *child)
 {
     BlockDriverState *bs = qbr_protocol_node(child);
     Object *channel = qbr_has_driver(bs, "nbd") ? OBJECT(QBR_NBD_CHANNEL(bs)) : NULL;
@@ -614,7 +624,7 @@ static int qbr_nbd_socket(BdrvChild *child)
     return object_dynamic_cast(channel, TYPE_QIO_CHANNEL_SOCKET) ? ((QIOChannelSocket *) channel)->fd : -1;
 }
 
-void qbr_host_child_set_socket_options(BdrvChild *child)
+void GRAPH_RDLOCK qbr_host_child_set_socket_options(BdrvChild *child)
 {
     const struct linger at_once = { .l_onoff = 1, .l_linger = 0 };
     /* A host that has rebooted answers the next probe with a reset. Any other outage may last ten minutes. */
@@ -633,36 +643,49 @@ void qbr_host_child_set_socket_options(BdrvChild *child)
     }
 }
 
-bool qbr_host_child_yank(BdrvChild *child)
+/* After a yank TCP would still retransmit. This resets the connection; a Unix socket refuses it, and holds nothing back. */
+static void coroutine_fn qbr_reset_entry(void *opaque)
+{
+    const struct sockaddr nowhere = { .sa_family = AF_UNSPEC };
+    BdrvChild *child = opaque;
+    int fd;
+
+    qbr_begin_request(child->opaque);
+    /* A request in another thread may be reconnecting, which frees the channel. */
+    while (qatomic_read(&qbr_protocol_node(child)->in_flight)) {
+        qemu_co_sleep_ns(QEMU_CLOCK_REALTIME, 10 * SCALE_MS);
+    }
+    fd = qbr_nbd_socket(child);
+    if (fd >= 0) {
+        (void) connect(fd, &nowhere, sizeof(nowhere));
+    }
+    qbr_end_request(child->opaque);
+}
+
+bool GRAPH_RDLOCK qbr_host_child_yank(BdrvChild *child)
 {
     BlockDriverState *bs = qbr_protocol_node(child);
     YankInstance instance = { .type = YANK_INSTANCE_TYPE_BLOCK_NODE, .u.block_node.node_name = bs->node_name };
     YankInstanceList instances = { .value = &instance };
-    const struct sockaddr nowhere = { .sa_family = AF_UNSPEC };
-    int fd;
 
     if (!qbr_has_driver(bs, "nbd")) {
         return false;
     }
     qmp_yank(&instances, NULL);
-    /* After that shutdown TCP would still retransmit. This resets the connection; a Unix socket refuses it, and holds nothing back. */
-    fd = qbr_nbd_socket(child);
-    if (fd >= 0) {
-        (void) connect(fd, &nowhere, sizeof(nowhere));
-    }
     /* Requests that wait for a new connection (reconnect-delay) have none that could be ended. */
     bdrv_cancel_in_flight(bs);
+    qemu_coroutine_enter(qemu_coroutine_create(qbr_reset_entry, child));
     return true;
 }
 
-bool qbr_host_child_disconnect(BdrvChild *child)
+bool GRAPH_RDLOCK qbr_host_child_disconnect(BdrvChild *child)
 {
     int fd = qatomic_read(&qbr_protocol_node(child)->in_flight) == 1 ? qbr_nbd_socket(child) : -1;
 
     return fd >= 0 && shutdown(fd, SHUT_RDWR) == 0;
 }
 
-char *qbr_host_child_filename(BdrvChild *child)
+char * GRAPH_RDLOCK qbr_host_child_filename(BdrvChild *child)
 {
     BlockDriverState *bs = qbr_protocol_node(child);
 

@@ -78,18 +78,26 @@ void qbr_host_replication_remove(ReplicationState *state)
 
 BdrvChild *qbr_host_filtered_open(BlockDriverState *bs, QDict *options, Error **errp)
 {
-    return bdrv_open_file_child(NULL, options, "file", bs, errp) < 0 ? NULL : bs->file;
+    BdrvChild *child;
+
+    if (bdrv_open_file_child(NULL, options, "file", bs, errp) < 0) {
+        return NULL;
+    }
+    bdrv_graph_rdlock_main_loop();
+    child = bs->file;
+    bdrv_graph_rdunlock_main_loop();
+    return child;
 }
 
 /* --- The disks of a secondary --------------------------------------------------------------------------------------------- */
 
 /* The node behind a node; NULL if there is none. With the graph locked. ("struct": QEMU's module_block.py would see a driver.) */
-static struct BlockDriverState *qbr_behind(BlockDriverState *bs)
+static struct BlockDriverState * GRAPH_RDLOCK qbr_behind(BlockDriverState *bs)
 {
     return bs && bs->backing ? bs->backing->bs : NULL;
 }
 
-static bool qbr_can_be_emptied(BlockDriverState *bs)
+static bool GRAPH_RDLOCK qbr_can_be_emptied(BlockDriverState *bs)
 {
     return bs->drv && bs->drv->bdrv_make_empty;
 }
@@ -145,7 +153,7 @@ static int qbr_reopen_disk(BlockReopenQueue **queue, BlockDriverState *bs, bool 
 }
 
 /* Finds both disks. With the graph locked. False with *errp set if they have gone: whatever waits runs the main loop. */
-static bool qbr_find_disks(BlockDriverState *bs, BlockDriverState **hidden, BlockDriverState **secondary, Error **errp)
+static bool GRAPH_RDLOCK qbr_find_disks(BlockDriverState *bs, BlockDriverState **hidden, BlockDriverState **secondary, Error **errp)
 {
     *hidden = qbr_behind(bs->file->bs);
     *secondary = qbr_behind(*hidden);
@@ -206,7 +214,7 @@ int qbr_host_disks_attach(BlockDriverState *bs, BdrvChild **hidden, BdrvChild **
     BlockDriverState *hidden_bs, *secondary_bs;
 
     *hidden = *secondary = NULL;
-    qbr_graph_wrlock_drained(bs);
+    qbr_graph_wrlock_drained(bs, bs);
     if (qbr_find_disks(bs, &hidden_bs, &secondary_bs, errp)) {
         *hidden = qbr_host_child_attach(bs, hidden_bs, "hidden disk", QBR_CHILD_DATA, errp);
     }
@@ -217,7 +225,7 @@ int qbr_host_disks_attach(BlockDriverState *bs, BdrvChild **hidden, BdrvChild **
             *hidden = NULL;
         }
     }
-    qbr_graph_wrunlock_drained(bs);
+    qbr_graph_wrunlock_drained(bs, bs);
     return *secondary ? 0 : -1;
 }
 
@@ -241,7 +249,7 @@ struct QbrBlocker {
 };
 
 /* With the graph locked. */
-static bool qbr_is_below(BlockDriverState *top, BlockDriverState *bs)
+static bool GRAPH_RDLOCK qbr_is_below(BlockDriverState *top, BlockDriverState *bs)
 {
     BdrvChild *child;
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # SPDX-License-Identifier: GPL-2.0-or-later
-# The adapters and one version of QEMU's source: they compile without a warning, pass check-adapters.py, and integrate.py puts
+# The adapters and one version of QEMU's source: they compile with gcc and clang without a warning, pass check-adapters.py, and integrate.py puts
 # them in and takes them out.
 #
 # Usage: adapters.sh VERSION        (as scripts/build/qemu-source.sh takes it)
@@ -14,16 +14,21 @@ version=$1 status=0
 src=$("$QBR_TOP/scripts/build/qemu-source.sh" "$version")
 cflags=$("$QBR_TOP/scripts/build/qemu-headers.sh" --cflags "$version")
 read -ra flags <<< "$cflags"
-for file in "$QBR_TOP"/adapter/*.c; do
-    name="$(basename "$file") compiles against QEMU $version"
-    if gcc "${flags[@]}" -Wall -Wextra -Wno-unused-parameter -Wno-missing-field-initializers -Wno-sign-compare -Werror \
-        -I "$QBR_TOP/adapter" -I "$QBR_TOP/include" -c -o /dev/null "$file"; then
-        echo "ok - $name"
-    else
-        echo "not ok - $name"
-        status=1
-    fi
+need_packages clang-19
+# The flags are gcc's. Older versions of clang misjudge QEMU's guards of the graph lock.
+for compiler in gcc 'clang-19 -Wno-unknown-warning-option -Wno-gnu-variable-sized-type-not-at-end -Wthread-safety'; do
+    for file in "$QBR_TOP"/adapter/*.c; do
+        name="$(basename "$file") compiles against QEMU $(< "$src/VERSION") with ${compiler%% *}"
+        if $compiler "${flags[@]}" -Wall -Wextra -Wno-unused-parameter -Wno-missing-field-initializers -Wno-sign-compare -Werror \
+            -I "$QBR_TOP/adapter" -I "$QBR_TOP/include" -c -o /dev/null "$file"; then
+            echo "ok - $name"
+        else
+            echo "not ok - $name"
+            status=1
+        fi
+    done
 done
 python3 -B "$QBR_TOP/scripts/test/check-adapters.py" "$src" || status=1
-python3 -B "$QBR_TOP/tests/scripts/test-integrate.py" "$version" || status=1
+# The test knows the build files of Debian's sources.
+[[ -d $version ]] || python3 -B "$QBR_TOP/tests/scripts/test-integrate.py" "$version" || status=1
 exit "$status"
