@@ -14,6 +14,7 @@ help:
 	@echo 'make demo          set up everything, start private servers, show real disk images going through our drivers'
 	@echo 'make quick         the tests without root and servers: format, lints, unit tests, the C ABI, some random trials'
 	@echo 'make check         those, and each driver once with real servers and real QEMU programs'
+	@echo '                   QEMU=FOLDER: only build that source of QEMU with our drivers, and test it'
 	@echo 'make check-all     every test, spread over the supported QEMUs and servers; 3.5 hours of CPU time'
 	@echo '                   For all three, DRIVER=rbd: one driver; STEPS="NAME ...": these steps (STEPS=list names them, STEPS=failed'
 	@echo '                   repeats). The last line is "N passed, N failed" (and ", N skipped")'
@@ -33,6 +34,7 @@ help:
 	@echo
 	@echo 'They run on Debian 12 and 13, from any folder (make -C FOLDER), twice in a row, and install what they need. What'
 	@echo 'stays is in build/ (or the folder that QBR_BUILD names). Other variables: docs/testing.md.'
+	@echo 'On other distributions, demo and the tests run in a private Debian tree.'
 	@echo
 	@echo 'Rights: demo, differential, servers, bench and deb need root, or sudo, and may mount file systems; a container has that with'
 	@echo '--privileged. quick, modules and qemu need root only to install packages. check and check-all take what they get: they'

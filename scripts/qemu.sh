@@ -7,8 +7,10 @@
 #   BUILTIN=1           without modules: the drivers are in the programs
 #   SYSTEM=1            qemu-system-x86_64 too (the default are the tools: qemu-img, qemu-io, qemu-nbd, qemu-storage-daemon)
 #   STOCK=1             QEMU's own C drivers, otherwise built the same way: for comparisons
+#   QBR_CONFIGURE       further options of QEMU's configure
 #   QBR_BUILD, QBR_SRC, QBR_ARCHIVE (a ready Rust archive)
-# Leaves runnable programs in build/qemu-VERSION[-stock][-builtin]/ and prints that folder.
+# Leaves runnable programs in build/qemu-VERSION[-stock][-builtin]/ and prints that folder. For a source folder,
+# VERSION is local-MAJOR.MINOR.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -26,7 +28,13 @@ need_build "$@"
 version=${QEMU:-10.0}
 src=$("$QBR_TOP/scripts/build/qemu-source.sh" "$version")
 name=qemu-$version
-[[ $version != */* ]] || name=$(basename "$src")
+source_key=$(qemu_source_version "$src")
+if [[ -d $version ]]; then
+    name=qemu-local-$(cut -d . -f 1,2 "$src/VERSION")
+    # A packager's source changes without a new version.
+    source_key=$(find "$src" -name .git -prune -o -type f -printf '%p %s %T@\n' | LC_ALL=C sort | sha256sum)
+fi
+copy=$name
 name+=${STOCK:+-stock}${BUILTIN:+-builtin}
 folder=$QBR_BUILD/$name
 take_lock "$name"
@@ -42,17 +50,18 @@ if [[ -z ${STOCK:-} ]]; then
         QBR_ARCHIVE=$QBR_BUILD/lib/libqemu_block_rs.a
     fi
     # A copy of the source, as the original also serves the stock build. With and without modules share it.
-    tree=$QBR_BUILD/integrated/$(basename "$src")
+    tree=$QBR_BUILD/integrated/$copy
     mark=$tree.version
     exec 7> "$QBR_BUILD/.lock-integrated"
     flock 7
-    if [[ ! -d $tree || ! -f $mark || $(< "$mark") != "$(qemu_source_version "$src")" ]]; then
+    if [[ ! -d $tree || ! -f $mark || $(< "$mark") != "$source_key" ]]; then
         step "copying the source of QEMU $(< "$src/VERSION") to put the drivers in"
-        rm -rf "$tree" "$tree.new"
+        # The new files may be older than the objects of the last build.
+        rm -rf "$tree" "$tree.new" "$QBR_BUILD/$copy"{,-builtin}/.configured
         mkdir -p "$(dirname "$tree")"
         cp -a "$src" "$tree.new"
         mv "$tree.new" "$tree"
-        qemu_source_version "$src" > "$mark"
+        echo "$source_key" > "$mark"
     fi
     applied=$(python3 "$QBR_TOP/scripts/build/integrate.py" apply "$tree" --archive "$QBR_ARCHIVE")
     step "$applied"
@@ -72,6 +81,8 @@ options=(--without-default-features --disable-debug-info --disable-docs --disabl
     --with-pkgversion="$([[ -n ${STOCK:-} ]] && echo "stock drivers" || echo "qemu-block-rs")")
 mapfile -t -O "${#options[@]}" options < <(enabled "${TOOL_FEATURES[@]}")
 [[ -n ${BUILTIN:-} ]] || options+=(--enable-modules)
+read -ra more <<< "${QBR_CONFIGURE:-}"
+options+=("${more[@]}")
 case $(< "$src/VERSION") in
 7.*) options+=(--with-git-submodules=ignore) ;;
 *) options+=(--disable-download) ;;
@@ -99,7 +110,7 @@ if [[ -z ${BUILTIN:-} ]]; then
     [[ -z ${SYSTEM:-} ]] || targets+=(modinfo-x86_64-softmmu.c)
 fi
 step "building QEMU $(< "$tree/VERSION") in ${folder#"$QBR_TOP/"} (minutes the first time)"
-run_logged "build-$name" ninja -C "$folder" "${targets[@]}" || die "QEMU could not be built"
+run_long "build-$name" ninja -C "$folder" "${targets[@]}" || die "QEMU could not be built"
 # It finds its modules from the folder it stands in.
 ln -f "$folder/storage-daemon/qemu-storage-daemon" "$folder/qemu-storage-daemon"
 say "$("$folder/qemu-img" --version | sed -n 1p)"

@@ -5,7 +5,8 @@
 # Usage: cell.sh [--prepare-only] CELL [ARGUMENT-OF-RUN.PY...]
 # CELL: debian12, debian13, debian13-backports, debian13-forky (the distribution's own programs with the drop-in modules, in a private
 # tree), debian13-arm64 (the same under qemu-user, with the modules of the Debian package),
-# qemu-VERSION (programs with our driver as a module), qemu-VERSION-builtin (with the driver in them).
+# qemu-VERSION (programs with our driver as a module), qemu-VERSION-builtin (with the driver in them),
+# qemu-local-VERSION (from the source directory in the variable QEMU).
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
@@ -56,7 +57,13 @@ qemu-*)
     builtin=''
     [[ $version != *-builtin ]] || builtin=1
     # With the emulator, as only there a test decides how time passes; and with QEMU's own drivers beside ours to compare with.
-    QEMU=${version%-builtin} BUILTIN=$builtin SYSTEM=1 "$QBR_TOP/scripts/qemu.sh" > /dev/null
+    [[ $version == local-* ]] || QEMU=${version%-builtin}
+    # The compiler can't check which locks the Rust code has when it calls a service. These builds check it at run time.
+    case $version in
+    local-7.*) ;;
+    local-* | 11.1) export QBR_CONFIGURE="--enable-debug-graph-lock ${QBR_CONFIGURE:-}" ;;
+    esac
+    QEMU=$QEMU BUILTIN=$builtin SYSTEM=1 "$QBR_TOP/scripts/qemu.sh" > /dev/null
     [[ -n $builtin ]] || "$QBR_TOP/scripts/build/c-modules.sh" "$version" > /dev/null
     ;;
 *) die "there is no cell '$cell': debian12, debian13, debian13-backports, debian13-forky, debian13-arm64, qemu-VERSION or qemu-VERSION-builtin" ;;

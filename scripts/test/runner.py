@@ -5,7 +5,8 @@
 usage: runner.py quick|check|check-all SUITE     (SUITE: the private tree of this machine's release)
 
 Variables: DRIVER (only the steps that test this driver), STEPS (only these: names or shell patterns; "failed" stands for those
-that failed or did not finish last time; "list" prints the names and runs nothing).
+that failed or did not finish last time; "list" prints the names and runs nothing), QEMU (a source directory: only
+the steps that test this QEMU, with their logs in build/log/check-local/).
 
 build/log/TIER/ gets STEP.log, steps.txt (each step's result, wall time and processor time) and slowest.txt (the 20 slowest
 tests). A run with DRIVER or STEPS replaces only the results of its own steps. The last line of the output is "N passed, N failed"
@@ -294,7 +295,9 @@ def main():
     tier, driver, patterns = sys.argv[1], os.environ.get("DRIVER") or None, os.environ.get("STEPS", "").split()
     if driver not in (None, *table.DRIVERS):
         sys.exit(f"error: DRIVER={driver}: it is one of: {' '.join(table.DRIVERS)}")
-    steps, records = table.steps(driver, sys.argv[2]), Records(os.path.join(BUILD, "log", tier))
+    source = os.environ.get("QEMU")
+    steps = table.local_steps(source) if source else table.steps(driver, sys.argv[2])
+    records = Records(os.path.join(BUILD, "log", f"{tier}-local" if source else tier))
     if patterns == ["list"]:
         print("\n".join(step.name for step in choose(steps, tier, driver, [], {}) if step.tiers))
         return 0

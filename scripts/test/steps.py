@@ -47,6 +47,18 @@ def steps(driver, host):
     return [*downloads(), *quick(driver), *builds(host), *core(host), *others(driver, host), *packages(host), *cells(host)]
 
 
+def local_steps(source):
+    """The steps of `make check QEMU=FOLDER`. The commands find the directory `source` in the variable QEMU."""
+    with open(os.path.join(source, "VERSION"), encoding="ascii") as file:
+        cell = "qemu-local-" + ".".join(file.read().split(".")[:2])
+    return [Step("adapters-local", CHECK, 1, 'scripts/test/adapters.sh "$QEMU"'),
+            Step("tree-trixie", SETUP, 0.5, "scripts/servers/root.sh create trixie"),
+            Step("archive", SETUP, 1, "scripts/build/archive.sh"),
+            Step(f"build@{cell}", SETUP, 1.5, f"scripts/test/cell.sh --prepare-only {cell}", ("adapters-local", "archive")),
+            *(qemu_tests(f"{driver}-core", CHECK, 1, cell, driver, "trixie", "--core --jobs 3", "QBR_QUORUM_TABLE=quick")
+              for driver in DRIVERS)]
+
+
 def downloads():
     for suite, _ in DEBIAN_CELLS.values():
         needs = ("tree-trixie",) if suite.startswith("trixie-") else ()
@@ -80,7 +92,7 @@ def quick(driver):
 
 
 def builds(host):
-    # Link-time optimisation, which takes most of the time, has one thread.
+    # The crate is one unit of code generation, so it has one thread.
     yield Step("archive", SETUP, 1, "scripts/build/archive.sh")
     for cell, (suite, version) in DEBIAN_CELLS.items():
         needs = (f"tree-{suite}", f"source-{version}", *(("archive",) if suite.split("-")[0] == host else ()))

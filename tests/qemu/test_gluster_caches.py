@@ -7,6 +7,7 @@ import struct
 
 from lib.harness import cases, check, check_equal, test, wait_for
 from lib.qmp import Machine, QmpError, migrate
+from lib.virtio import migrate_busy_guest
 
 MIGRATIONS = int(os.environ.get("QBR_MIGRATIONS", "4"))
 MIB = 1 << 20
@@ -33,6 +34,12 @@ def take_over(source, target):
 def activate(t, target):
     with Machine(t.cell, t.work) as source:
         take_over(source, target)
+
+
+@test(core=True)
+def busy_guest_with_iothreads_is_migrated(t):
+    t.img("create", "-q", "-f", "raw", t.url(), "1M")
+    migrate_busy_guest(t, {"driver": "raw", "node-name": "disk", "file": t.node()})
 
 
 @test(core=True)

@@ -4,6 +4,8 @@
 from lib.harness import Skip, check, test
 from lib.qmp import Machine, migrate
 from lib.quorum import edges, is_self, quorum_node, raw_children
+from lib.virtio import migrate_busy_guest
+from test_quorum_members import SIZE, members, nodes_of, write
 
 REPAIRS = {"rewrite-corrupted": True}
 
@@ -32,6 +34,15 @@ def is_damaged(t):
 def read(machine):
     said = machine.io("q", "read -P 0 0 4k")
     check("failed" not in said, said)
+
+
+@test(core=True)
+def busy_guest_with_iothreads_is_migrated_on_members(t):
+    with members(t, "abc", 2) as (daemon, *servers):
+        daemon.add(node := quorum_node(nodes_of(servers), 2, **REPAIRS))
+        write(t, daemon, bytes(SIZE))
+        daemon.remove("q")
+        migrate_busy_guest(t, node)
 
 
 @test(core=True)

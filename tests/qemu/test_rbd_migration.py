@@ -202,7 +202,7 @@ def nobody_has_the_lock_between_source_and_target(t):
 @test(core=True)
 def guest_moves_with_requests_in_its_queues(t):
     """What it has asked for is done, by the source or by the target; what it asked for without a word, when it goes on."""
-    with moving(t) as scene, QueueGuest(t.cell, t.work, 2) as here, QueueGuest(t.cell, t.work, 2, "-incoming", "defer") as there:
+    with Scene(t) as scene, QueueGuest(t.cell, t.work, 2) as here, QueueGuest(t.cell, t.work, 2, "-incoming", "defer") as there:
         for machine in (here, there):
             machine.add(node(t, ceph=scene.ceph, discard="unmap"))
         disk, mix = here.disk("r", queues=4), Mix(6, 128, place=free_place)

@@ -6,6 +6,7 @@ import os
 from lib.harness import cases, check, test, wait_for
 from lib.nbd import Client
 from lib.replication import SIZE, Content, Load, Primary, Secondary, refused, start, status, stop
+from lib.virtio import Mix, QueueGuest, storm
 
 # How many failovers of each kind; each after up to CHECKPOINTS checkpoints.
 FAILOVERS = int(os.environ.get("QBR_REPLICATION_FAILOVERS", "2"))
@@ -128,6 +129,28 @@ def primary_goes_on_when_the_secondary_is_killed(t):
 @test(core=True)
 def secondary_goes_on_when_the_connection_is_cut(t):
     repeat(t, end_by_cutting_the_connection)
+
+
+@test(core=True)
+def guests_with_iothreads_go_on_after_a_checkpoint_and_a_failover(t):
+    with QueueGuest(t.cell, t.work, 1) as one, QueueGuest(t.cell, t.work, 1) as other:
+        primary, secondary = Primary(t, bytes(SIZE), machine=one), Secondary(t, bytes(SIZE), machine=other)
+        primary.connect(secondary)
+        one.unexport("q")
+        other.unexport("top")
+        first, second, mix = one.disk("q", queues=2), other.disk("top", queues=2), Mix(1, 32)
+        start(other, False)
+        start(one, True)
+        storm({first: mix, second: Mix(2, 32)}, 200)
+        checkpoint(primary, secondary)
+        storm({second: mix}, 200)
+        stop(one, True, True)
+        secondary.cut()
+        secondary.fail_over()
+        storm({second: mix}, 200)
+        for machine in (one, other):
+            machine.unmap()
+            check(machine.quit() == 0, machine.output())
 
 
 @test()

@@ -488,7 +488,7 @@ def close_after_a_failed_failover_gives_the_disks_back(t):
         check(machine.quit() == 0, machine.output())
 
 
-@test()
+@test(core=True)
 def close_in_an_iothread_in_the_middle_of_a_failover(t):
     size = 64 << 20
     for _ in range(3):

@@ -3,6 +3,7 @@
 
 import contextlib
 import copy
+import glob
 import os
 import signal
 import subprocess
@@ -27,6 +28,9 @@ CELLS = {
     "qemu-10.2-builtin": (None, (10, 2), "qemu-10.2-builtin"),
     "qemu-11.1": (None, (11, 1), "qemu-11.1"),
     "qemu-11.1-builtin": (None, (11, 1), "qemu-11.1-builtin"),
+    # The builds of `make check QEMU=FOLDER`.
+    **{name: (None, tuple(map(int, name.removeprefix("qemu-local-").split("."))), name)
+       for name in glob.glob("qemu-local-*[0-9]", root_dir=BUILD)},
 }
 
 # The trees whose QEMU is of another architecture: its emulator, and the tree that has the servers.

@@ -104,9 +104,9 @@ def is_read_only(machine, node):
 class Secondary:
     """A secondary: the disk "disk", exported; "hidden" and "active" over it; the replication "r"; the quorum "top", exported."""
 
-    def __init__(self, t, content, tag="", **more):
+    def __init__(self, t, content, tag="", machine=None, **more):
         self.t = t
-        self.machine = machine = Machine(t.cell, t.work)
+        self.machine = machine = machine or Machine(t.cell, t.work)
         self.disk = raw_image(t, f"secondary{tag}", content)
         file = file_of(self.disk)
         machine.add({"driver": "raw", "node-name": "disk", "file": failing(file) if more.get("fails") else file, "discard": "unmap"})
@@ -138,9 +138,9 @@ class Secondary:
 class Primary:
     """A primary: the quorum "q" over "local" and, once connected, the replication "p" to the secondary's disk; "q" is exported."""
 
-    def __init__(self, t, content, tag="", fails=False):
+    def __init__(self, t, content, tag="", fails=False, machine=None):
         self.t = t
-        self.machine = machine = Machine(t.cell, t.work)
+        self.machine = machine = machine or Machine(t.cell, t.work)
         file = file_of(raw_image(t, f"primary{tag}", content))
         machine.add({"driver": "raw", "node-name": "local", "file": failing(file) if fails else file, "discard": "unmap"})
         machine.add({**quorum_over("local", "q"), "discard": "unmap"})

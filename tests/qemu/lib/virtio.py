@@ -7,8 +7,9 @@ import struct
 import time
 
 from .guest import NEXT, PORTS, RAM, SLOT, WRITABLE, Guest
-from .harness import check
+from .harness import check, wait_for
 from .model import compare
+from .qmp import migrate
 
 READ, WRITE, FLUSH, DISCARD, ZEROES = 0, 1, 4, 11, 13
 UNMAP = 1
@@ -48,7 +49,9 @@ class Disk:
         address = SLOT + number
         self._device = {"driver": "virtio-blk-pci", "id": f"disk{number}", "drive": node, "addr": f"{address:02x}", "disable-modern": True,
                         "num-queues": queues, **dict(options)}
-        if iothreads:
+        if iothreads and guest.cell.version < (9, 0):
+            self._device["iothread"] = iothreads[0]
+        elif iothreads:
             self._device["iothread-vq-mapping"] = [{"iothread": name} for name in iothreads]
         guest.raw("device_add", self._device)
         guest.configure(address, 0x10, self._ports)
@@ -264,3 +267,23 @@ def storm(mixes, requests):
         mix.left = requests
     for disk, *done in run(list(mixes), lambda disk, queue, room: mixes[disk].take(disk.queues(), queue, room)):
         mixes[disk].finish(*done)
+
+
+def migrate_busy_guest(t, node):
+    """Migrates a VM with iothreads and with requests in its queues. The node's first MiB has to be zeroes."""
+    with QueueGuest(t.cell, t.work, 2) as source, QueueGuest(t.cell, t.work, 2, "-incoming", "defer") as target:
+        source.add(node)
+        target.add(node)
+        disk, mix = source.disk(node["node-name"], queues=2), Mix(1, 64)
+        disk.plug_into(target)
+        storm({disk: mix}, 200)
+        mix.left = 16
+        for queue in range(disk.queues()):
+            disk.submit(queue, mix.take(disk.queues(), queue, 8))
+        migrate(source, target)
+        wait_for(lambda: target.command("query-status")["running"], 60, "the start of the target")
+        disk.move_to(target)
+        storm({disk: mix}, 500)
+        for machine in (source, target):
+            machine.unmap()
+            check(machine.quit() == 0, machine.output())
