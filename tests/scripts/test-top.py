@@ -14,7 +14,7 @@ import tempfile
 import time
 
 from pages import NOBODY, SIZE, TOOLS, ago, garbage, operations, page, process, publishing, run, slow_osd, waiting
-from qemu_block_rs.monitor import causes, figures, screens
+from qemu_block_rs.monitor import causes, figures, metrics, screens
 from qemu_block_rs.monitor.pages import EVENTS, Page
 
 ESCAPES = '\x1b[2J\n"\\\u202e'
@@ -86,7 +86,7 @@ def cause_is_named_only_if_the_figures_exclude_the_others(_):
     rows = [("osd.1", slow_osd()),
             ("osd.1", slow_osd(slow=operations(2, *["0,1,2", "2,3,1", "3,1,0"] * 3, kind="write"), fast=operations(0.001, *["0,2,3"] * 4, kind="write"))),
             ("osd.1", slow_osd(slow=reads[:1] + operations(2, *["1,0,2", "1,3,0"] * 3, age=60))),
-            ("osd.1", slow_osd(slow=operations(2, *["0,1,2", "2,3,1", "3,1,0"] * 3), fast=operations(0.001, *["0,2,3"] * 4))),
+            ("osd.1", hanging_replica()),
             # No comparison, too few operations, one placement group, a replica that may hang, and look-ups that are all old.
             ("unclear: no answer", slow_osd(fast=[])),
             ("unclear: partly slow", slow_osd(slow=reads[:2])),
@@ -234,6 +234,39 @@ def garbage_crashes_no_command(folder):
                 all_commands_work(pid)
 
 
+def hanging_replica():
+    return slow_osd(slow=operations(2, *["0,1,2", "2,3,1", "3,1,0"] * 3), fast=operations(0.001, *["0,2,3"] * 4))
+
+
+def mutated_statistics_raise_no_exception(_):
+    """Random bytes never get as far as a cause, so this changes some words of pages that have one."""
+    chance, now, kinds = random.Random(1), ago(0), set()
+    children = [{"node": name, "state": "in-sync"} for name in "ab"]
+    seeds = [page(**slow_osd()), page(**hanging_replica()), page("replication", checkpoint=ago(1)),
+             page("quorum", children=children, snapshots=[{"tick": now >> 30}], **waiting(5),
+                  totals={"children": [{"begun": 2, "ended": 1, "time": 10**9}, {"begun": 1, "ended": 1}]})]
+    for seed in seeds:
+        used = [offset for offset in range(0, SIZE, 8) if any(seed[max(0, offset - 16):offset + 24])]
+        for count in list(range(20)) * 10:
+            data = bytearray(seed)
+            for offset in chance.choices(used, k=count):
+                other = chance.choice(used)
+                data[offset:offset + 8] = chance.choice((bytes(8), b"\xff" * 8, chance.randbytes(8), seed[other:other + 8]))
+            disk = figures.decode(Page(bytes(data), b"", b"", now))
+            disk.cause = causes.cause(disk, causes.Vm.of([disk]))
+            kinds.add(disk.cause and disk.cause.kind)
+            assert list(metrics.disk_samples(disk)) and screens.details(disk)
+            assert screens.screen(figures.Survey([disk], []), "", "latency", 80, 24)
+    assert kinds >= {"osd", "child", "unclear"}, kinds
+
+
+def exception_for_one_disk_hides_no_other_disk(_):
+    bad, good = (figures.decode(Page(page(node=node), b"", b"", ago(0))) for node in ("bad", "good"))
+    bad.cause = figures.Cause("osd", "osd.1", 1)
+    text = metrics.text(figures.Survey([bad, good], []), {"state": "ok"})
+    assert 'node="good"' in text and "qemu_block_rs_unread_processes 1" in text, text
+
+
 def escapes_reach_no_terminal(folder):
     data = page("rbd", ESCAPES, image=ESCAPES, events=[{"count": 1, "text": ESCAPES}], slow=operations(2, ESCAPES, kind="inactive", age=-60), **waiting(2))
     with publishing(folder, data, name=ESCAPES) as pid:
@@ -354,7 +387,8 @@ TESTS = [slowest_disk_comes_first_with_the_name_of_its_vm, each_field_has_its_ow
          nodes_with_one_name_give_no_series_twice, bytes_that_change_while_they_are_read_crash_no_command, too_many_nodes_are_reported,
          other_user_sees_no_figures, metrics_replace_their_file_and_no_other_kind_of_file,
          users_with_too_many_disks_hide_no_disk_of_another_user, disks_beyond_the_limit_have_only_the_series_for_alerts,
-         binary_that_root_has_not_installed_is_reported_and_read_only_on_request, metrics_follow_no_link_that_another_user_can_have_placed]
+         binary_that_root_has_not_installed_is_reported_and_read_only_on_request, metrics_follow_no_link_that_another_user_can_have_placed,
+         mutated_statistics_raise_no_exception, exception_for_one_disk_hides_no_other_disk]
 
 
 def main():

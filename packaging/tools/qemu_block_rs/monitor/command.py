@@ -55,24 +55,33 @@ def collect(options: argparse.Namespace, pids: list[int] | None = None, with_eve
     return Collected(running, [*unfinished, *filter(None, map(problem, running))], domains.running())
 
 
-def disks_of(process: processes.Process, domain: domains.Domain | None) -> list[Disk]:
+def add_disks(survey: Survey, process: processes.Process, domain: domains.Domain | None) -> None:
+    decoded = []
+    for page in (page for page in process.disks or () if page):
+        with survey.isolated(process.pid):
+            decoded.append(figures.decode(page))
     # A node that has closed may have the name of a newer one.
-    decoded = sorted((figures.decode(page) for page in process.disks or () if page), key=lambda disk: -disk.open_seconds)
+    decoded.sort(key=lambda disk: -disk.open_seconds)
     disks = list({processes.escaped(disk.node): disk for disk in decoded}.values())
     name, vm = domain.name if domain else process.name, causes.Vm.of(disks)
     for disk in disks:
         disk.vm, disk.pid, disk.user = name or process.program or "", process.pid, process.user
         if domain:
             disk.domain, disk.target = domain.name, domain.targets.get(disk.node)
-        disk.name, disk.cause = f"{name or process.pid}/{disk.target or disk.node}", causes.cause(disk, vm)
-    return disks
+        disk.name = f"{name or process.pid}/{disk.target or disk.node}"
+        with survey.isolated(process.pid):
+            disk.cause = causes.cause(disk, vm)
+    survey.disks += disks
 
 
 def evaluate(function: Callable[[Survey], object], collected: Collected) -> Any:
     """What `function` makes of the disks, without privileges."""
     def run() -> object:
-        disks = [disk for process in collected.running for disk in disks_of(process, collected.domains.get(process.pid))]
-        return function(Survey(sorted(disks, key=lambda disk: disk.name), collected.problems))
+        survey = Survey([], collected.problems)
+        for process in collected.running:
+            add_disks(survey, process, collected.domains.get(process.pid))
+        survey.disks.sort(key=lambda disk: disk.name)
+        return function(survey)
 
     return privileges.call(run)
 

@@ -6,8 +6,9 @@ The process is hostile. So every value is possible, and no value is an index or 
 
 import array
 import collections
+import contextlib
 import dataclasses
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -182,6 +183,15 @@ class Survey:
 
     disks: list[Disk]
     problems: list[str]
+
+    @contextlib.contextmanager
+    def isolated(self, pid: int) -> Iterator[None]:
+        """For the work on one disk of a process. An exception is reported, and hides no other disk."""
+        try:
+            yield
+        except Exception as error:
+            problem = f"process {pid} has a disk whose statistics can't be evaluated: {type(error).__name__}"
+            self.problems += [problem] * (problem not in self.problems)
 
 
 def for_json(value: Any) -> dict[str, Any]:

@@ -96,7 +96,9 @@ def rbd_samples(disk: Disk) -> Samples:
     for name, count in disk.total.counts.items():
         yield f"rbd_{name}_total", "", count
     if disk.cause and (osd := disk.cause.osd) is not None:
-        yield "rbd_slow_operation_seconds", labels_text(osd=osd), max(one.seconds for one in disk.slow_operations if osd in one.suspects)
+        # A replica that hangs delays reads, although they are not sent to it.
+        slow = (one.seconds for one in disk.slow_operations if osd in one.suspects + one.osds)
+        yield "rbd_slow_operation_seconds", labels_text(osd=osd), max(slow)
 
 
 def quorum_samples(disk: Disk) -> Samples:
@@ -156,7 +158,9 @@ def text(survey: Survey, status: dict[str, Any], detailed: int = DETAILED_DISKS)
         is_detailed = counts[disk.user] < detailed and counts.total() < HOST_FACTOR * detailed
         counts[disk.user] += is_detailed
         own = labels_text(node=disk.node, driver=disk.driver, domain=disk.domain, target_device=disk.target)
-        add((sample for sample in disk_samples(disk) if is_detailed or sample[0] in BRIEF), labels.get(disk.pid, labels_text(vm=disk.vm)) + own)
+        with survey.isolated(disk.pid):
+            add((sample for sample in disk_samples(disk) if is_detailed or sample[0] in BRIEF),
+                labels.get(disk.pid, labels_text(vm=disk.vm)) + own)
     add([("unread_processes", "", len(survey.problems)), ("brief_disks", "", len(survey.disks) - counts.total()), *status_samples(status)])
     lines = []
     for family, (kind, description) in FAMILIES.items():
