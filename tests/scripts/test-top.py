@@ -93,6 +93,8 @@ def cause_is_named_only_if_the_figures_exclude_the_others(_):
             ("unclear: pg 123 is slow", slow_osd(slow=reads[:1] * 6)),
             ("unclear: partly slow", slow_osd(slow=operations(2, *["1,9,2", "1,9,3"] * 3))),
             ("unclear: partly slow", slow_osd(slow=operations(2, "") + operations(2, *["1,0,2", "1,3,0"] * 3, age=60))),
+            # Two slow primaries, whose placement groups happen to share a healthy replica.
+            ("unclear: partly slow", slow_osd(slow=operations(2, *["0,1,2", "2,3,1", "0,3,1"] * 3), fast=operations(0.001, *["3,0,2"] * 4))),
             # The OSD has the same share of the fast operations; another OSD is slow now.
             ("unclear: partly slow", slow_osd(fast=others[:3] + operations(0.001, *["1,0,2"] * 9))),
             ("unclear: pg 203 is slow", slow_osd(slow=operations(2, "2,0,3") + operations(2, *["1,0,2", "1,3,0"] * 6, age=60))),

@@ -78,5 +78,8 @@ def slow_osd(slow: list[Operation], fast: list[Operation]) -> int | None:
     reads = [operation for operation in slow if needs_one_osd(operation) and operation.seconds_ago <= FRESH_SECONDS]
     if not reads or any(is_agreed(osd, reads) for osd in {operation.suspects[0] for operation in reads}):
         return singled_out(slow, fast)
+    # Several slow primaries explain the reads too, unless one of them has been fast since.
+    if not any(read.suspects[0] in other.suspects and other.seconds_ago <= read.seconds_ago for read in reads for other in fast):
+        return None
     # When a replica has hung for some seconds, the read leases of its placement groups expire. Then reads need all OSDs, too.
     return singled_out(with_replicas(slow), with_replicas(fast))
