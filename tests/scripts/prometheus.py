@@ -134,6 +134,10 @@ def each_query_of_the_dashboard_returns_data(folder):
                              *(name for step in panel.get("transformations", ()) for name in step["options"]["renameByName"])}
                     # Only the disks of libvirt have that label.
                     assert labels and shown - {"target_device"} <= labels, f"{panel['title']}: {labels}"
+            named = {panel["title"]: panel["targets"][0]["expr"] for panel in dashboard["panels"]}
+            assert any(one["metric"]["node"] == "g" and float(one["value"][1]) >= 40
+                       for one in query(named["Slowest disks"].replace("{instance", '{vm="dashboard",instance'))), "no disk hangs"
+            assert query(named["Degraded quorums"].replace("degraded{", 'degraded{vm="no quorum",'))[0]["value"][1] == "0"
             series, label = re.fullmatch(r"label_values\((\w+), (\w+)\)", dashboard["templating"]["list"][1]["query"]).groups()
             assert query(series)[0]["metric"][label] == target
 

@@ -130,6 +130,16 @@ def disks_are_filtered_and_sorted(folder):
     assert len(re.findall(r"(?m)^1 VM, 4 disks, \d+ IOPS, .*; 1 failing$", text)) == 2, text
 
 
+def filter_matches_only_the_start_of_a_word(folder):
+    with publishing(folder, page(node="vdb"), page(node="vda", image="vms/db-system")) as pid:
+        assert [disk["node"] for disk in json.loads(run("top", "--json", "db"))["disks"] if disk["pid"] == pid] == ["vda"]
+
+
+def cause_is_the_last_line_for_one_disk(folder):
+    with publishing(folder, page(**slow_osd(blocklisted=1))) as pid:
+        assert run("disk", str(pid)).split()[-2:] == ["Cause:", "blocklisted"]
+
+
 def top_fits_a_terminal_of_80x24_with_100_disks_and_quits_with_q(folder):
     if not shutil.which("tmux"):
         return "tmux is not installed"
@@ -390,7 +400,8 @@ TESTS = [slowest_disk_comes_first_with_the_name_of_its_vm, each_field_has_its_ow
          other_user_sees_no_figures, metrics_replace_their_file_and_no_other_kind_of_file,
          users_with_too_many_disks_hide_no_disk_of_another_user, disks_beyond_the_limit_have_only_the_series_for_alerts,
          binary_that_root_has_not_installed_is_reported_and_read_only_on_request, metrics_follow_no_link_that_another_user_can_have_placed,
-         mutated_statistics_raise_no_exception, exception_for_one_disk_hides_no_other_disk]
+         mutated_statistics_raise_no_exception, exception_for_one_disk_hides_no_other_disk,
+         filter_matches_only_the_start_of_a_word, cause_is_the_last_line_for_one_disk]
 
 
 def main():

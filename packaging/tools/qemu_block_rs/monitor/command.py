@@ -12,6 +12,7 @@ import itertools
 import json
 import math
 import os
+import re
 import shutil
 import signal
 import stat
@@ -96,7 +97,9 @@ def as_json(value: object) -> list[str]:
 
 
 def selected(survey: Survey, pattern: str, order: str) -> Survey:
-    disks = [disk for disk in survey.disks if any(pattern in text for text in (disk.name, disk.image, screens.remarks(disk)))]
+    # "db" must not match each "vdb".
+    wanted = re.compile("(?<![A-Za-z])" * pattern[:1].isalpha() + re.escape(pattern))
+    disks = [disk for disk in survey.disks if any(wanted.search(text) for text in (disk.name, disk.image, screens.remarks(disk)))]
     return Survey(sorted(disks, key=screens.ORDERS[order], reverse=True), survey.problems)
 
 
@@ -207,7 +210,7 @@ def parser() -> argparse.ArgumentParser:
     commands = whole.add_subparsers(required=True)
     command = commands.add_parser("top", description="All disks of all VMs in the last ten seconds, the slowest first, and why each is slow.",
                                   epilog=f"Keys: s changes the order, q quits. The exit status is {INCOMPLETE} if a printed table may lack disks.")
-    command.add_argument("filter", nargs="?", default="", metavar="FILTER", help="show only disks that have this text in their name, image or cause")
+    command.add_argument("filter", nargs="?", default="", metavar="FILTER", help="show only disks whose name, image or cause has a word that begins with this text")
     command.add_argument("-d", "--interval", type=positive(float), metavar="SECONDS",
                          help=f"the time between two tables (default: {REFRESH_SECONDS}); repeats also if the output is no terminal")
     command.add_argument("-n", "--count", type=positive(int), metavar="N", help="print so many tables, each with all disks and columns")

@@ -207,14 +207,14 @@ def sections(disk: Disk) -> Iterator[tuple[str, list[str]]]:
 
 
 def details(disk: Disk) -> list[str]:
-    """The lines for one disk with its events."""
+    """The lines for one disk with its events. The summary comes last, so it stays on a small screen."""
     flight = disk.in_flight
     facts = [("Disk:", f"{disk.name} ({disk.driver} node '{disk.node}' of process {disk.pid})"), ("Image:", disk.image),
              ("State:", "closing" if disk.closed else disk.state),
              ("Checkpoint:", f"{duration(disk.checkpoint_seconds_ago)} ago" if disk.checkpoint_seconds_ago else ""),
              ("In flight:", f"{flight.count}, the oldest for {duration(flight.oldest_seconds)}" if flight.count else "none"),
              ("Cause:", disk.cause.text if disk.cause else "nothing stands out")]
-    lines = table("<<", [fact for fact in facts if fact[1]])
+    lines: list[str] = []
     for title, rows in sections(disk):
-        lines += ["", f"{title}:", *(f"  {row}" for row in rows)] if rows else []
-    return lines
+        lines += [f"{title}:", *(f"  {row}" for row in rows), ""] if rows else []
+    return lines + table("<<", [fact for fact in facts if fact[1]])
