@@ -53,6 +53,7 @@ def set_is_created_from_an_image_and_exported_again(t):
         check(disk_of(t, "a,1") == DATA == server.content()[HEADER:HEADER + SIZE], "the members")
         tool(t, "export", "--to", "qcow2:out", *members[1:])
     t.img("compare", "-q", "-s", "-f", "qcow2", "-F", "qcow2", "disk.qcow2", "out")
+    check_equal({os.stat(t.path(name)).st_mode & 0o777 for name in ("a,1", "b", "out")}, {0o600})
 
 
 @test(core=True)
@@ -103,6 +104,7 @@ def root_becomes_the_user_who_controls_a_file(t):
     tool(t, "create", "--size", "1M", "theirs/a", "theirs/b")
     tool(t, "add", "--new", "theirs/c", "theirs/a", "theirs/b")
     check_equal({os.stat(t.path(f"theirs/{name}")).st_uid for name in "abc"}, {NOBODY})
+    refused(t, "use a directory of that user", "export", "--to", "out", "theirs/a", "theirs/b")
     os.chmod(t.path("theirs"), 0o777)
     refused(t, "several users can change theirs/a", "examine", "theirs/a")
 

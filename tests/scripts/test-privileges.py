@@ -58,6 +58,14 @@ def programs_of_a_child_get_only_the_variables_that_they_need(_):
     assert call(lambda: subprocess.getoutput('echo "$TOKEN,$CEPH_ARGS,$HOME"')) == ",--debug_ms=0,/nonexistent"
 
 
+def other_user_gets_no_secret_variable_and_no_private_directory(folder):
+    os.environ.update(CEPH_ARGS="--key=secret", http_proxy="http://a:secret@proxy")
+    os.chdir(make(f"{folder}/inner", is_directory=True))
+    found = call(lambda: subprocess.getoutput('echo "$CEPH_ARGS,$http_proxy,$(readlink /proc/self/cwd)"'), NOBODY)
+    os.chdir("/")
+    assert found == ",,/", found
+
+
 def child_that_hangs_or_dies_is_a_failure(_):
     assert "timed out" in failure_of(call, lambda: os.kill(os.getpid(), signal.SIGSTOP), timeout=0.1)
     assert "has died" in failure_of(call, lambda: os.kill(os.getpid(), signal.SIGKILL))
@@ -103,7 +111,7 @@ def main():
     for test in (stranger_has_no_account_no_group_and_no_capability, child_has_neither_the_terminal_nor_other_files_of_the_caller,
                  programs_of_a_child_get_only_the_variables_that_they_need, child_that_hangs_or_dies_is_a_failure,
                  path_belongs_to_whoever_can_change_a_part_of_it, file_is_read_with_the_rights_of_the_user,
-                 only_the_build_of_the_packages_can_change_its_files):
+                 only_the_build_of_the_packages_can_change_its_files, other_user_gets_no_secret_variable_and_no_private_directory):
         name = f"privileges: {test.__name__.replace('_', ' ')}"
         if os.geteuid():
             print(f"skip - {name} # needs root")

@@ -29,7 +29,9 @@ STRANGER = -1
 UNASSIGNED_IDS = (range(0x78000000, 0x7FFE0000), range(65520, 65533))
 PRCTL, PR_SET_PDEATHSIG, PR_SET_NO_NEW_PRIVS = ctypes.CDLL(None).prctl, 1, 38
 # The variables of root that another user gets. That user can read the environment of the programs.
-VARIABLES = re.compile(r"PATH|LANG|TZ|(LC|LD|CEPH|QEMU|QBR)_.*|.*_proxy")
+VARIABLES = re.compile(r"PATH|LANG|TZ|(LC|LD|QEMU|QBR)_.*")
+# These can have a key or a password, so only a stranger gets them.
+SECRET_VARIABLES = re.compile(r"CEPH_.*|.*_proxy")
 MAX_LINKS = 40
 # The bytes of a file for read_as(), and the seconds for reading it.
 MAX_FILE, READ_SECONDS = 1 << 20, 30
@@ -73,7 +75,11 @@ def _unassigned_id() -> int:
 
 
 def become(user: int) -> None:
-    """If this process is root, it becomes the user for good. No program that it starts gains rights. Raises Failure."""
+    """If this process is root, it becomes the user for good. No program that it starts gains rights. Raises Failure.
+
+    The working directory becomes / unless the user is a stranger, or can reach it by its path.
+    """
+    is_stranger = user == STRANGER
     try:
         if PRCTL(PR_SET_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0))):
             raise OSError(errno.EINVAL, "the kernel has no no_new_privs")
@@ -89,12 +95,19 @@ def become(user: int) -> None:
         else:
             os.setgroups([])
             group = _unassigned_id()
-            user = group if user == STRANGER else user
+            user = group if is_stranger else user
         os.setresuid(user, user, user)
     except OSError as error:
         raise Failure(f"can't give up root: {error.strerror}") from None
-    for name in [name for name in os.environ if not VARIABLES.fullmatch(name)]:
-        del os.environ[name]
+    for name in list(os.environ):
+        if not VARIABLES.fullmatch(name) and not (is_stranger and SECRET_VARIABLES.fullmatch(name)):
+            del os.environ[name]
+    if not is_stranger:
+        # The user's other processes could enter it through /proc.
+        try:
+            os.chdir(os.getcwd())
+        except OSError:
+            os.chdir("/")
     os.environ["HOME"] = account.pw_dir if account else "/nonexistent"
     tempfile.tempdir = None
 

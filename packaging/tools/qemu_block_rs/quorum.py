@@ -512,13 +512,21 @@ def give_up_root(arguments: argparse.Namespace) -> int | None:
     user = os.geteuid() or privileges.safe_user({user for users in paths.values() for user in users})
     if user == privileges.STRANGER:
         raise Failure(f"several users can change {', '.join(filter(paths.get, paths))}; run the command as the user of the VM's QEMU, not as root")
-    is_changed = user != os.geteuid()
+    is_changed, directory = user != os.geteuid(), os.readlink("/proc/self/cwd")
+    if is_changed and "CEPH_ARGS" in os.environ and any(image.configurations() for image in images):
+        say(f"CEPH_ARGS is ignored, as the command runs as {privileges.name_of(user)}", sys.stderr)
     privileges.become(user)
+    relative = [path for path in paths if not os.path.isabs(path)]
+    if relative and os.getcwd() != directory:
+        raise Failure(f"the command runs as {privileges.name_of(user)}, who controls one of its files, but can't reach "
+                      f"{directory}; move {', '.join(relative)} to a directory of that user")
     return user if is_changed else None
 
 
 def main(words: list[str]) -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    # New files have a guest's data.
+    os.umask(0o077)
     user = None
     try:
         arguments = parser().parse_args(words[1:])
@@ -529,6 +537,8 @@ def main(words: list[str]) -> int:
         return arguments.function(qemu, arguments) or 0
     except (Failure, OSError) as failure:
         note = f"\n  The command has run as {privileges.name_of(user)}, who controls one of its files" if user else ""
+        if user and "Permission denied" in str(failure):
+            note += f". For a new file, use a directory of that user: install -d -o {user} -m 700 DIRECTORY"
         say(f"qemu-block-rs quorum: {failure}{note}", sys.stderr)
     except KeyboardInterrupt:
         say("qemu-block-rs quorum: interrupted; run the command again, with --force if it asks for that", sys.stderr)
