@@ -63,6 +63,10 @@ class Domains:
     def as_disk(self, image):
         self.start(self.rbd(image))
 
+    def as_disk_of_a_domain_that_is_shut_off(self, image):
+        self.as_disk(image)
+        self.virsh("destroy", "vm")
+
     def as_cdrom(self, image):
         self.start(self.rbd(image, more="<readonly/>").replace("device='disk'", "device='cdrom'"))
 
@@ -114,8 +118,8 @@ class Domains:
         for image, does_start in starts.items():
             self.select("")
             way(self, image)
-            found, names = self.verdict(), sorted(self.virsh("list", "--name").split())
-            for name in names:
+            found, names = self.verdict(), sorted(self.virsh("list", "--all", "--name").split())
+            for name in self.virsh("list", "--name").split():
                 self.virsh("destroy", name)
             self.select("rbd")
             *_, done = (self.host.run("virsh", "start", name) for name in names)
@@ -163,7 +167,8 @@ def agreement(way, verdicts=TRIED, name="", **starts):
 Domains.STEPS = (
     Domains.packages_are_installed,
     *map(agreement, (Domains.as_disk, Domains.as_cdrom, Domains.as_hot_plugged_disk, Domains.as_disk_of_the_next_start, Domains.as_backing_store,
-                     Domains.as_backing_file_in_a_header, Domains.as_data_store, Domains.as_nvram)),
+                     Domains.as_backing_file_in_a_header, Domains.as_data_store, Domains.as_nvram,
+                     Domains.as_disk_of_a_domain_that_is_shut_off)),
     agreement(Domains.by_the_command_line, NAMED),
     agreement(Domains.by_an_overlay_of_the_command_line, NAMED),
     agreement(Domains.as_disk_of_two_vms, exclusive=False),

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""qemu-block-rs check: whether pools or running VMs are ready for our rbd driver. docs/checking.md has the details.
+"""qemu-block-rs check: whether pools or VMs are ready for our rbd driver. docs/checking.md has the details.
 
 The caller's process only lists the VMs, and prints the report. Each configuration of Ceph gets a Check in a process of its own, without privileges.
 """
@@ -25,7 +25,7 @@ from ..processes import escaped
 from . import drivers
 from . import findings as kinds
 from .ceph import Ceph, Connection, Properties, check_libraries
-from .disks import Client, Disk, Item, Libvirt, OnGluster, Subject, Unchecked, with_sharing
+from .disks import Client, Disk, Item, Libvirt, OnGluster, Subject, Unchecked, UnknownChain, with_sharing
 from .findings import Finding
 
 # The exit statuses, the worst state first. An incomplete check must not pass for one with mere warnings.
@@ -251,9 +251,7 @@ def check_configuration(options: argparse.Namespace, modules: list[drivers.Modul
 def disks_of_vms(report: Report) -> Iterator[Disk]:
     libvirt = Libvirt()
     items: list[Item] = list(libvirt.other_processes())
-    for vm in libvirt.shut_off:
-        report.add(kinds.SHUT_OFF, {"vm": vm})
-    for vm in libvirt.names:
+    for vm in libvirt.names + libvirt.shut_off:
         try:
             items += libvirt.items(vm)
         except Failure as failure:
@@ -261,6 +259,8 @@ def disks_of_vms(report: Report) -> Iterator[Disk]:
     for item in items:
         if isinstance(item, Unchecked):
             report.add(kinds.NOT_CHECKED, item.subject, item.reason)
+        elif isinstance(item, UnknownChain):
+            report.add(kinds.SHUT_OFF, item.subject)
         elif isinstance(item, OnGluster):
             report.add(kinds.GLUSTER, item.subject)
         else:
@@ -323,7 +323,7 @@ def parse(words: list[str]) -> argparse.Namespace:
                     description="Finds the images that our rbd driver refuses, the settings that it doesn't follow, and what behaves differently. "
                     "Works before the switch. Writes nothing, and takes no lock.")
     parser.add_argument("pools", nargs="*", metavar="POOL[/NAMESPACE]", help="a pool with all its namespaces, or one namespace; POOL/ is the default one")
-    parser.add_argument("--vms", action="store_true", help="check the disks of libvirt's running VMs, each with its own Ceph user")
+    parser.add_argument("--vms", action="store_true", help="check the disks of all domains of libvirt, each with its own Ceph user")
     parser.add_argument("--id", metavar="USER", help="for pools: the Ceph user of the VMs, without 'client.'")
     parser.add_argument("--conf", type=absolute, metavar="FILE", help="for pools: Ceph's configuration file")
     parser.add_argument("--keyring", type=absolute, metavar="FILE", help="the keys, if neither Ceph's configuration nor libvirt gives them")

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""What `check` looks at: Ceph clients and their disks, and the disks of the VMs that run on this host."""
+"""What `check` looks at: Ceph clients and their disks, and the disks of this host's VMs."""
 
 import collections
 import json
@@ -70,7 +70,13 @@ class OnGluster(NamedTuple):
     subject: Subject
 
 
-Item = Disk | Unchecked | OnGluster
+class UnknownChain(NamedTuple):
+    """A disk of a domain that is shut off, whose backing files libvirt finds only at the start."""
+
+    subject: Subject
+
+
+Item = Disk | Unchecked | OnGluster | UnknownChain
 
 
 def virsh(*words: str) -> str:
@@ -143,6 +149,14 @@ def items_of_definition(vm: str, domain: Element) -> Iterator[Item]:
         yield Unchecked({"vm": vm}, "the domain's qemu:commandline sets a variable of Ceph; check its pools with that variable set")
 
 
+def unknown_chains(vm: str, domain: Element) -> Iterator[UnknownChain]:
+    for device in domain.iterfind("devices/disk"):
+        *_, last = device, *device.iter("backingStore")
+        if (attribute(last, "driver", "type") or attribute(last, "format", "type")) not in ("", "raw"):
+            image = attribute(last, "source", "file") or attribute(last, "source", "name") or "?"
+            yield UnknownChain({"image": image, "vm": vm, "disk": attribute(device, "target", "dev")})
+
+
 def with_sharing(disks: list[Disk]) -> list[Disk]:
     """An image that two VMs of this host write is shared, also without <shareable/>."""
     def place(disk: Disk) -> object:
@@ -173,6 +187,9 @@ class Libvirt:
 
     def items(self, vm: str) -> list[Item]:
         """What a domain has now, with hot-plugged disks, and what it gets at its next start. Raises Failure."""
+        if vm in self.shut_off:
+            domain = ElementTree.fromstring(virsh("dumpxml", "--domain", vm, "--inactive"))
+            return [*items_of_definition(vm, domain), *unknown_chains(vm, domain)]
         live, following = (list(items_of_definition(vm, ElementTree.fromstring(text)))
                            for text in (virsh("dumpxml", "--domain", vm), virsh("dumpxml", "--domain", vm, "--inactive")))
         items = live + [item for item in following if item not in live]

@@ -27,7 +27,8 @@ NOT_CHECKED = Finding("not-checked", "unknown", "", "Remove that cause, and chec
 READ_ONLY = Finding("read-only", "ok", "", "Remove that cause before a VM writes to the image. QEMU's driver can't write to it either.")
 SETTING = Finding("setting", "warning", "", "Remove the setting, or do without its effect. The VM starts, and logs this warning.")
 GLUSTER = Finding("gluster", "ok", "the image is on Gluster, and was not opened", "Read the section on gluster in divergences.md.")
-SHUT_OFF = Finding("shut-off", "ok", "the domain doesn't run, so its disks were not opened", "Check their pools.")
+SHUT_OFF = Finding("shut-off", "ok", "the domain is shut off, so a backing file in this image's header was not checked",
+                   "If the image has a backing file on Ceph, check that pool.")
 BLOCKLIST_ADVICE = "Give the user the monitor capability 'profile rbd', with 'ceph auth caps'."
 
 
