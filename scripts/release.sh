@@ -2,7 +2,7 @@
 # SPDX-License-Identifier: GPL-2.0-or-later
 # make release VERSION=X.Y.Z: run make check-all, and commit the version and the changelog. docs/releasing.md has the rest.
 #
-# After a failure and its mend, STEPS repeats only some steps. The commit is made when every step of make check-all has passed.
+# It runs the steps that have not passed with the current files. So after an interruption or a fix, just run it again.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -26,10 +26,14 @@ git diff --quiet "$last" HEAD -- adapter/qbr-host.h || ((host > $(number "$last"
 [[ -z $(git show "$last:tests/abi/symbols.txt" | grep -vxFf tests/abi/symbols.txt) ]] ||
     ((abi > $(number "$last" src/abi.rs QBR_ABI_VERSION))) || die "an export of $old is gone: raise QBR_ABI_VERSION"
 
-scripts/check-all.sh
+[[ -z ${STEPS:-}${DRIVER:-}${QBR_ARCHIVE:-} ]] || die "STEPS, DRIVER and QBR_ARCHIVE don't apply: a release runs all steps that have not passed"
+head=$(git rev-parse HEAD)
 results=$QBR_BUILD/log/check-all/steps.txt
-unproven=$(DRIVER='' STEPS=list scripts/check-all.sh | grep -vxFf <(awk '$2 == "ok" { print $1 }' "$results") | xargs) || true
+unproven=$(STEPS=list-unproven scripts/check-all.sh | xargs)
+[[ -z $unproven ]] || STEPS=$unproven scripts/check-all.sh
+unproven=$(STEPS=list-unproven scripts/check-all.sh | xargs)
 [[ -z $unproven ]] || die "these steps have not passed: $unproven"
+[[ -z $(git status --porcelain) && $(git rev-parse HEAD) == "$head" ]] || die "the checkout has changed meanwhile; run the command again"
 
 sed -i "s/^version = \"$old\"/version = \"$new\"/" Cargo.toml
 sed -i "s/^\( *version: \)'$old'/\1'$new'/" meson.build

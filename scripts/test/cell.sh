@@ -23,19 +23,22 @@ shift
 
 # The drop-in module for the programs of a tree, built in that tree.
 tree() {
-    local archive=() release=${1%%-*}
+    local archive=() release=${1%%-*} tested=$QBR_BUILD/in-${1%%-*}/lib/libqemu_block_rs.a
     "$QBR_TOP/scripts/servers/root.sh" create "$1"
     # A release has one archive, as its packages have, also where the libraries or QEMU are newer.
-    if [[ $release == "$(. /etc/os-release && echo "${VERSION_CODENAME:-}")" ]]; then
+    # The packages are built with Debian's Rust, so the archive of a host with another Rust won't do.
+    if [[ $release == "$(. /etc/os-release && echo "${VERSION_CODENAME:-}")" && $(realpath "$(command -v rustc)") == /usr/bin/rustc ]]; then
         "$QBR_TOP/scripts/build/archive.sh" > /dev/null
-        archive=("QBR_ARCHIVE=$QBR_BUILD/lib/libqemu_block_rs.a")
+        tested=$QBR_BUILD/lib/libqemu_block_rs.a
+        archive=("QBR_ARCHIVE=$tested")
     elif [[ $release != "$1" ]]; then
         "$QBR_TOP/scripts/servers/root.sh" create "$release"
         "$QBR_TOP/scripts/servers/in-root" "$release" "QBR_BUILD=$QBR_BUILD/in-$release" "$QBR_TOP/scripts/build/archive.sh" > /dev/null
-        archive=("QBR_ARCHIVE=$QBR_BUILD/in-$release/lib/libqemu_block_rs.a")
+        archive=("QBR_ARCHIVE=$tested")
     fi
     "$QBR_TOP/scripts/servers/in-root" "$1" "QBR_BUILD=$QBR_BUILD/in-$1" "QBR_SRC=${QBR_SRC:-$QBR_BUILD/src}" "${archive[@]}" \
         "$QBR_TOP/scripts/modules.sh" > /dev/null
+    ln -sfn "$tested" "$QBR_BUILD/in-$1/tested.a"
 }
 
 # The modules and the loader from the Debian packages of a tree.

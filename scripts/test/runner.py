@@ -5,7 +5,8 @@
 usage: runner.py quick|check|check-all SUITE     (SUITE: the private tree of this machine's release)
 
 Variables: DRIVER (only the steps that test this driver), STEPS (only these: names or shell patterns; "failed" stands for those
-that failed or did not finish last time; "list" prints the names and runs nothing), QEMU (a source directory: only
+that failed or did not finish last time; "list" prints the names and runs nothing; "list-unproven" prints those that
+have not passed with the current files), QEMU (a source directory: only
 the steps that test this QEMU, with their logs in build/log/check-local/).
 
 build/log/TIER/ gets STEP.log, steps.txt (each step's result, wall time and processor time) and slowest.txt (the 20 slowest
@@ -27,6 +28,7 @@ import sys
 import time
 
 sys.dont_write_bytecode = True
+import inputs  # noqa: E402
 import steps as table  # noqa: E402
 
 TOP = table.TOP
@@ -40,20 +42,20 @@ GRACE = 60
 SLOWEST = 20
 
 # `state` is ok, failed, skipped (this machine can't run the step) or unfinished (it needs a step that failed, or the run was
-# interrupted). Then numbers of tests, and seconds.
-Result = collections.namedtuple("Result", "state passed failed skipped wall processor", defaults=(0, 0, 0, 0, 0))
+# interrupted). Then numbers of tests, seconds, and the digest of the step's inputs.
+Result = collections.namedtuple("Result", "state passed failed skipped wall processor inputs", defaults=(0, 0, 0, 0, 0, inputs.UNKNOWN))
 
 
 class Records:
     """The folder of one tier, with logs and results."""
 
-    ROW = "{:<36} {:<10} {:>6} {:>6} {:>7} {:>6} {:>11}\n"
+    ROW = "{:<36} {:<10} {:>6} {:>6} {:>7} {:>6} {:>11} {}\n"
 
     def __init__(self, folder):
         self.folder, self.results = folder, {}
         for row in self._read("steps.txt").splitlines()[1:]:
             name, state, *numbers = row.split()
-            self.results[name] = Result(state, *map(int, numbers))
+            self.results[name] = Result(state, *map(int, numbers[:5]), *numbers[5:])
 
     def _read(self, name):
         try:
@@ -88,8 +90,13 @@ class Records:
 
     def set(self, name, result):
         self.results[name] = result
-        head = self.ROW.format("step", "result", "passed", "failed", "skipped", "wall/s", "processor/s")
+        head = self.ROW.format("step", "result", "passed", "failed", "skipped", "wall/s", "processor/s", "inputs")
         self._write("steps.txt", [head, *(self.ROW.format(step, *row) for step, row in self.results.items())])
+
+    def has_passed(self, step, checksums):
+        """Whether the step has passed with the files that have these checksums."""
+        result = self.results.get(step.name, Result("unfinished"))
+        return result.state == "ok" and result.inputs == inputs.digest(step, checksums) != inputs.UNKNOWN
 
     def never_run(self):
         """The tests of tests/qemu that each cell so far has skipped."""
@@ -171,6 +178,7 @@ class Run:
         # By name of the step: its result, and why this machine can't run it.
         self.results, self.reasons = {}, {}
         self.begin = time.monotonic()
+        self.checksums = inputs.files(TOP)
 
     def say(self, text):
         print(f"==> [{clock(time.monotonic() - self.begin):>5}] {text}", file=sys.stderr, flush=True)
@@ -248,6 +256,9 @@ class Run:
             reason = ["no reason is given", *re.findall(r"^error: (.*)", log, re.MULTILINE)][-1]
             self._skip(step, reason, reason)
             return
+        if skipped and not (status or passed or failed):
+            self._skip(step, "all tests were skipped", "all tests were skipped")
+            return
         took = f"({clock(wall)}, processor {clock(processor)})"
         ran_nothing = step.tiers and not passed + failed + skipped
         if status or failed or ran_nothing:
@@ -261,7 +272,10 @@ class Run:
             self.say(f"{step.name}: {passed} passed{f', {skipped} skipped' if skipped else ''} {took}")
         else:
             self.say(f"{step.name}: done {took}")
-        self._set(step, Result("failed" if failed else "ok", passed, failed, skipped, wall, processor))
+        digest = inputs.digest(step, self.checksums)
+        if digest != inputs.digest(step, inputs.files(TOP)):
+            digest = inputs.UNKNOWN
+        self._set(step, Result("failed" if failed else "ok", passed, failed, skipped, wall, processor, digest))
 
     def summarize(self):
         """Print failures, second tries, reasons for skipped steps and the sums; whether the run has succeeded."""
@@ -298,8 +312,10 @@ def main():
     source = os.environ.get("QEMU")
     steps = table.local_steps(source) if source else table.steps(driver, sys.argv[2])
     records = Records(os.path.join(BUILD, "log", f"{tier}-local" if source else tier))
-    if patterns == ["list"]:
-        print("\n".join(step.name for step in choose(steps, tier, driver, [], {}) if step.tiers))
+    if patterns in (["list"], ["list-unproven"]):
+        checksums = inputs.files(TOP)
+        print("\n".join(step.name for step in choose(steps, tier, driver, [], {})
+                        if step.tiers and (patterns == ["list"] or not records.has_passed(step, checksums))))
         return 0
     run = Run(choose(steps, tier, driver, patterns, records.results), records, len(os.sched_getaffinity(0)))
     if driver or patterns:

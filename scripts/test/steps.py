@@ -44,7 +44,7 @@ def steps(driver, host):
 
     `driver`: the one driver to test, or None. `host`: the private tree of this host's release.
     """
-    return [*downloads(), *quick(driver), *builds(host), *core(host), *others(driver, host), *packages(host), *cells(host)]
+    return [*downloads(), *quick(driver), *builds(host), *core(host), *others(driver, host), *packages(), *cells(host)]
 
 
 def local_steps(source):
@@ -158,10 +158,10 @@ def others(driver, host):
         yield Step(f"fake-rados-{suite}", tiers, 0.5, f"scripts/test/fake-rados.sh {suite}", (f"tree-{suite}",), drivers=("rbd",))
 
 
-def packages(host):
+def packages():
     """The Debian packages: the roll-out to a fleet, attacks of local users, libvirt's domains, and those for arm64 under qemu-user."""
     # The package's own build would take a quarter of an hour to compile the same archive.
-    archive = f"$QBR_BUILD/{'' if host == 'trixie' else 'in-trixie/'}lib/libqemu_block_rs.a"
+    archive = '$(realpath "$QBR_BUILD/in-trixie/tested.a")'
     yield Step("deb-trixie", SETUP, 1, f'QBR_ARCHIVE="{archive}" scripts/deb.sh trixie', ("build@debian13",))
     yield Step("fleet", ALL, 1, "python3 tests/packages/fleet.py", ("deb-trixie",), drivers=("quorum", "rbd"))
     yield Step("security", ALL, 1, "python3 tests/packages/security.py", ("deb-trixie",), drivers=("rbd",))

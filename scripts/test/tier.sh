@@ -17,7 +17,7 @@ if [[ -n ${QEMU:-} ]]; then
     QEMU=$(realpath "$QEMU")
 fi
 runner=(python3 "$QBR_TOP/scripts/test/runner.py" "$tier" "$(host_suite)")
-[[ ${STEPS:-} != list ]] || exec "${runner[@]}"
+[[ ${STEPS:-} != list && ${STEPS:-} != list-unproven ]] || exec "${runner[@]}"
 
 # With QBR_NO_INSTALL=1 the user vouches for this machine's own tools, which are enough for make quick.
 [[ $tier == quick && -n ${QBR_NO_INSTALL:-} ]] || need_debian "$@"

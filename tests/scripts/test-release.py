@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 # SPDX-License-Identifier: GPL-2.0-or-later
-"""scripts/release.sh and scripts/build/version.sh, in a small repository whose make check-all reports what a test wants."""
+"""scripts/release.sh and scripts/build/version.sh, in a small repository whose make check-all has two small steps."""
 
 import os
 import shutil
@@ -10,12 +10,13 @@ import tempfile
 
 TOP = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 COPIED = ("scripts/lib.sh", "scripts/release.sh", "scripts/build/version.sh", "Cargo.toml", "Cargo.lock", "fuzz/Cargo.lock", "meson.build",
-          "src/abi.rs", "adapter/qbr-host.h", "tests/abi/symbols.txt", ".gitignore")
-CHECK_ALL = """#!/bin/sh
-[ "$STEPS" != list ] || exec printf 'first\\nsecond\\n'
-mkdir -p build/log/check-all
-printf 'step result\\nfirst ok 5 0 1 30 60\\nsecond %s 2 0 0 30 60\\n' "${SECOND:-ok}" > build/log/check-all/steps.txt
-[ "$SECOND" != failed ]
+          "src/abi.rs", "adapter/qbr-host.h", "tests/abi/symbols.txt", ".gitignore", "scripts/test/runner.py",
+          "scripts/test/inputs.py", "scripts/test/steps.py")
+CHECK_ALL = f"#!/bin/sh\nexec {sys.executable} scripts/test/runner.py check-all trixie\n"
+STEPS = """
+def steps(*_):
+    return [Step("first", ALL, 1, "echo 'ok - a'; echo 'skip - b # why'"),
+            Step("fleet", ALL, 1, 'echo "${SECOND:-ok} - c"; eval "$THEN"')]
 """
 NEW = "99.0.0"
 
@@ -29,6 +30,7 @@ class Project:
             os.makedirs(os.path.dirname(f"{folder}/{name}"), exist_ok=True)
             shutil.copy(f"{TOP}/{name}", f"{folder}/{name}")
         self.append("scripts/check-all.sh", CHECK_ALL)
+        self.append("scripts/test/steps.py", STEPS)
         os.chmod(f"{folder}/scripts/check-all.sh", 0o755)
         self.append("CHANGELOG.md", "## [Unreleased]\n")
         self.old = self.version()
@@ -75,7 +77,7 @@ def release_has_its_version_without_a_tag_and_other_commits_sort_around_it(proje
     before = project.version()
     done = project.release()
     assert done.returncode == 0 and project.version() == NEW, done
-    assert "7 passed, 1 skipped, in 2 minutes" in project.git("log", "-1")
+    assert "2 passed, 1 skipped, in 0 minutes" in project.git("log", "-1")
     assert project.git("show", "--name-only", "--format=").split() == ["CHANGELOG.md", "Cargo.lock", "Cargo.toml", "fuzz/Cargo.lock", "meson.build"]
     project.commit("docs: later")
     assert is_below(project.old, before) and is_below(before, NEW) and is_below(NEW, project.version()), (before, project.version())
@@ -88,8 +90,27 @@ def changed_checkout_of_a_release_is_not_that_release(project):
 
 
 def failed_or_skipped_step_prevents_the_release(project):
-    project.check_refuses("", SECOND="failed")
-    project.check_refuses("have not passed: second", SECOND="skipped")
+    project.check_refuses("", SECOND="not ok")
+    project.check_refuses("fleet: skipped", SECOND="skip")
+
+
+def second_run_repeats_only_the_steps_that_a_change_affects(project):
+    project.run("scripts/check-all.sh")
+    project.append("CHANGELOG.md", "- More.\n")
+    project.commit("docs: more")
+    done = project.release()
+    assert done.returncode == 0 and "fleet ..." in done.stderr and "first ..." not in done.stderr, done
+
+
+def results_of_other_files_do_not_count(project):
+    project.run("scripts/check-all.sh")
+    project.append("src/abi.rs", "compile_error!();\n")
+    project.commit("driver: break")
+    project.check_refuses("fleet: FAILED", SECOND="not ok")
+
+
+def change_during_the_run_prevents_the_release(project):
+    project.check_refuses("have not passed", THEN="echo >> src/abi.rs")
 
 
 def version_has_to_be_higher(project):
@@ -110,7 +131,8 @@ def removed_export_needs_a_higher_number(project):
 
 TESTS = [release_has_its_version_without_a_tag_and_other_commits_sort_around_it, changed_checkout_of_a_release_is_not_that_release,
          failed_or_skipped_step_prevents_the_release, version_has_to_be_higher, changed_host_services_need_a_higher_number,
-         removed_export_needs_a_higher_number]
+         removed_export_needs_a_higher_number, second_run_repeats_only_the_steps_that_a_change_affects,
+         results_of_other_files_do_not_count, change_during_the_run_prevents_the_release]
 
 
 def main():
