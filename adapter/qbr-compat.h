@@ -103,7 +103,7 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
     }
 }
 
-/* Whether the length may change below a filter is inherited since 8.0. */
+/* Since 8.0, a filter inherits the variable-length property from its child. */
 #if QBR_QEMU_AT_LEAST(8, 0)
 #define QBR_HAS_VARIABLE_LENGTH
 #else
@@ -150,7 +150,7 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 
 /* --- The write lock of the block graph -------------------------------------------------------------------------------------- */
 
-/* The children of @bs change, with no request in flight: its flush goes through their list, and sleeps in between. */
+/* The children of @bs may change only with no request in flight: a flush yields while it iterates over them. */
 #if QBR_QEMU_AT_LEAST(10, 1)
 #define qbr_graph_wrlock_drained(bs, locked) ((void)(bs), bdrv_graph_wrlock_drained())
 #define qbr_graph_wrunlock_drained(bs, locked) ((void)(bs), bdrv_graph_wrunlock())
@@ -207,7 +207,7 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 #define QBR_CHILD_IS_ALLOCATED_ABOVE bdrv_is_allocated_above
 #endif
 
-/* The lock of a node's list of requests was one of coroutines. */
+/* The lock of a node's list of requests used to be a CoMutex. */
 #if QBR_QEMU_AT_LEAST(8, 2)
 #define qbr_requests_lock(bs) qemu_mutex_lock(&(bs)->reqs_lock)
 #define qbr_requests_unlock(bs) qemu_mutex_unlock(&(bs)->reqs_lock)
@@ -216,7 +216,7 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 #define qbr_requests_unlock(bs) qemu_co_mutex_unlock(&(bs)->reqs_lock)
 #endif
 
-/* An optional string had a flag beside it. */
+/* An optional string used to have a has_* flag. */
 #if QBR_QEMU_AT_LEAST(8, 0)
 #define qbr_send_quorum_report_bad(type, error, node, sector, sectors) \
     qapi_event_send_quorum_report_bad(type, error, node, sector, sectors)
@@ -228,8 +228,7 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 /* --- Event loops had locks until 8.2 ------------------------------------------------------------------------------------------ */
 
 /*
- * Whoever works on a node from the main loop held the lock of the node's event loop, and gave it back while it waited for
- * something that needs it there. The node may move to another event loop meanwhile, the lock stays that of the one where it was.
+ * Main loop code holds the AioContext lock of the node that it works on, and releases the lock while it waits for work in that context. If the node moves to another AioContext meanwhile, the lock remains that of the original context.
  */
 #if QBR_QEMU_AT_LEAST(9, 0)
 #define qbr_context_lock(ctx) ((void)(ctx))
@@ -241,8 +240,7 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 #define qbr_context_unlock(ctx) aio_context_release(ctx)
 #define QBR_CLOSE(driver) qbr_compat_##driver##_close
 /*
- * Who closes a node of an iothread holds its lock already, once: the flush before this gives it back that often. Held twice it
- * would keep the iothread from ending a job. Of a node of the main loop nobody needs to hold it.
+ * The caller that closes a node in an iothread already holds the AioContext lock exactly once, as the preceding flush releases it once. Taking the lock again would prevent the iothread from completing a job. A node in the main loop needs no lock.
  */
 #define QBR_DEFINE_CLOSE(driver)                                                                              \
     static void qbr_compat_##driver##_close(BlockDriverState *bs)                                             \
@@ -269,7 +267,7 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 #define qbr_reopen_drain_end(bs) bdrv_subtree_drained_end(bs)
 #endif
 
-/* Operations that may go on although all are blocked: moving a disk to another event loop, which had a name once. */
+/* The exception to an op blocker: moving a disk to another AioContext, which older QEMU has an operation type for. */
 #if QBR_QEMU_AT_LEAST(10, 0)
 #define qbr_op_unblock_dataplane(bs, reason) ((void)0)
 #else
@@ -289,7 +287,7 @@ static inline void qbr_register_gluster_rdma(const BlockDriver *tcp)
 #define QBR_EARLY_SETUP
 #endif
 
-/* The options of a backup that came later: 10.1 what happens to a guest if it fails, 9.1 whether the source is emptied. */
+/* Newer backup options: how a failure affects the guest (10.1), and whether the source is discarded (9.1). */
 #if QBR_QEMU_AT_LEAST(10, 1)
 #define qbr_backup_job_create(bs, target, perf, cb, opaque, errp)                                              \
     backup_job_create(NULL, bs, target, 0, MIRROR_SYNC_MODE_NONE, NULL, 0, false, false, NULL, perf,          \

@@ -3,7 +3,7 @@
 /*
  * The services the Rust drivers may call.
  *
- * This header is the whole contract between the Rust archive and whoever hosts it. adapter/qbr-host.c implements it on top of
+ * This header is the whole contract between the Rust archive and its host program. adapter/qbr-host.c implements it on top of
  * QEMU, tests/abi/host/ implements it for tests, and the Rust declarations are generated from this file, so the sides
  * cannot drift. QEMU types are opaque here: Rust only hands them back.
  *
@@ -39,7 +39,7 @@ typedef struct ReplicationState ReplicationState;
 /* Raised whenever a declaration below changes; an adapter and an archive with different numbers do not register. */
 #define QBR_HOST_VERSION 34u
 
-/* Modules and built-in drivers alike keep these services to themselves. */
+/* The services have hidden visibility, both in modules and in built-in drivers. */
 #ifndef QBR_HOST_API
 #define QBR_HOST_API __attribute__((visibility("hidden")))
 #endif
@@ -56,14 +56,13 @@ typedef struct QbrTask {
 QBR_HOST_API bool qbr_host_in_coroutine(void);
 /* The calling coroutine. Only in a coroutine. */
 QBR_HOST_API QbrTask qbr_host_co_self(void);
-/* Suspends the calling coroutine until qbr_host_co_wake(). It may go on in another thread. */
+/* Suspends the calling coroutine until qbr_host_co_wake(). It may resume in another thread. */
 QBR_HOST_API void qbr_host_co_yield(void);
 /*
- * Has a coroutine that has suspended itself, or is about to, go on in its own event loop. Any thread. It never runs before
- * this returns: called from a coroutine of the same loop, it runs when that one sleeps or ends.
+ * Resumes a coroutine that has yielded, or is about to, in its own event loop. Any thread. The coroutine never runs before this returns: if the caller is a coroutine of the same loop, it runs when the caller yields or terminates.
  */
 QBR_HOST_API void qbr_host_co_wake(QbrTask task);
-/* Calls back when the calling coroutine's event loop has done what it has to do now, in its thread. Only in a coroutine. */
+/* Runs @callback in the thread of the calling coroutine's event loop, after the work that is pending there. Only in a coroutine. */
 typedef void (*QbrTurnFn)(void *opaque);
 QBR_HOST_API void qbr_host_next_turn(QbrTurnFn callback, void *opaque);
 /*
@@ -76,7 +75,7 @@ QBR_HOST_API bool qbr_host_vm_is_in_prelaunch(void);
 /* Whether the process has stopped its VM for the end of a migration, for which it inactivates all nodes. Main loop. */
 QBR_HOST_API bool qbr_host_migration_is_ending(void);
 /*
- * For an exit handler: closes the nodes that the program would close in an exit handler of its own. That one runs only after the libraries
+ * For an exit handler: closes the nodes that the program would close in an exit handler of its own. The program's handler runs only after the libraries
  * of a module are destroyed.
  */
 QBR_HOST_API void qbr_host_close_nodes_for_exit(void);
@@ -85,25 +84,25 @@ QBR_HOST_API void qbr_host_fail_exit_status(void);
 
 /* --- Node state ----------------------------------------------------------------------------------------------------------- */
 
-/* The place of the driver's state pointer in a node. NULL when the node is opened. */
+/* The address of the driver's state pointer in a node. NULL when the node is opened. */
 QBR_HOST_API void **qbr_host_bs_state(BlockDriverState *bs);
-/* The place of the driver's state pointer in a reopen. */
+/* The address of the driver's state pointer in a reopen. */
 QBR_HOST_API void **qbr_host_reopen_state(BDRVReopenState *state);
-/* The node that a reopen is about. */
+/* The node that is being reopened. */
 QBR_HOST_API BlockDriverState *qbr_host_reopen_bs(BDRVReopenState *state);
 /* The BDRV_O_* flags a reopen asks for. */
 QBR_HOST_API int qbr_host_reopen_flags(BDRVReopenState *state);
 /* The options of a reopen. Those that the driver leaves in the dictionary must not have changed. */
 QBR_HOST_API QDict *qbr_host_reopen_options(BDRVReopenState *state);
-/* The name to call a node by in messages; never NULL, valid until the next block graph change. */
+/* The node's name for messages; never NULL, valid until the next block graph change. */
 QBR_HOST_API const char *qbr_host_bs_name(BlockDriverState *bs);
 
-/* The length of a node as the block layer knows it, without asking anybody: in bytes, a multiple of 512. */
+/* The node's length as cached by the block layer: in bytes, a multiple of 512. */
 QBR_HOST_API int64_t qbr_host_bs_length(BlockDriverState *bs);
-/* What the block layer makes offsets and lengths of a node's requests multiples of, in bytes and at least 1. */
+/* The node's request alignment, in bytes and at least 1. */
 QBR_HOST_API uint32_t qbr_host_bs_alignment(BlockDriverState *bs);
 
-/* Whether a node leaves its image to somebody else, as the source of a migration does when that is over. It may not write then. */
+/* Whether the node is inactive, as on the source of a completed migration. An inactive node must not write. */
 QBR_HOST_API bool qbr_host_bs_is_inactive(BlockDriverState *bs);
 /* Whether the node is open for writing, and active. */
 QBR_HOST_API bool qbr_host_bs_is_writable(BlockDriverState *bs);
@@ -112,13 +111,13 @@ QBR_HOST_API bool qbr_host_bs_is_writable(BlockDriverState *bs);
 QBR_HOST_API bool qbr_host_bs_is_draining(BlockDriverState *bs);
 
 /*
- * From the one to the other the node has no request, also none of a parent that the caller's command does not name. Main loop, outside
+ * Begin and end a drained section: the node has no request in flight, even from parents that the caller's command does not name. Main loop, outside
  * of coroutines; runs the event loop until the requests have ended.
  */
 QBR_HOST_API void qbr_host_bs_drained_begin(BlockDriverState *bs);
 QBR_HOST_API void qbr_host_bs_drained_end(BlockDriverState *bs);
 
-/* What a driver tells the block layer about a node; 0 keeps the block layer's default. All in bytes. */
+/* The request limits of a node; 0 keeps the block layer's default. All in bytes. */
 typedef struct QbrLimits {
     uint32_t request_alignment;
     int64_t max_transfer;
@@ -131,18 +130,17 @@ QBR_HOST_API void qbr_host_bs_set_limits(BlockDriverState *bs, const QbrLimits *
 QBR_HOST_API void qbr_host_bs_set_encrypted(BlockDriverState *bs);
 
 /*
- * From here on no other write of the node touches the blocks of @alignment bytes (a power of two) that the request of the running
- * coroutine touches, until that ends. Waits for those that do. 0, or -EINVAL outside of a request. Only in a coroutine.
+ * Makes the calling coroutine's request serialising: until it completes, no other write of the node overlaps its range, aligned to @alignment bytes (a power of two). Waits for overlapping writes. 0, or -EINVAL outside of a request. Only in a coroutine.
  */
 QBR_HOST_API int qbr_host_co_serialise(BlockDriverState *bs, uint64_t alignment);
 
-/* The request flags (BDRV_REQ_*) that a node takes. */
+/* The request flags (BDRV_REQ_*) that a node supports. */
 typedef struct QbrFlags {
     uint32_t write;
     uint32_t zero;
     uint32_t truncate;
 } QbrFlags;
-/* Tells the block layer which flags the node takes. Main loop, and no request is in flight. */
+/* Tells the block layer which flags the node supports. Main loop, and no request is in flight. */
 QBR_HOST_API void qbr_host_bs_set_flags(BlockDriverState *bs, const QbrFlags *flags);
 
 /*
@@ -161,17 +159,17 @@ QBR_HOST_API int qbr_host_apply_auto_read_only(BlockDriverState *bs, const char 
 QBR_HOST_API BdrvChild *qbr_host_child_open(BlockDriverState *bs, QDict *options, const char *name, uint32_t role,
                                             Error **errp);
 /*
- * Attaches a node that is there already. NULL with *errp set. Main loop; requests of @bs are held back by the caller, which
+ * Attaches an existing node. NULL with *errp set. Main loop; requests of @bs are held back by the caller, which
  * holds the lock of the block graph.
  */
 QBR_HOST_API BdrvChild *qbr_host_child_attach(BlockDriverState *bs, BlockDriverState *node, const char *name,
                                               uint32_t role, Error **errp);
 /* Detaches a child, with the lock held as for qbr_host_child_attach(). */
 QBR_HOST_API void qbr_host_child_detach(BlockDriverState *bs, BdrvChild *child);
-/* Detaches children: keeps requests of @bs away, and takes the lock of the block graph, itself. Main loop. */
+/* Detaches children. Blocks requests of @bs and takes the graph lock itself. Main loop. */
 QBR_HOST_API void qbr_host_children_close(BlockDriverState *bs, BdrvChild *const *children, size_t count);
 /*
- * From the one to the other there is no request of the child's node, nor of what is above it, but those of the caller. The child stays
+ * Begin and end a drained section: the child's node and its ancestors have no requests except the caller's. The child stays
  * attached to the same node meanwhile. Main loop.
  */
 QBR_HOST_API void qbr_host_child_drained_begin(BdrvChild *child);
@@ -180,27 +178,26 @@ QBR_HOST_API void qbr_host_child_drained_end(BdrvChild *child);
 QBR_HOST_API const char *qbr_host_child_name(BdrvChild *child);
 /* The name of the child's node; valid until the next change of the block graph. */
 QBR_HOST_API const char *qbr_host_child_node_name(BdrvChild *child);
-/* The length of the child's node, as qbr_host_bs_length() tells it. */
+/* The length of the child's node, as qbr_host_bs_length() returns it. */
 QBR_HOST_API int64_t qbr_host_child_length(BdrvChild *child);
 /*
- * Something that tells the child's image from others: it is another one when another node takes the place of the child's, and stays the
- * same when a filter is put on top of that. With the graph locked.
+ * An opaque identity of the child's image. It changes when the child's node is replaced, but not when a filter is inserted above that node. With the graph locked.
  */
 QBR_HOST_API const void *qbr_host_child_image(BdrvChild *child);
-/* The request flags that the child's node takes. */
+/* The request flags that the child's node supports. */
 QBR_HOST_API void qbr_host_child_flags(BdrvChild *child, QbrFlags *flags);
 /* Whether the node has permission to write to the child now. Any thread. */
 QBR_HOST_API bool qbr_host_child_may_be_written(BdrvChild *child);
 /* Whether the node has permission to resize the child now, and so to write beyond its end. Any thread. */
 QBR_HOST_API bool qbr_host_child_may_grow(BdrvChild *child);
-/* What ranges have to be multiples of, in bytes and at least 1, so that the child's node writes zeroes there quickly if it can. */
+/* The alignment that the child's node needs for efficient write-zeroes, in bytes and at least 1. */
 QBR_HOST_API uint32_t qbr_host_child_zero_alignment(BdrvChild *child);
 /* Whether the child is @node and this parent is the only one it has. Main loop, with the graph locked for reading. */
 QBR_HOST_API bool qbr_host_child_is_only_parent_of(BdrvChild *child, BlockDriverState *node);
 /* Adds the complete options of all children to @target, as the list "children". Main loop. */
 QBR_HOST_API void qbr_host_children_options(QDict *target, BdrvChild *const *children, size_t count);
 
-/* What to do with a child. A change beyond the end of one that may not grow is -EIO. */
+/* Operations on a child. A change past the end of a child that may not grow fails with -EIO. */
 typedef enum QbrChildOp {
     /* Read @bytes at @offset into @buffer, or into @qiov if that is not NULL. */
     QBR_CHILD_READ,
@@ -212,18 +209,17 @@ typedef enum QbrChildOp {
     QBR_CHILD_FLUSH,
     /* Set the length to @offset; @preallocation is a PreallocMode, @flags as for a truncate, and *@errp is set by a failure. */
     QBR_CHILD_TRUNCATE,
-    /* The length in bytes is the result. */
+    /* Return the length in bytes. */
     QBR_CHILD_LENGTH,
-    /* BDRV_BLOCK_* at @offset are the result, *@pnum is how far it reaches; @flags are BDRV_WANT_*. */
+    /* Return BDRV_BLOCK_* at @offset, and the length of that extent in *@pnum; @flags are BDRV_WANT_*. */
     QBR_CHILD_BLOCK_STATUS,
     /*
-     * 1 if what is at @offset is in the child or between it and the node of @base, which is among what backs it, 0 if it is
-     * not; *@pnum is how far that reaches.
+     * Return 1 if @offset is allocated in the child or in its backing chain above the node of @base, else 0; *@pnum is the length of that extent.
      */
     QBR_CHILD_ALLOCATED_ABOVE,
 } QbrChildOp;
 
-/* One operation on a child. It belongs to whoever starts it, and stays as it is until the operation has ended. */
+/* One operation on a child. The caller owns the structure, and must not change it until the operation has completed. */
 typedef struct QbrChildIo {
     QbrChildOp op;
     uint32_t flags;
@@ -240,16 +236,15 @@ typedef struct QbrChildIo {
     uint32_t preallocation;
     bool exact;
     /*
-     * The operation has ended with @ret: at least 0, or -errno. Called once, in a coroutine of the same event loop. What it
-     * returns, if not NULL, is to be done by the same coroutine.
+     * The operation has ended with @ret: at least 0, or -errno. Called once, in a coroutine of the same event loop. Returns the next operation for that coroutine, or NULL.
      */
     struct QbrChildIo *(*done)(struct QbrChildIo *io, int64_t ret);
 } QbrChildIo;
 
-/* Does it in the calling coroutine, which may sleep meanwhile. The result; @done is not called. */
+/* Runs @io in the calling coroutine, which may yield. Returns the result; @done is not called. */
 QBR_HOST_API int64_t qbr_host_child_run(QbrChildIo *io);
 /*
- * The two most frequent ones in fewer steps: @bytes at @offset of a child, to or from @qiov from its byte @qiov_offset on. 0, or
+ * Fast paths for reads and writes: transfer @bytes at @offset of a child to or from @qiov, starting at @qiov_offset. 0, or
  * -errno; -EIO if the vector is too short.
  */
 QBR_HOST_API int qbr_host_child_read(BdrvChild *child, int64_t offset, int64_t bytes, QEMUIOVector *qiov, size_t qiov_offset,
@@ -257,20 +252,17 @@ QBR_HOST_API int qbr_host_child_read(BdrvChild *child, int64_t offset, int64_t b
 QBR_HOST_API int qbr_host_child_write(BdrvChild *child, int64_t offset, int64_t bytes, QEMUIOVector *qiov, size_t qiov_offset,
                                       uint32_t flags);
 /*
- * Makes what was written to the children of a filter durable. 0, or -errno: the first failure, and -ENOMEDIUM if something below what
- * it filters has lost its image, which the block layer would take for done. Only in a coroutine.
+ * Flushes the children of a filter. Returns 0 or the first -errno; -ENOMEDIUM if a node below the filtered child has lost its image, which the block layer would treat as success. Only in a coroutine.
  */
 QBR_HOST_API int qbr_host_filter_flush(BlockDriverState *bs);
 
 /*
- * Waits for the requests of the node that have called qbr_host_co_serialise() and touch what the request of the running coroutine
- * touches. QEMU does so only once these have stopped waiting for others, and has new requests pass them until then. Only in a
+ * Waits for the requests of the node that have called qbr_host_co_serialise() and overlap the calling coroutine's request. QEMU itself lets new requests overtake a serialising request that is still waiting for other requests. Only in a
  * coroutine, before the request has done anything.
  */
 QBR_HOST_API void qbr_host_co_wait_serialising(BlockDriverState *bs);
 /*
- * Starts it in a coroutine of its own, which goes on with what @done returns. Returns when that coroutine sleeps for the first
- * time or has ended. Only in a coroutine.
+ * Starts @io in a new coroutine, which continues with the operation that @done returns. Returns when that coroutine first yields or terminates. Only in a coroutine.
  */
 QBR_HOST_API void qbr_host_child_start(QbrChildIo *io);
 
@@ -280,7 +272,7 @@ typedef struct QbrQuorumNode QbrQuorumNode;
 
 /*
  * Registers a quorum node that is being opened; never NULL. Until qbr_host_quorum_unregister(), QEMU's replication core calls
- * qbr_quorum_start_replication() and its relatives, and the QOM object /quorum/NODE calls qbr_quorum_query() and the other
+ * qbr_quorum_start_replication() and the related exports, and the QOM object /quorum/NODE calls qbr_quorum_query() and the other
  * exports for its properties. Main loop.
  */
 QBR_HOST_API QbrQuorumNode *qbr_host_quorum_register(BlockDriverState *bs);
@@ -294,16 +286,15 @@ QBR_HOST_API void qbr_host_quorum_schedule_watch(QbrQuorumNode *node, uint32_t d
 QBR_HOST_API void qbr_host_quorum_schedule_resync(QbrQuorumNode *node, uint32_t delay_ms);
 /* Likewise for qbr_quorum_co_probe(), as a periodic probe. */
 QBR_HOST_API void qbr_host_quorum_schedule_probe(QbrQuorumNode *node, uint32_t delay_ms);
-/* Lets this process take the migration of a VM that has a set. Once, when the driver is registered. */
+/* Lets this process accept the incoming migration of a VM that has a quorum set. Once, when the driver is registered. */
 QBR_HOST_API void qbr_host_quorum_accept_migrations(void);
-/* Until the node is unregistered, a migration fails unless its target has called that function. Once, in the open. */
+/* Until the node is unregistered, a migration fails unless its target has called qbr_host_quorum_accept_migrations(). Once, in the open. */
 QBR_HOST_API void qbr_host_quorum_guard_migrations(QbrQuorumNode *node);
 /* Asks .bdrv_child_perm for each child again. 0, or -errno with *errp set. In the open, and in qbr_quorum_co_prepare_resync(). */
 QBR_HOST_API int qbr_host_quorum_refresh_perms(QbrQuorumNode *node, Error **errp);
 typedef void (*QbrWorkFn)(void *opaque);
 /*
- * Calls @work in a coroutine of the node's event loop, as a request of the node, and waits for it. Unless it
- * @is_in_open, then drains the node: @work may have left operations or probes in flight. Main loop.
+ * Calls @work in a coroutine of the node's event loop, as a request of the node, and waits for it. Then drains the node, unless @is_in_open is set: @work may have left operations or probes in flight. Main loop.
  */
 QBR_HOST_API void qbr_host_quorum_run(QbrQuorumNode *node, bool is_in_open, QbrWorkFn work, void *opaque);
 /* Whether a drain of the node itself has begun and not ended. Any thread. */
@@ -314,7 +305,7 @@ QBR_HOST_API bool qbr_host_quorum_is_quiesced(QbrQuorumNode *node);
  */
 QBR_HOST_API void qbr_host_quorum_hold(QbrQuorumNode *node);
 QBR_HOST_API void qbr_host_quorum_release(QbrQuorumNode *node);
-/* Starts a flush of the node as a request of its own, whose result nobody gets. It may run before this returns. In a request of the node. */
+/* Starts a flush of the node as a request of its own, and ignores the result. It may run before this returns. In a request of the node. */
 QBR_HOST_API void qbr_host_quorum_start_flush(QbrQuorumNode *node);
 /* Likewise for qbr_quorum_co_probe(), also during a drain. */
 QBR_HOST_API void qbr_host_quorum_start_probe(QbrQuorumNode *node);
@@ -331,7 +322,7 @@ typedef struct QbrChildReport {
     /* -errno if the child has failed, else 0. */
     int error;
 } QbrChildReport;
-/* Appends a report to the @list that qbr_quorum_query() has got. */
+/* Appends a report to the @list that qbr_quorum_query() was called with. */
 QBR_HOST_API void qbr_host_quorum_report_child(void *list, const QbrChildReport *report);
 
 /* What the monitor shows of a scrub. */
@@ -344,7 +335,7 @@ typedef struct QbrScrubReport {
     int64_t undecided_bytes;
     int64_t unchecked_bytes;
 } QbrScrubReport;
-/* Stores the report in the @answer that qbr_quorum_query_scrub() has got. */
+/* Stores the report in the @answer that qbr_quorum_query_scrub() was called with. */
 QBR_HOST_API void qbr_host_quorum_report_scrub(void *answer, const QbrScrubReport *report);
 
 /* Whether the child's node, or a node below it, is a replication node. With the graph locked. */
@@ -363,8 +354,7 @@ QBR_HOST_API bool qbr_host_child_has_remote_format(BdrvChild *child);
 /* Whether the child's image is on a Gluster volume. With the graph locked. */
 QBR_HOST_API bool qbr_host_child_is_on_gluster(BdrvChild *child);
 /*
- * Ends the connection of the NBD node that has the child's image for good, so that its requests fail, and the kernel sends no more
- * of them. False if there is no such node. Main loop, outside of coroutines.
+ * Permanently disconnects the NBD node that has the child's image, so that its requests fail and the kernel stops sending them. False if there is no such node. Main loop, outside of coroutines.
  */
 QBR_HOST_API bool qbr_host_child_yank(BdrvChild *child);
 /*
@@ -402,15 +392,15 @@ QBR_HOST_API void qbr_host_quorum_failure(BlockDriverState *bs, int64_t sector, 
 /* Opens the node that @options describe under "file" as the one that @bs filters. NULL with *errp set. Main loop. */
 QBR_HOST_API BdrvChild *qbr_host_filtered_open(BlockDriverState *bs, QDict *options, Error **errp);
 
-/* From now on, what is done to all replications of the process is done to @bs too, by qbr_replication_start() and so on. */
+/* Registers @bs with QEMU's replication core, which then calls qbr_replication_start() and the related exports. */
 QBR_HOST_API ReplicationState *qbr_host_replication_new(BlockDriverState *bs);
 QBR_HOST_API void qbr_host_replication_remove(ReplicationState *state);
 
-/* The disks of a secondary: the filtered one is active, its backing file is hidden, and that one's backing file is secondary. */
+/* The disks of a secondary: the active disk (the filtered child) is backed by the hidden disk, which is backed by the secondary disk. */
 typedef struct QbrDisks {
     bool has_hidden;
     bool has_secondary;
-    /* Somebody besides other nodes uses the secondary disk: an NBD export, say. */
+    /* The secondary disk has a user that is not a node, such as an NBD export. */
     bool secondary_has_user;
     bool can_be_emptied;
     bool hidden_read_only;
@@ -420,46 +410,44 @@ typedef struct QbrDisks {
     int64_t hidden_length;
     int64_t secondary_length;
 } QbrDisks;
-/* Looks at them. What is behind a disk that is missing isn't filled in. Main loop. */
+/* Fills in @disks, except for the fields of disks below a missing disk. Main loop. */
 QBR_HOST_API void qbr_host_disks_examine(BlockDriverState *bs, QbrDisks *disks);
 /*
- * Makes the hidden disk, the secondary disk, or both writable, or read-only: all that are chosen, or none. 0, or -errno with
- * *errp set. Main loop, and both disks are there. One that has lost its image is left out if it shall become read-only.
+ * Makes the hidden disk, the secondary disk, or both writable, or read-only: all selected disks, or none. 0, or -errno with
+ * *errp set. Main loop; both disks must exist. A reopen to read-only skips a disk that has lost its image.
  */
 QBR_HOST_API int qbr_host_disks_reopen(BlockDriverState *bs, bool hidden, bool secondary, bool writable, Error **errp);
-/* Attaches both as children that hold data; or none. 0, or -1 with *errp set. Main loop, and both disks are there. */
+/* Attaches both disks as data children, or neither. 0, or -1 with *errp set. Main loop; both disks must exist. */
 QBR_HOST_API int qbr_host_disks_attach(BlockDriverState *bs, BdrvChild **hidden, BdrvChild **secondary, Error **errp);
-/* Whether the hidden disk that was attached is still the one behind the active disk. Main loop. */
+/* Whether the hidden disk that was attached is still the backing file of the active disk. Main loop. */
 QBR_HOST_API bool qbr_host_disk_is_behind(BlockDriverState *bs, BdrvChild *hidden);
 
-/* Operations on a node that are blocked. */
+/* An op blocker on a node. */
 typedef struct QbrBlocker QbrBlocker;
-/* Blocks all on the root node, or device, that @top_id names; NULL if there is no such, or @bs isn't below it. Main loop. */
+/* Blocks all operations on the root node or device named @top_id; NULL if it does not exist, or @bs isn't below it. Main loop. */
 QBR_HOST_API QbrBlocker *qbr_host_top_block(BlockDriverState *bs, const char *top_id);
 QBR_HOST_API void qbr_host_top_unblock(QbrBlocker *blocker);
 
 /*
- * Starts to copy, before each write to @secondary, what was there to @hidden. When that ends, as it does with an error or if it
- * is cancelled, qbr_replication_backup_ended() is called for @bs. NULL with *errp set. Main loop.
+ * Starts a copy-before-write backup job from @secondary to @hidden. When the job fails or is cancelled, qbr_replication_backup_ended() is called for @bs. NULL with *errp set. Main loop.
  */
 QBR_HOST_API BlockJob *qbr_host_backup_start(BlockDriverState *bs, BdrvChild *secondary, BdrvChild *hidden, Error **errp);
-/* From now on it copies everything that is written to for the first time since now. 0, or -1 with *errp set. Main loop. */
+/* Resets the backup job, so that it copies each range again before the next write to that range. 0, or -1 with *errp set. Main loop. */
 QBR_HOST_API int qbr_host_backup_checkpoint(BlockJob *job, Error **errp);
 /*
- * Starts to move what is in @active, and between it and @secondary, to @secondary, which then takes the place of @active. When
- * that has ended qbr_replication_commit_ended() is called for @bs, never before this returns. NULL, with *errp set or not.
+ * Starts a job that commits @active and the intermediate nodes to @secondary, which then replaces @active. When the job has ended, qbr_replication_commit_ended() is called for @bs, never before this returns. NULL, with *errp set or not.
  * Main loop.
  */
 QBR_HOST_API BlockJob *qbr_host_commit_start(BlockDriverState *bs, BdrvChild *active, BdrvChild *secondary, Error **errp);
-/* Ends a job of @bs (@force: without completing it even if it could) and waits until it has told so. Main loop. */
+/* Cancels a job of @bs (@force: without completing it even if it could) and waits for its completion callback. Main loop. */
 QBR_HOST_API void qbr_host_job_cancel(BlockDriverState *bs, BlockJob *job, bool force);
 
-/* Makes a child empty, so that all of it comes from what backs it. 0, or -errno; -ENOMEDIUM without *errp set. Main loop. */
+/* Empties a child, so that all reads go to its backing file. 0, or -errno; -ENOMEDIUM without *errp set. Main loop. */
 QBR_HOST_API int qbr_host_child_make_empty(BdrvChild *child, Error **errp);
 
-/* --- Images (drivers whose nodes are images in a store that knows them) ---------------------------------------------------- */
+/* --- Images (drivers of images in a storage cluster) ------------------ ---------------------------------------------------- */
 
-/* Tells how large the pieces are in which an image is stored, in bytes. Also where bdrv_get_info runs: in a coroutine or not. */
+/* Sets the cluster size, in bytes. May be called wherever bdrv_get_info runs, in a coroutine or not. */
 QBR_HOST_API void qbr_host_info_set_cluster_size(BlockDriverInfo *info, uint32_t bytes);
 
 /* Formats of encrypted rbd images. */
@@ -467,23 +455,23 @@ QBR_HOST_API void qbr_host_info_set_cluster_size(BlockDriverInfo *info, uint32_t
 #define QBR_RBD_LUKS 1u
 #define QBR_RBD_LUKS2 2u
 
-/* What is to be said about an rbd image besides what there is to say about every image; belongs to the caller of the driver. */
+/* Allocates the rbd-specific image information, which the driver's caller frees. */
 QBR_HOST_API ImageInfoSpecific *qbr_host_rbd_info(uint32_t encryption);
 
 /* The name of a snapshot that is to be created; never NULL, may be empty, valid as long as @info. */
 QBR_HOST_API const char *qbr_host_snapshot_name(const QEMUSnapshotInfo *info);
 
 /*
- * A table of @count snapshots about which nothing is said yet; NULL if @count is 0, or if there is no memory. It goes to the
+ * Allocates a table of @count empty snapshot entries; NULL if @count is 0, or if there is no memory. It goes to the
  * caller of the driver, or to qbr_host_free().
  */
 QBR_HOST_API QEMUSnapshotInfo *qbr_host_snapshots_new(size_t count);
-/* Describes one of them: @name (cut off where QEMU has no more room) is its id too, @size the length of the image in it. */
+/* Fills in entry @index. @name (truncated to fit) is also the id; @size is the image's length in the snapshot. */
 QBR_HOST_API void qbr_host_snapshots_set(QEMUSnapshotInfo *table, size_t index, const char *name, uint64_t size);
 
 /* --- Secrets -------------------------------------------------------------------------------------------------------------- */
 
-/* What the secret object named @id holds, in base64; NULL with *errp set. Main loop, in a coroutine or not. */
+/* The value of the secret object @id, in base64; NULL with *errp set. Main loop, in a coroutine or not. */
 QBR_HOST_API char *qbr_host_secret_base64(const char *id, Error **errp);
 
 /* --- Options -------------------------------------------------------------------------------------------------------------- */
@@ -493,12 +481,11 @@ typedef void (*QbrOptionFn)(void *opaque, const char *key, const char *value);
 
 /*
  * Takes every scalar option named @key, or beginning with @key if that ends in a dot, out of a flat QDict. Numbers and
- * booleans arrive in their option spelling (123, on, off). Other values stay in the dictionary, except for an empty list of
- * the name in front of the dot: it says nothing.
+ * booleans arrive in their option spelling (123, on, off). Other values stay in the dictionary, except for an empty list named @key without the dot, which is dropped.
  */
 QBR_HOST_API void qbr_host_qdict_take(QDict *options, const char *key, QbrOptionFn fn, void *opaque);
 
-/* Sets an option to a text, in place of the value that it had. */
+/* Sets an option to a string, replacing any previous value. */
 QBR_HOST_API void qbr_host_qdict_put(QDict *options, const char *key, const char *value);
 
 /* Flattens @options and counts the elements of the array whose keys begin with @prefix; -1 if there are gaps. */
@@ -536,25 +523,23 @@ QBR_HOST_API void qbr_host_error_report(const char *message);
 QBR_HOST_API void qbr_host_warn_report(const char *message);
 QBR_HOST_API void qbr_host_info_report(const char *message);
 
-/* Prints @line to standard error and ends the process with status 1, which is what blkverify promises to do. */
+/* Prints @line to standard error and exits with status 1, as blkverify requires. */
 QBR_HOST_API void qbr_host_exit_with(const char *line) __attribute__((noreturn));
 
 /* --- Callbacks (for adapters) --------------------------------------------------------------------------------------------- */
 
 /*
- * Whether the children of a filter have their images. The block layer would go through all that is below them, too, twice for
+ * Whether the children of a filter have their images. The block layer would also check all their descendants, twice for
  * every request, although each child does so itself when the request reaches it.
  */
 QBR_HOST_API bool qbr_filter_is_inserted(BlockDriverState *bs);
 /*
- * Whether a quorum is there, which it is while it is open: each request finds out whether enough children are. The block layer would want
- * all of them, and takes a flush of a node that isn't there for done.
+ * True while the quorum is open: each request checks whether enough children are available. The block layer would require all children, and reports success for a flush of a node without a medium.
  */
 QBR_HOST_API bool qbr_quorum_is_inserted(BlockDriverState *bs);
 
 /*
- * Reads and writes of a driver that does little besides handing them on: the exports get the place of the node's state at once,
- * and not the node, of which they would have to ask for it.
+ * Reads and writes of a pass-through driver: the exports get the address of the state pointer instead of the node, which saves a call.
  */
 #define QBR_CO_PREADV_PART(driver) qbr_##driver##_enter_preadv_part
 #define QBR_CO_PWRITEV_PART(driver) qbr_##driver##_enter_pwritev_part
@@ -574,11 +559,11 @@ QBR_HOST_API bool qbr_quorum_is_inserted(BlockDriverState *bs);
 
 /* --- Registration (for adapters) ------------------------------------------------------------------------------------------ */
 
-/* Whether the archive fits this adapter; prints what does not fit and says so with the driver's name. */
+/* Whether the archive's versions match this adapter's; reports a mismatch with the driver's name. */
 QBR_HOST_API bool qbr_host_accepts_archive(const char *driver);
 
 /*
- * Has QEMU call @init when it sets up its block drivers. In a module of another build than the program's it does nothing: QEMU
+ * Has QEMU call @init when it sets up its block drivers. Does nothing in a module built for another QEMU binary: QEMU
  * refuses such a module, but keeps what the module has registered, and ends with a failed assertion when it loads another one.
  */
 QBR_HOST_API void qbr_host_register(void (*init)(void));

@@ -1,6 +1,6 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
-/* The services of qbr-host.h for drivers whose nodes are images in a store: what it knows of them, and the keys to it. */
+/* The services of qbr-host.h for drivers of images in a storage cluster: image information, snapshot lists, and secrets. */
 
 #include "qemu/osdep.h"
 

@@ -1,8 +1,7 @@
 /* SPDX-License-Identifier: GPL-2.0-or-later */
 /* Copyright (c) 2026 The qemu-block-rs authors */
 /*
- * A library for LD_PRELOAD that loads the modules which a distribution's QEMU never looks for: quorum and replication, as it
- * has its own built in, and gluster if it has no such driver. If one of them can't be loaded, the program ends before main().
+ * A library for LD_PRELOAD that loads the modules which a distribution's QEMU never looks for: quorum and replication, which QEMU has built in, and gluster if QEMU has no such driver. If one of them can't be loaded, the process exits before main().
  *
  * The same file serves every build of QEMU, so it uses none of QEMU's headers. Child processes inherit it, so it leaves other
  * programs alone, and imports QEMU's symbols weakly.

@@ -41,9 +41,9 @@ pub const QBR_WANT_ZERO: u32 = 0x02;
 /// `BDRV_WANT_PRECISE` (QEMU 10.1): the caller wants to know where zeroes are, and where data is stored, as with the boolean of older QEMU.
 pub const QBR_WANT_PRECISE: u32 = 0x06;
 
-/// `BDRV_REQ_ZERO_WRITE`: what a truncate adds reads as zeroes.
+/// `BDRV_REQ_ZERO_WRITE`: the area that a truncate adds reads as zeroes.
 pub const QBR_REQ_ZERO_WRITE: u32 = 0x02;
-/// `BDRV_REQ_MAY_UNMAP`: zeroes may be written by giving space back.
+/// `BDRV_REQ_MAY_UNMAP`: zeroes may be written by unmapping.
 pub const QBR_REQ_MAY_UNMAP: u32 = 0x04;
 /// `BDRV_REQ_FUA`: the request is durable when it completes.
 pub const QBR_REQ_FUA: u32 = 0x10;
@@ -52,11 +52,11 @@ pub const QBR_REQ_WRITE_UNCHANGED: u32 = 0x40;
 /// `BDRV_REQ_NO_FALLBACK`: zeroes are written quickly or not at all.
 pub const QBR_REQ_NO_FALLBACK: u32 = 0x100;
 
-/// `BLK_PERM_CONSISTENT_READ`: what is read is what a guest would see.
+/// `BLK_PERM_CONSISTENT_READ`: reads return the data that a guest would see.
 pub const QBR_PERM_CONSISTENT_READ: u64 = 0x01;
 /// `BLK_PERM_WRITE`: data may be changed.
 pub const QBR_PERM_WRITE: u64 = 0x02;
-/// `BLK_PERM_WRITE_UNCHANGED`: data may be written that changes nothing for readers.
+/// `BLK_PERM_WRITE_UNCHANGED`: writes that don't change the visible data are allowed.
 pub const QBR_PERM_WRITE_UNCHANGED: u64 = 0x04;
 /// `BLK_PERM_RESIZE`: the length may be changed.
 pub const QBR_PERM_RESIZE: u64 = 0x08;

@@ -81,7 +81,7 @@ pub unsafe extern "C" fn qbr_gluster_open(
     unsafe { guard::open::<Gluster, GlusterError>(c"qbr_gluster_open", bs, options, errp, body) }
 }
 
-/// `.bdrv_reopen_prepare`. Opens the node's file anew with the flags of the reopen. Ignores new servers.
+/// `.bdrv_reopen_prepare`. Opens the node's file again with the flags of the reopen. Ignores new servers.
 /// Main loop; blocks on the network. 0, or -errno with @errp set and nothing to undo.
 ///
 /// # Safety
@@ -143,7 +143,7 @@ pub unsafe extern "C" fn qbr_gluster_close(bs: *mut BlockDriverState) {
     unsafe { guard::call_with_bs::<Gluster>(c"qbr_gluster_close", bs, body) }
 }
 
-/// `.bdrv_co_create`. Creates an image as blockdev-create asks. Coroutine; does not block. 0, or -errno with @errp set.
+/// `.bdrv_co_create`. Creates an image for blockdev-create. Coroutine; does not block. 0, or -errno with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -161,7 +161,7 @@ pub unsafe extern "C" fn qbr_gluster_co_create(
     unsafe { guard::create_errp::<GlusterError>(c"qbr_gluster_co_create", errp, body) }
 }
 
-/// `.bdrv_co_create_opts`. Creates an image as qemu-img create asks. Coroutine; does not block. 0, or -errno with @errp set.
+/// `.bdrv_co_create_opts`. Creates an image for qemu-img create. Coroutine; does not block. 0, or -errno with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -192,7 +192,7 @@ pub unsafe extern "C" fn qbr_gluster_co_create_opts(
 }
 
 /// `.bdrv_co_truncate`. Sets the length to @offset bytes; @flags are ignored. With cache.direct=on and sectors larger than
-/// QEMU's, the length is rounded up if necessary; with @exact that is -EINVAL. Coroutine. 0, or -errno with @errp set.
+/// QEMU's, the length is rounded up if necessary; if @exact is set, the call fails with -EINVAL instead. Coroutine. 0, or -errno with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -250,7 +250,7 @@ pub unsafe extern "C" fn qbr_gluster_get_allocated_file_size(bs: *mut BlockDrive
     unsafe { guard::query_bytes(c"qbr_gluster_get_allocated_file_size", bs, body) }
 }
 
-/// `.bdrv_co_preadv`. Reads @bytes bytes from @offset on into @qiov. Coroutine. 0 or -errno.
+/// `.bdrv_co_preadv`. Reads @bytes bytes at @offset into @qiov. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -272,7 +272,7 @@ pub unsafe extern "C" fn qbr_gluster_co_preadv(
     unsafe { guard::io(c"qbr_gluster_co_preadv", bs, (RequestKind::Read, bytes), body) }
 }
 
-/// `.bdrv_co_pwritev`. Writes @bytes bytes of @qiov from @offset on; durably if @flags has `BDRV_REQ_FUA`. Coroutine. 0 or -errno.
+/// `.bdrv_co_pwritev`. Writes @bytes bytes of @qiov at @offset; durably if @flags has `BDRV_REQ_FUA`. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -294,7 +294,7 @@ pub unsafe extern "C" fn qbr_gluster_co_pwritev(
     unsafe { guard::io(c"qbr_gluster_co_pwritev", bs, (RequestKind::Write, bytes), body) }
 }
 
-/// `.bdrv_co_pwrite_zeroes`. Writes @bytes zero bytes from @offset on; durably if @flags has `BDRV_REQ_FUA`. Coroutine. 0 or -errno.
+/// `.bdrv_co_pwrite_zeroes`. Writes @bytes zero bytes at @offset; durably if @flags has `BDRV_REQ_FUA`. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -312,7 +312,7 @@ pub unsafe extern "C" fn qbr_gluster_co_pwrite_zeroes(
     unsafe { guard::io(c"qbr_gluster_co_pwrite_zeroes", bs, (RequestKind::Zero, bytes), body) }
 }
 
-/// `.bdrv_co_pdiscard`. Discards @bytes bytes from @offset on. Coroutine. 0 or -errno.
+/// `.bdrv_co_pdiscard`. Discards @bytes bytes at @offset. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -392,7 +392,7 @@ pub unsafe extern "C" fn qbr_gluster_co_block_status(
     unsafe { guard::request(c"qbr_gluster_co_block_status", bs, body) }
 }
 
-/// `.bdrv_co_invalidate_cache`. Looks the image up again, which another process may have changed. Coroutine. On failure @errp is set.
+/// `.bdrv_co_invalidate_cache`. Looks the image up again, as another process may have changed it. Coroutine. On failure @errp is set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.

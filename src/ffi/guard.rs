@@ -90,7 +90,7 @@ pub(super) unsafe fn take<T>(slot: *mut *mut c_void) -> Option<Box<Node<T>>> {
     Some(unsafe { Box::from_raw(raw.cast::<Node<T>>().as_ptr()) })
 }
 
-/// As [`take`], for the close of a driver that may go on in the background. The statistics say so from now on.
+/// As [`take`], for the close of a driver that may continue in the background. The statistics say so from now on.
 ///
 /// # Safety
 /// As for [`take`].

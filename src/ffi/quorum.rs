@@ -200,7 +200,7 @@ pub unsafe extern "C" fn qbr_quorum_getlength(bs: *mut BlockDriverState) -> i64 
     unsafe { guard::query_bytes(c"qbr_quorum_getlength", bs, body) }
 }
 
-/// `.bdrv_co_preadv`. Reads @bytes bytes from @offset on into @qiov. Coroutine. 0 or -errno.
+/// `.bdrv_co_preadv`. Reads @bytes bytes at @offset into @qiov. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -222,7 +222,7 @@ pub unsafe extern "C" fn qbr_quorum_co_preadv(
     unsafe { guard::io(c"qbr_quorum_co_preadv", bs, (RequestKind::Read, bytes), body) }
 }
 
-/// `.bdrv_co_pwritev`. Writes @bytes bytes of @qiov from @offset on to all children. Coroutine. 0 or -errno.
+/// `.bdrv_co_pwritev`. Writes @bytes bytes of @qiov at @offset to all children. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -244,7 +244,7 @@ pub unsafe extern "C" fn qbr_quorum_co_pwritev(
     unsafe { guard::io(c"qbr_quorum_co_pwritev", bs, (RequestKind::Write, bytes), body) }
 }
 
-/// `.bdrv_co_pwrite_zeroes`. Writes @bytes zero bytes from @offset on to all children. Coroutine. 0 or -errno.
+/// `.bdrv_co_pwrite_zeroes`. Writes @bytes zero bytes at @offset to all children. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -275,7 +275,7 @@ pub unsafe extern "C" fn qbr_quorum_co_flush(bs: *mut BlockDriverState) -> c_int
 }
 
 /// `.bdrv_co_block_status`. The status at @offset, which holds for @pnum bytes. Coroutine. @mode is `BDRV_WANT_*` of QEMU 10.1
-/// (older: 2 for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno; @map and @file are not written.
+/// (older: `BDRV_WANT_PRECISE` for `want_zero`, else 0). `BDRV_BLOCK_*` or -errno; @map and @file are not written.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -573,7 +573,7 @@ pub unsafe extern "C" fn qbr_quorum_query(
     unsafe { operation(c"qbr_quorum_query", bs, errp, body) }
 }
 
-/// Carries out @name, a value of the property `resync`: `CHILD` has the resync overwrite that child; `new:NODE` and
+/// Executes @name, a value of the property `resync`: `CHILD` has the resync overwrite that child; `new:NODE` and
 /// `lost:CHILD` are in the manual. Main loop. On failure @errp is set.
 ///
 /// # Safety
@@ -606,7 +606,7 @@ pub unsafe extern "C" fn qbr_quorum_set_resync_speed(
     unsafe { operation(c"qbr_quorum_set_resync_speed", bs, errp, body) }
 }
 
-/// Carries out @value, a value of the property `scrub`: `check`, `repair` or `stop`. Main loop. On failure @errp is set.
+/// Executes @value, a value of the property `scrub`: `check`, `repair` or `stop`. Main loop. On failure @errp is set.
 ///
 /// # Safety
 /// `bs` is NULL or a quorum node, `value` is NULL or a string, and `errp` is NULL or points to an error that is not set.

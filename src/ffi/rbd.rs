@@ -148,7 +148,7 @@ pub unsafe extern "C" fn qbr_rbd_open(
     unsafe { guard::open::<Rbd, RbdError>(c"qbr_rbd_open", bs, options, errp, body) }
 }
 
-/// `.bdrv_reopen_prepare`. Opens the node's image anew with the flags of the reopen; options can't be changed.
+/// `.bdrv_reopen_prepare`. Opens the node's image again with the flags of the reopen; options can't be changed.
 /// Main loop; blocks on the network. 0, or -errno with @errp set and nothing to undo.
 ///
 /// # Safety
@@ -164,7 +164,7 @@ pub unsafe extern "C" fn qbr_rbd_reopen_prepare(
     unsafe { reopen::prepare(c"qbr_rbd_reopen_prepare", state, errp, open) }
 }
 
-/// `.bdrv_reopen_commit`. The node uses what prepare has opened from here on. Main loop; the node is drained.
+/// `.bdrv_reopen_commit`. The node switches to the state that prepare has opened. Main loop; the node is drained.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -174,7 +174,7 @@ pub unsafe extern "C" fn qbr_rbd_reopen_commit(state: *mut BDRVReopenState) {
     unsafe { reopen::commit(c"qbr_rbd_reopen_commit", state, |_, old: Rbd, _| old.close()) }
 }
 
-/// `.bdrv_reopen_abort`. Closes what prepare has opened. Main loop.
+/// `.bdrv_reopen_abort`. Closes the state that prepare has opened. Main loop.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -200,7 +200,7 @@ pub unsafe extern "C" fn qbr_rbd_close(bs: *mut BlockDriverState) {
     unsafe { guard::call_with_bs::<Rbd>(c"qbr_rbd_close", bs, body) }
 }
 
-/// `.bdrv_co_create`. Creates an image as blockdev-create asks. Coroutine; does not block. 0, or -errno with @errp set.
+/// `.bdrv_co_create`. Creates an image for blockdev-create. Coroutine; does not block. 0, or -errno with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -219,7 +219,7 @@ pub unsafe extern "C" fn qbr_rbd_co_create(
     unsafe { guard::create_errp::<RbdError>(c"qbr_rbd_co_create", errp, body) }
 }
 
-/// `.bdrv_co_create_opts`. Creates an image as qemu-img create asks. Coroutine; does not block. 0, or -errno with @errp set.
+/// `.bdrv_co_create_opts`. Creates an image for qemu-img create. Coroutine; does not block. 0, or -errno with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -334,7 +334,7 @@ pub unsafe extern "C" fn qbr_rbd_get_specific_info(
     unsafe { guard::query(c"qbr_rbd_get_specific_info", bs, failed, body) }
 }
 
-/// `.bdrv_co_preadv`. Reads @bytes bytes from @offset on into @qiov. Coroutine. 0 or -errno.
+/// `.bdrv_co_preadv`. Reads @bytes bytes at @offset into @qiov. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -360,7 +360,7 @@ pub unsafe extern "C" fn qbr_rbd_co_preadv(
     unsafe { guard::io(c"qbr_rbd_co_preadv", bs, (RequestKind::Read, bytes), body) }
 }
 
-/// `.bdrv_co_pwritev`. Writes @bytes bytes of @qiov from @offset on. Coroutine. 0 or -errno.
+/// `.bdrv_co_pwritev`. Writes @bytes bytes of @qiov at @offset. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -390,7 +390,7 @@ pub unsafe extern "C" fn qbr_rbd_co_pwritev(
     unsafe { guard::io(c"qbr_rbd_co_pwritev", bs, (RequestKind::Write, bytes), body) }
 }
 
-/// `.bdrv_co_pwrite_zeroes`. Zeroes @bytes bytes from @offset on, and deallocates their space. Coroutine. 0 or -errno; -ENOTSUP
+/// `.bdrv_co_pwrite_zeroes`. Zeroes @bytes bytes at @offset, and deallocates their space. Coroutine. 0 or -errno; -ENOTSUP
 /// for an encrypted image, and for one that is mirrored by snapshots unless @flags has `QBR_REQ_MAY_UNMAP`.
 ///
 /// # Safety
@@ -412,7 +412,7 @@ pub unsafe extern "C" fn qbr_rbd_co_pwrite_zeroes(
     unsafe { guard::io(c"qbr_rbd_co_pwrite_zeroes", bs, (RequestKind::Zero, bytes), body) }
 }
 
-/// `.bdrv_co_pdiscard`. Discards @bytes bytes from @offset on. Coroutine. 0 or -errno.
+/// `.bdrv_co_pdiscard`. Discards @bytes bytes at @offset. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -541,7 +541,7 @@ pub unsafe extern "C" fn qbr_rbd_snapshot_delete(
     unsafe { guard::request_errp(c"qbr_rbd_snapshot_delete", bs, errp, body) }
 }
 
-/// `.bdrv_snapshot_list`. Stores the snapshots in @table, which the caller frees; NULL if there are none. Their number, or
+/// `.bdrv_snapshot_list`. Stores the snapshots in @table, which the caller frees; NULL if there are none. Returns their number, or
 /// -errno. Main loop, not in a coroutine; does not block.
 ///
 /// # Safety
@@ -591,7 +591,7 @@ pub unsafe extern "C" fn qbr_rbd_co_invalidate_cache(bs: *mut BlockDriverState, 
 }
 
 /// `.bdrv_check_perm`. If @perm has `QBR_PERM_WRITE` and the image is to have one writer, acquires the exclusive lock. Main loop;
-/// blocks for some seconds at most then. 0, or -errno with @errp set.
+/// acquiring the lock blocks for a few seconds at most. 0, or -errno with @errp set.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.

@@ -176,7 +176,7 @@ pub unsafe extern "C" fn qbr_replication_co_pwritev_part(
     unsafe { guard::direct_at(c"qbr_replication_co_pwritev_part", state, (RequestKind::Write, bytes), body) }
 }
 
-/// `.bdrv_co_pwrite_zeroes`. Writes @bytes zero bytes from @offset on. Coroutine. 0 or -errno.
+/// `.bdrv_co_pwrite_zeroes`. Writes @bytes zero bytes at @offset. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -194,7 +194,7 @@ pub unsafe extern "C" fn qbr_replication_co_pwrite_zeroes(
     unsafe { guard::direct(c"qbr_replication_co_pwrite_zeroes", bs, (RequestKind::Zero, bytes), body) }
 }
 
-/// `.bdrv_co_flush`. Makes what was written durable on all disks. Coroutine. 0 or -errno.
+/// `.bdrv_co_flush`. Makes completed writes durable on all disks. Coroutine. 0 or -errno.
 ///
 /// # Safety
 /// Pointers as the block layer passes them.
@@ -256,8 +256,7 @@ unsafe fn operation(
     unsafe { guard::call_errp::<Replication, ReplicationError>(export, bs, errp, work) };
 }
 
-/// Starts the replication of @bs, if @mode (`QBR_REPLICATION_*`) is the node's mode. Main loop. On failure @errp is set, and all
-/// that the start has acquired is released.
+/// Starts the replication of @bs, if @mode (`QBR_REPLICATION_*`) is the node's mode. Main loop. On failure @errp is set, and all resources acquired so far are released.
 ///
 /// # Safety
 /// Pointers as the replication core passes them.

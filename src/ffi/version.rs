@@ -20,7 +20,7 @@ pub extern "C" fn qbr_host_version() -> u32 {
     HOST_VERSION
 }
 
-/// For tests: makes the next call of the export named @name panic, once. NULL cancels the order.
+/// For tests: makes the next call of the export named @name panic, once. NULL cancels the panic.
 ///
 /// No part of QEMU calls this. Any thread, but only while no other export runs.
 ///

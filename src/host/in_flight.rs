@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! A table of what is in flight, in which another thread finds what has been there for long. Adding and removing read no clock, and allocate
+//! A table of operations in flight, in which another thread finds the stalled ones. Adding and removing read no clock, and allocate
 //! only while the table grows.
 
 use std::ops::Deref;

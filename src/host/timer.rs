@@ -26,7 +26,7 @@ static STATE: Mutex<State> =
 static CHANGED: Condvar = Condvar::new();
 
 struct State {
-    /// Requests that sleep, with their deadlines and numbers; each goes on when its signal is dropped.
+    /// Requests that sleep, with their deadlines and numbers; each continues when its signal is dropped.
     sleepers: Vec<(Instant, u64, Signal)>,
     /// When the next round is due; `None` if nothing has been scheduled since the last one began.
     next: Option<Instant>,

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What can go wrong with an encrypted image.
+//! The errors of encrypted images.
 
 use crate::errno::{Errno, ToErrno};
 

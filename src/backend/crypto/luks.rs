@@ -156,7 +156,7 @@ impl Luks {
             .map_or(0, |library| unsafe { library.crypt_get_data_offset(self.raw()) }.saturating_mul(SECTOR))
     }
 
-    /// Decrypts the volume key with the passphrase, and returns the cipher of the data. Needs some seconds of processor time, and up to
+    /// Decrypts the volume key with the passphrase, and returns the cipher of the data. Needs a few seconds of CPU time, and up to
     /// 1 GiB of memory.
     ///
     /// # Errors
@@ -191,7 +191,7 @@ impl Luks {
     }
 
     /// Makes the header of a new image, with a new key that the passphrase unlocks. The data begins at a multiple of `alignment` bytes.
-    /// Needs some seconds of processor time.
+    /// Needs a few seconds of CPU time.
     ///
     /// # Errors
     /// The library's.

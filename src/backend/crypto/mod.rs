@@ -3,8 +3,7 @@
 
 //! Encryption of disks: LUKS headers (libcryptsetup) and the cipher of the data (AES-XTS of OpenSSL's libcrypto).
 //!
-//! Both libraries are loaded when they are first needed. Nothing here does I/O, but deriving a key needs some seconds of processor
-//! time.
+//! Both libraries are loaded when they are first needed. Nothing here does I/O, but deriving a key needs a few seconds of CPU time.
 //! Passphrases and keys are wiped from memory when they are dropped.
 
 mod error;

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Whether sparse reads pay. No I/O.
+//! Decides whether sparse reads are worthwhile. No I/O.
 //!
 //! A sparse read of an object without holes saves nothing, and costs more than a plain read. So after many such reads only some are sparse, until
 //! one of these finds a hole.

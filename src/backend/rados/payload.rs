@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Writes whose bytes outlast a failure. The C API copies the bytes of a write, and drops the copy with the operation; the C++ API shares it.
+//! Writes whose payload is still available after a failure. The C API copies the bytes of a write, and drops the copy with the operation; the C++ API shares it.
 
 use std::ffi::CStr;
 use std::ptr::NonNull;

@@ -4,9 +4,7 @@
 //! Changes that fail in a full pool, although they don't have `FULL_TRY`.
 //!
 //! That flag also takes an operation past an OSD's last limit (`osd_failsafe_full_ratio`), so no operation that brings data may have it.
-//! Without the flag librados holds the operation back while the pool is full, and does not say so. So when such an operation is slow, two
-//! questions about its object are sent: one that waits for space, and behind it one that doesn't. If the second question overtakes the first
-//! one, the pool is full until the first one is answered, and the operations in flight are cancelled.
+//! Without the flag librados holds the operation back while the pool is full, and does not say so. So when such an operation is slow, two probes are sent to its object: the first waits for space, and the second doesn't. If the second probe overtakes the first, the pool counts as full until the first completes, and the operations in flight are cancelled.
 
 use std::ffi::CString;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Reads that the client can do without. A request waits only briefly for one; then the read is left to the connection.
+//! Optional reads. A request waits only briefly for one; then the read is left to the connection.
 
 use std::ffi::{CStr, CString};
 use std::sync::{Arc, OnceLock};

@@ -148,7 +148,7 @@ impl PoolHandle {
             };
             return self.submit_detached(object, Effect::Read, canceller, ended, call);
         }
-        // Only a compound operation takes flags, and it stores the number of bytes in place of returning it.
+        // Only a compound operation takes flags, and it stores the number of bytes instead of returning it.
         let count = Arc::new(AtomicUsize::new(0));
         // SAFETY: the caller's promise; `ended` keeps the count.
         let op = unsafe { ReadOp::of_span(replica, to, offset, &count) }?;

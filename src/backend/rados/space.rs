@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What is known of the space in pools, from the probes that [`probe_space`](super::probe_space) sends. No I/O.
+//! The known free-space state of pools, from the probes that [`probe_space`](super::probe_space) sends. No I/O.
 
 use std::ffi::{CStr, CString};
 use std::sync::{Arc, MutexGuard};

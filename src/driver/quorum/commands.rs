@@ -30,7 +30,7 @@ impl Commands {
         // requests against them.
         let (bytes, wanted) =
             (node.known_length(), mirror.whole().end().saturating_add(mirror.data_offset()));
-        // A member that was away during a resize grows when it is identified.
+        // A member that was unreachable during a resize grows when it is identified.
         if bytes < wanted && (!mirror.has_superblocks() || self.blank_node.lock().is_some()) {
             return Err(Error::TooShort { node: node.name(), bytes, wanted });
         }

@@ -35,7 +35,7 @@ pub enum Error {
     /// The format has no room for another member.
     #[error("A set has at most {MAX_MEMBERS} members")]
     TooManyMembers,
-    /// No open could go on without the member to remove.
+    /// No open could continue without the member to remove.
     #[error(
         "Cannot remove {0}: it is the only member that is known to have all flushed data; wait for the resync, or give the member up \
          with 'lost:'"

@@ -18,7 +18,7 @@
 //! | `fanout` | runs a job on the children; buffers, timeouts, and the exclusion of copies and writes |
 //! | `mirror` | the children, and the roster and the ledger under their mutex |
 //! | `roster` | decides what each child is, and whether it may be used; no I/O |
-//! | `superblock` | the format of superblocks; decides what they have to say, and who may be opened; no I/O |
+//! | `superblock` | the format of superblocks; decides their content, and which children may be opened; no I/O |
 //! | `ledger` | decides which child has the newest data; no I/O |
 //!
 //! The counterpart of `block/quorum.c`; what differs on purpose is marked `DIVERGES:` and listed in `docs/divergences.md`.

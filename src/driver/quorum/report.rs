@@ -41,7 +41,7 @@ pub(super) struct Resynced {
     pub(super) copied_bytes: i64,
 }
 
-/// What the operator is told of a child's role.
+/// A child's role as reported to the operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Shown {
     Plain,

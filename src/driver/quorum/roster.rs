@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Decides what each child is, and so whether it may be used. No I/O, no lock, no type of QEMU.
+//! Decides what each child is, and so whether it may be used. No I/O, no lock, no QEMU types.
 //!
 //! The ledger knows what a child *has*, and whether its link works. The roster knows what the child *is*: its [`Role`]. Only a read of the
 //! child's first bytes, its *identification*, lets a child get requests. This table has all transitions.
@@ -46,7 +46,7 @@ pub(crate) enum Kind {
 pub(crate) enum Role {
     /// It counts as a copy of the disk, so it is identified before a request passes it by.
     Unread,
-    /// No read has shown what it is. Requests go on without it.
+    /// No read has shown what it is. Requests continue without it.
     Unidentified,
     Plain,
     /// It has a superblock of the node's set.

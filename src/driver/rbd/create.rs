@@ -45,7 +45,7 @@ const NOTIFY_TIMEOUT: u64 = 5000;
 /// Creates an image. Never replaces an existing image, and leaves nothing behind on failure.
 ///
 /// # Errors
-/// `EEXIST`; wrong options or configuration; no connection; the cluster's.
+/// `EEXIST`; wrong options or configuration; no connection; the librados error.
 pub async fn create(
     rq: &Request,
     options: CreateOptions,

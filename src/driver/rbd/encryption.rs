@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Why an image is not opened, or not made, with encryption.
+//! Errors in opening or creating an encrypted image.
 
 use super::options::Format;
 use crate::backend::crypto::{CryptoError, LuksVersion};

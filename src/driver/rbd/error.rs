@@ -336,7 +336,7 @@ fn as_user(user: &str, errno: Errno) -> String {
 /// Drops the result of a best-effort step, whose failure changes nothing for the caller.
 pub(super) fn ignore(_: Result<(), Errno>) {}
 
-/// `ENOSPC` in place of the `ECANCELED` of a change that [never waits](crate::backend::rados::PoolHandle::never_waiting).
+/// `ENOSPC` instead of the `ECANCELED` of a change that [never waits](crate::backend::rados::PoolHandle::never_waiting).
 pub(super) fn cancelled_as_full(errno: Errno) -> Errno {
     if errno.code() == libc::ECANCELED {
         Errno::ENOSPC
@@ -366,7 +366,7 @@ pub(super) fn is_refusal(errno: Errno) -> bool {
     REFUSALS.contains(&errno.code())
 }
 
-/// `None` in place of `ENOENT`, for a step that an earlier attempt or another client may have done.
+/// `None` instead of `ENOENT`, for a step that an earlier attempt or another client may have done.
 pub(super) fn unless_gone<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
     match result {
         Err(errno) if errno == Errno::ENOENT => Ok(None),

@@ -3,7 +3,7 @@
 
 //! File names: `rbd:pool/[namespace/]image[@snapshot][:key=value[:key=value...]]`, where a backslash escapes the next character.
 //!
-//! Pure text work. Parts are found from left to right, as in the C driver: the pool ends at the first `/`, the image at the first
+//! Only parses text. Parts are found from left to right, as in the C driver: the pool ends at the first `/`, the image at the first
 //! `@` if there is one anywhere, else at the first `:`.
 
 use crate::errno::{Errno, ToErrno};

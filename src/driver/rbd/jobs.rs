@@ -134,7 +134,7 @@ impl Round {
 pub(crate) struct Closing {
     /// The worker drops the connection last.
     pub(crate) connection: Connection,
-    /// Dropped when the image is closed, or when the close goes on in the background.
+    /// Dropped when the image is closed, or when the close continues in the background.
     pub(crate) done: Option<Sender<()>>,
 }
 
@@ -179,7 +179,7 @@ impl JobQueue {
         self.update(|state| state.next.jobs |= job.bit());
     }
 
-    /// Sets the timer of a job, in place of an earlier setting. Any thread; does not block.
+    /// Sets the timer of a job, instead of an earlier setting. Any thread; does not block.
     pub(crate) fn add_after(&self, job: Job, delay: Duration) {
         self.update(|state| {
             if let Some(timer) = state.timers.get_mut(job as usize) {

@@ -197,7 +197,7 @@ impl Rbd {
     /// [`Rbd::sector_to_share`].
     ///
     /// # Errors
-    /// The cluster's; `EROFS` if the node only reads; `ENOSPC` with `abort_on_full`.
+    /// The librados error; `EROFS` if the node only reads; `ENOSPC` with `abort_on_full`.
     pub async fn write(
         &self,
         rq: &Request,

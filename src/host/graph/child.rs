@@ -169,7 +169,7 @@ impl Child {
         unsafe { raw::qbr_host_child_is_remote(self.as_raw()) }
     }
 
-    /// Whether an NBD node below the child repeats requests after it has reconnected, in place of failing them. Main loop,
+    /// Whether an NBD node below the child repeats requests after it has reconnected, instead of failing them. Main loop,
     /// or in a request.
     #[must_use]
     pub fn hides_reconnects(self) -> bool {

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Lets a timer wake the requests that wait for children, so that they can look which child is late.
+//! Lets a timer wake the requests that wait for children, so that they can check which child is late.
 //!
 //! A request neither reads a clock nor takes a lock for that: its latch joins the list once, and stays there while a pool reuses it.
 
@@ -53,7 +53,7 @@ impl Watchlist {
         let mut has_woken = false;
         for latch in self.0.lock().iter().filter(|latch| latch.pending.interrupt()) {
             let request = latch.request.load(Ordering::Relaxed);
-            // SAFETY: the request counts the latch as an operation in flight, and does not go on before this call.
+            // SAFETY: the request counts the latch as an operation in flight, and does not continue before this call.
             unsafe { (*request).complete_operation() }
             has_woken = true;
         }

@@ -3,7 +3,7 @@
 
 //! The bytes that a node shares with `qemu-block-rs top`: 64-bit words in the host's byte order. Times are `CLOCK_MONOTONIC` in nanoseconds.
 //!
-//! `scripts/build/stats-layout.py` generates the layout for the command and for the C tests from this file. The command has to go on reading
+//! `scripts/build/stats-layout.py` generates the layout for the command and for the C tests from this file. The command has to continue reading
 //! old versions, as VMs run for months. So a new [`VERSION`] only appends fields, for which zeroes mean "unknown".
 
 use std::fmt::{self, Write};
@@ -144,7 +144,7 @@ pub(super) struct Layout {
     pub(super) events: [EventRow; EVENTS],
     /// For each kind of request, the errno of the last one; 0 if it has succeeded. Zero writes count as writes.
     pub(super) failed: [Word; KINDS],
-    /// For each slot of `in_flight`, since when the request has been ready to go on, and has waited for its event loop; or 0.
+    /// For each slot of `in_flight`, since when the request has been ready to continue, and has waited for its event loop; or 0.
     pub(super) woken: [Word; SLOTS],
     /// At the index of the tick modulo [`SNAPSHOTS`].
     pub(super) delays: [Delays; SNAPSHOTS],

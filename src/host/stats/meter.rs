@@ -96,13 +96,13 @@ impl<'a> Meter<'a> {
         Self { layout, kind, bytes, begun, slot, woken, depth: zero(), wait: zero(), since: zero(), waited }
     }
 
-    /// Records that the request can go on as soon as its event loop runs it. Any thread, while the request's coroutine sleeps.
+    /// Records that the request can continue as soon as its event loop runs it. Any thread, while the request's coroutine sleeps.
     #[inline]
     pub(in crate::host) fn wake(&self) {
         self.woken.inspect(|woken| woken.set(clock::coarse()));
     }
 
-    /// Records that the request goes on.
+    /// Records that the request continues.
     #[inline]
     pub(in crate::host) fn resume(&self) {
         let Some(woken) = self.woken.filter(|woken| woken.get() != 0) else { return };

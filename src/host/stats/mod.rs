@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What a node tells of itself: statistics, and a flight recorder of rare events.
+//! A node's diagnostics: statistics, and a flight recorder of rare events.
 //!
 //! Both are in memory that `qemu-block-rs top` reads through `/proc`. So the command needs no monitor, no socket and no thread, and works while
 //! the main loop hangs. Nothing here has guest data or keys, and no driver reads it back for a decision.
@@ -55,7 +55,7 @@ pub enum Gauge {
     Checkpoint,
     /// quorum: 1 if any child is missing or not in sync.
     Degraded,
-    /// 1 once QEMU has closed the node. Its driver may go on in the background.
+    /// 1 once QEMU has closed the node. Its driver may continue in the background.
     Closed,
     /// rbd: 1 while the client is known to be blocklisted.
     Blocklisted,

@@ -6,7 +6,7 @@
 //! A repair writes the data of an earlier read. If the guest writes the range in between, the repair would bring back old data on
 //! one child. So a read that a write overlaps starts no repair, and a write waits for a repair that it overlaps.
 //!
-//! A resync consists of such repairs. Without `rewrite-corrupted`, writes are tracked only during a resync, and only counted else.
+//! A resync consists of such repairs. Without `rewrite-corrupted`, writes are tracked only during a resync, and otherwise only counted.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

@@ -3,12 +3,11 @@
 
 //! Decides when a job stops waiting for members that have not answered.
 //!
-//! The timeout runs while as many other members as the threshold answer, even if they answer with errors.
+//! The timeout runs while at least `vote-threshold` other members answer, even if they answer with errors.
 //! Once it has expired, the job waits only until the node can continue with the members that work *now*.
 //! These need not have taken part in the job: the request is repeated with them.
 //!
-//! A heartbeat is not abandoned, as no guest waits for it. If a drain does, the heartbeat ends its connection.
-//! Unlike a write it can do no harm later, so the member may connect again.
+//! A heartbeat is not abandoned, as no guest waits for it. If a drain waits for it, the heartbeat closes its connection. Unlike a late write, a late heartbeat is harmless, so the member may connect again.
 
 use std::time::Duration;
 

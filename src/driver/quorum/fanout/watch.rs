@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The timer that looks for silent children, and the operations that requests have left to them.
+//! The timer that looks for silent children, and the operations that requests have abandoned on these children.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;

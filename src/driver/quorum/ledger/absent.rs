@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What a child that was removed will lack when it is added again.
+//! The ranges that a removed child will lack when it is added again.
 
 use super::event::ChildId;
 use super::ranges::Ranges;

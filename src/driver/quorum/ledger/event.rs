@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What the ledger is told, apart from writes and flushes.
+//! The events that the ledger receives, apart from writes and flushes.
 
 use super::ranges::Ranges;
 use crate::errno::Errno;

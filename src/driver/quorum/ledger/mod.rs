@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Decides which child has the newest data of each byte. No I/O, no lock, no type of QEMU.
+//! Decides which child has the newest data of each byte. No I/O, no lock, no QEMU types.
 //!
 //! For each byte a child is in one of three states. A child that is `Durable` or `Unflushed` is a *source* of the byte. Only sources
 //! decide a read, and only their data is copied. This table has all transitions.
@@ -865,7 +865,7 @@ impl Ledger {
         section.is_definite() && working.count() >= section.sources_for_copy()
     }
 
-    /// Whether requests to the range `whole` can go on with the `usable` children, so that the `late` ones may time out.
+    /// Whether requests to the range `whole` can continue with the `usable` children, so that the `late` ones may time out.
     pub(crate) fn can_do_without(&self, late: &[ChildId], usable: &[ChildId], whole: ByteRange) -> bool {
         let counts = |account: &Account| usable.contains(&account.id) && account.takes_operations();
         let usable = self.ids(counts);

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Reads and writes the headers of children. The buffers don't come from the pool, as the requests that wait may hold all of that.
+//! Reads and writes the headers of children. The buffers don't come from the pool, as waiting requests may have exhausted the pool.
 
 use std::collections::BTreeMap;
 

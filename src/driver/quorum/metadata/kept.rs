@@ -3,7 +3,7 @@
 
 //! The writes to members that were acknowledged, and that no flush of the node has covered yet.
 //!
-//! A member that had all data at the last flush, and these writes, are the whole disk. So the loss of all caches loses nothing.
+//! The whole disk can be rebuilt from these writes and any member that was complete at the last flush. So the loss of all caches loses nothing.
 //! The copy that is kept is the one from which the members get the write.
 
 use crate::abi::QBR_REQ_MAY_UNMAP;

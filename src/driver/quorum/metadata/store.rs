@@ -545,7 +545,7 @@ impl Metadata {
         let _flushed = self.flush(rq, None).await;
         self.with_set(Membership::close);
         let _settled = self.settle(rq).await;
-        // If the node stays active, because its parents refuse the inactivation, the upkeep goes on with the session.
+        // If the node stays active, because its parents refuse the inactivation, the upkeep continues with the session.
         self.with_set(Membership::review);
         self.mirror().wake_resync();
         if !self.kept.is_empty() {

@@ -3,8 +3,8 @@
 
 //! The children of a node, and their roster and ledger under a mutex.
 //!
-//! This is the only way to the ledger. Whoever takes the mutex first gives the ledger the failures that operations have reported, so no
-//! answer misses a failure that has happened. After each change the mirror updates the atomics that spare reads the mutex, and wakes the
+//! All access to the ledger goes through this module. Locking the mutex first passes all reported failures to the ledger, so no
+//! answer misses a failure that has happened. After each change the mirror updates the atomics that let reads avoid the mutex, and wakes the
 //! resync.
 
 mod children;

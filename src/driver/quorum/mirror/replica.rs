@@ -20,7 +20,7 @@ const UNREADABLE_RANGES: usize = 16;
 /// The longest suspension, in timeouts. A child without a timeout for twice as long starts anew.
 const MAX_SUSPENSION: u32 = 256;
 
-/// A member that doesn't work at this many periodic probes in a row is away. A member that only reconnects
+/// A member that doesn't work at this many periodic probes in a row counts as unreachable. A member that only reconnects
 /// after a failed read is back earlier.
 const PROBES_UNTIL_AWAY: u32 = 15;
 

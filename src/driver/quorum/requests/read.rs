@@ -310,7 +310,7 @@ impl Requests {
     }
 
     /// Tries the `sources` of a part of the read, or all children, until one succeeds. A child reads directly into guest memory, unless
-    /// the request has to be able to go on without it.
+    /// the request has to be able to continue without it.
     #[inline]
     async fn first_answer(
         &self,

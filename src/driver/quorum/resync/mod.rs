@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Brings children that have failed back, and copies to each stale child what it has missed, in the background.
+//! Recovers failed children, and copies the missed writes to each stale child, in the background.
 //!
 //! A resync runs in *rounds*, which a timer starts while the node is not drained; `pace.rs` has the pauses between them. A round
 //! begins in the main loop with [`Resync::prepare`], and continues in the node's event loop with [`Resync::run`]. It counts as a request

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The node's permissions on its children. The resync writes, also if the node has no parent that does.
+//! The node's permissions on its children. The resync needs write permission even if no parent of the node writes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

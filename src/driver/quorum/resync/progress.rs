@@ -20,7 +20,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 /// The progress of one child.
 #[derive(Debug, Default, Clone)]
 pub(super) struct Progress {
-    /// The offset at which the resync goes on.
+    /// The offset at which the resync continues.
     pub(super) cursor: i64,
     /// Whether a round has found the child failed since its last turn.
     pub(super) has_failed: bool,

@@ -123,7 +123,7 @@ impl<'a> Target<'a> {
         (is_source == (reason == Reason::Unreadable) && section.is_definite()).then_some(section)
     }
 
-    /// Lets the copy of a section do without the votes of members that are away, unless all sources are.
+    /// Lets the copy of a section do without the votes of members that are unreachable, unless all sources are.
     pub(super) fn drop_absent_sources(self, section: &mut Section) {
         let is_present =
             |source: &ChildId| !self.fanout.mirror().replica_by_id(*source).is_some_and(Replica::is_away);

@@ -3,7 +3,7 @@
 
 //! One child's part of a round: what is copied to it, and in which order.
 //!
-//! A search for bad sectors goes on over many turns: `qemu-nbd` ends the connection after each failed read.
+//! A search for bad sectors continues over many turns: `qemu-nbd` ends the connection after each failed read.
 
 use std::time::{Duration, Instant};
 

@@ -487,7 +487,7 @@ impl Membership {
         self.seats.iter().map(entry).collect()
     }
 
-    /// With a threshold of 1 any current member may go on alone. With a higher one, as many members as the threshold do.
+    /// With a threshold of 1 any current member may continue alone. With a higher one, as many members as the threshold do.
     fn voters(&self, entries: &[Entry]) -> Voters {
         let of = |chosen: fn(&Entry) -> bool| {
             entries.iter().filter(|entry| chosen(entry)).map(|entry| entry.member).collect()

@@ -133,7 +133,7 @@ impl Lookup<'_> {
     /// Whether the format 2 image with that id was removed. One that was moved to the trash keeps its data.
     ///
     /// # Errors
-    /// The cluster's; `EBUSY` if the image is being removed, as the removal may still be refused.
+    /// The librados error; `EBUSY` if the image is being removed, as the removal may still be refused.
     pub(crate) async fn is_removed(&self, id: &[u8]) -> Result<bool, Error> {
         if self.is_listed(id).await? {
             return Ok(false);

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Whether writes of an image may go out, in one atomic word.
+//! Whether writes of an image may be submitted, in one atomic word.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

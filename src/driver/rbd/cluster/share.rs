@@ -7,8 +7,7 @@
 //! parameters and open different images: the cluster identifies a client by its connection, and two nodes of one image have to be two
 //! clients. A blocklisted connection gets no new nodes.
 //!
-//! A connection keeps the configuration that it has read, and the capabilities of its tickets. So a changed configuration file counts as other
-//! parameters, and an open that an older connection is denied is repeated on a new one.
+//! A connection keeps the configuration that it has read, and the capabilities of its tickets. So a changed configuration file counts as different parameters. If an open is denied on an older connection, it is retried on a new connection.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;

@@ -3,7 +3,7 @@
 
 //! Ceph's settings for an open image. Source: RBD format document, section 8.4.
 //!
-//! [`Config`] has the values that count, and [`Settings`] keeps it up to date.
+//! [`Config`] has the effective values, and [`Settings`] keeps it up to date.
 
 mod qos;
 mod resolver;

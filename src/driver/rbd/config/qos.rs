@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The limits of requests and bytes per second. No I/O. Source: RBD format document, section 8.5.
+//! IOPS and bandwidth limits. No I/O. Source: RBD format document, section 8.5.
 
 use std::ffi::CStr;
 

@@ -3,7 +3,7 @@
 
 //! Keeps the [`Config`] of an open image up to date, and prints the warnings.
 //!
-//! The image's overrides come with each refresh. librados learns of changes at the monitors, but tells nobody, so the worker polls it. A change
+//! The image's overrides come with each refresh. librados learns of changes at the monitors, but has no callback for them, so the worker polls it. A change
 //! of a pool's overrides shows there as a new timestamp.
 
 use std::ffi::{CStr, CString};
@@ -131,7 +131,7 @@ impl Settings {
     /// Reads the pool's overrides again. One call at a time.
     ///
     /// # Errors
-    /// The cluster's. The old overrides stay then, and the read stays due.
+    /// The librados error. The old overrides stay then, and the read stays due.
     pub(crate) async fn read_pool(&self, rq: &Request) -> Result<(), Error> {
         let begun = Instant::now();
         let read = Lookup { rq, pool: &self.pool }.pool_overrides().await;

@@ -31,9 +31,9 @@ pub(crate) struct Config {
     pub(crate) journal: JournalConfig,
     /// The size of the blocks that a discard frees, in bytes; 0 if discards are exact.
     pub(crate) discard_granularity: u64,
-    /// Whether OSDs are told the size that an object will have.
+    /// Whether OSDs get a hint of an object's expected size.
     pub(crate) enable_alloc_hint: bool,
-    /// What OSDs are told about compression.
+    /// The compression hint for OSDs.
     pub(crate) compression_hint: Option<Compression>,
     /// How data is read.
     pub(crate) read_policy: ReadPolicy,
@@ -53,7 +53,7 @@ pub(crate) struct Config {
     pub(crate) blocklist_expire_seconds: u32,
     /// Whether a node with a writer acquires the exclusive lock at once, and refuses to release it.
     pub(crate) is_exclusive: bool,
-    /// Whether a change that needs space in a full pool fails, in place of waiting. Constant while the image is open.
+    /// Whether a change that needs space in a full pool fails, instead of waiting. Constant while the image is open.
     pub(crate) aborts_on_full: bool,
     /// How many objects maintenance works on at a time; at least 1.
     pub(crate) concurrent_management_ops: usize,

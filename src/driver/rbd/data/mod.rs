@@ -119,7 +119,7 @@ impl DataObjects {
     /// The XXH64 of an object, which its OSD computes; `None` if the object is empty.
     ///
     /// # Errors
-    /// The cluster's; `ENOENT` if the object is missing.
+    /// The librados error; `ENOENT` if the object is missing.
     pub(crate) async fn checksum(&self, rq: &Request, object: u64) -> Result<Option<u64>, Errno> {
         let name = self.identity.names.name(object);
         let replies = self.pool.ask(rq, name.as_c_str(), ReadOp::new()?.checksum()).await?;

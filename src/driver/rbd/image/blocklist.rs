@@ -7,7 +7,7 @@
 //! still names this client, no other client has had it, and what this client has cached is the newest data. Without that proof the node stays
 //! down for writes: the blocklisting may have fenced this host for a VM that runs elsewhere. Reading the cluster's data needs no proof.
 //!
-//! Only a request begins the recovery, which for a paused VM is the operator's `cont`; or a write-back for a client that asks for the lock.
+//! Recovery starts only with a request (for a paused VM, after `cont`), or with a write-back for a client that asks for the lock.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -33,7 +33,7 @@ impl Recovery {
     /// image, or reads cached writes.
     ///
     /// # Errors
-    /// [`Error::Blocklisted`] if the entry is still there, or the node stays down for this request; the cluster's.
+    /// [`Error::Blocklisted`] if the entry is still there, or the node stays down for this request; the librados error.
     // DIVERGES: a client continues when its blocklisting has ended, if the lock is still its own.
     pub(super) async fn run(
         &self,

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The way of each request through the layers. Runs in coroutines, on any thread. All offsets and sizes are raw.
+//! The path of each request through the layers. Runs in coroutines, on any thread. All offsets and sizes are raw.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -277,7 +277,7 @@ impl Image {
         self.restart(rq, Access::Write, attempt).await
     }
 
-    /// Takes a shared guard for a write of a range. Grows the image first if the range ends behind its end.
+    /// Takes a shared guard for a write of a range. Grows the image first if the range ends past its end.
     async fn guard_for(&self, rq: &Request, range: ByteRange) -> Result<SharedGuard<'_>, Error> {
         if range.end() > self.state.size() {
             Box::pin(self.grow(rq, range.end())).await?;
@@ -348,7 +348,7 @@ impl Image {
         self.write_back(rq, Some(range)).await
     }
 
-    /// Writes back the dirty objects of a range; without a range, all. After an error it goes on with the other objects.
+    /// Writes back the dirty objects of a range; without a range, all. After an error it continues with the other objects.
     ///
     /// # Errors
     /// The first one.

@@ -209,7 +209,7 @@ impl ExclusiveLock {
     /// Writes all dirty bytes back, for a caller with the exclusive guard. Acquires the lock again if it was lost.
     ///
     /// # Errors
-    /// The cluster's; what could not be written stays dirty.
+    /// The librados error; what could not be written stays dirty.
     pub(super) async fn write_back(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
         while self.cache.is_dirty() {
             // The entry may have expired, and the state of the lock is outdated.

@@ -6,7 +6,7 @@
 //! | layer | job |
 //! | --- | --- |
 //! | [`worker`] | the image's threads and notifications; open, reopen, migration and close |
-//! | [`dispatch`] | the way of each request through the layers; the one loop that starts a request again |
+//! | [`dispatch`] | the path of each request through the layers; the one loop that starts a request again |
 //! | [`operations`] | resize, snapshots, flatten and other maintenance; the replay of a journal |
 //! | [`blocklist`] | continuing after a blocklisting that has ended |
 //! | [`exclusive_lock`] | guards under which the image may be changed; acquire and release |

@@ -199,7 +199,7 @@ impl Refresh {
     /// Reads the header, and applies it. After an error a refresh stays required.
     ///
     /// # Errors
-    /// The cluster's; a feature or a parent that can't be used.
+    /// The librados error; a feature or a parent that can't be used.
     pub(super) async fn refresh(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
         // The flag is cleared first: the answer may lack a change that is notified from here on.
         self.state.header().readiness.set(Reason::NeedsRefresh, false);
@@ -262,7 +262,7 @@ impl Refresh {
         Ok(())
     }
 
-    /// Whether a discard may go on although a refresh is required: nothing has changed in the header, except that snapshots were removed. A
+    /// Whether a discard may continue although a refresh is required: nothing has changed in the header, except that snapshots were removed. A
     /// refresh waits for all writes, and in a full pool those wait for discards.
     pub(super) async fn can_be_skipped(&self, rq: &Request, context: &WriteContext) -> bool {
         self.is_ready_but_for_header()
@@ -361,7 +361,7 @@ impl Refresh {
     /// Writes all dirty bytes back, for a caller with the exclusive guard. Such a caller can't restart, so this reopens the parents in place.
     ///
     /// # Errors
-    /// The cluster's; [`Restart::LockLost`]; [`Restart::ReplayDue`]. What could not be written stays dirty.
+    /// The librados error; [`Restart::LockLost`]; [`Restart::ReplayDue`]. What could not be written stays dirty.
     pub(super) async fn write_back(&self, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
         while self.cache.is_dirty() {
             if self.state.needs_replay() {
@@ -388,7 +388,7 @@ impl Refresh {
     /// Checks that the result of a read is still that of the image. The caller has no guard.
     ///
     /// # Errors
-    /// `ENOENT` if the image or the snapshot was removed; [`Restart::Again`] if the image has another parent now; the cluster's.
+    /// `ENOENT` if the image or the snapshot was removed; [`Restart::Again`] if the image has another parent now; the librados error.
     pub(super) async fn validate(&self, rq: &Request, sources: Sources) -> Result<(), Error> {
         // Rare branches are on the heap, which keeps the future of a read small.
         if sources.has_unconfirmed_hole {
@@ -406,7 +406,7 @@ impl Refresh {
     /// Checks that the snapshot that is read, if there is one, still exists. The caller has no guard.
     ///
     /// # Errors
-    /// `ENOENT` if it was removed; the cluster's.
+    /// `ENOENT` if it was removed; the librados error.
     // DIVERGES: reads of a snapshot check the header. Only the header tells that the data is still the snapshot's.
     pub(super) async fn validate_snapshot(&self, rq: &Request) -> Result<(), Error> {
         if self.state.data().snapshot.is_none() {
@@ -460,7 +460,7 @@ impl Refresh {
         if !self.chain.ancestry().has_link(self.state.data(), self.parent_link(&header, &snapshots).as_ref())
         {
             self.state.require_refresh();
-            // These errors must not pass for the removal of this image, or for a header that is away.
+            // These errors must not pass for the removal of this image, or for a header that is unreachable.
             let is_ambiguous = |error: &Error| [Errno::ENOENT, Errno::ETIMEDOUT].contains(&error.errno());
             let parent_error = |error| if is_ambiguous(&error) { Errno::EAGAIN.into() } else { error };
             self.block_and_refresh(rq).await.map_err(parent_error)?;

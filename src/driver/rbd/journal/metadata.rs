@@ -76,7 +76,7 @@ impl JournalHeader {
     /// Reads the header.
     ///
     /// # Errors
-    /// [`Error::Journal`] if it is missing or damaged; the cluster's.
+    /// [`Error::Journal`] if it is missing or damaged; the librados error.
     pub(crate) async fn read(&self, rq: &Request) -> Result<Metadata, Error> {
         self.read_all(rq).await.map_err(|error| match error {
             Error::Errno(errno) if errno == Errno::ENOENT => {
@@ -119,7 +119,7 @@ impl JournalHeader {
     /// Checks that the newest tag is this cluster's. Otherwise the image is demoted, or a mirror's copy.
     ///
     /// # Errors
-    /// [`FeatureError::NonPrimary`]; the cluster's.
+    /// [`FeatureError::NonPrimary`]; the librados error.
     pub(crate) async fn check_primary(&self, rq: &Request, metadata: &Metadata) -> Result<(), Error> {
         // The ids of tags are consecutive, so the last page has the newest one.
         let call = header::tag_list(metadata.next_tag.saturating_sub(as_u64(PAGE)), metadata.tag_class);
@@ -200,7 +200,7 @@ impl JournalHeader {
             match self.call(rq, &header::set_minimum_set(end)).await {
                 // A mirror trims, too.
                 Err(errno) if errno.code() != libc::ESTALE => return Err(errno.into()),
-                // The header may name any number of sets that don't exist. The next trim goes on.
+                // The header may name any number of sets that don't exist. The next trim continues.
                 _ if !has_removed => break,
                 _ => first = end,
             }

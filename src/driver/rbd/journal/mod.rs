@@ -3,13 +3,13 @@
 
 //! The journal of an image, which a mirror follows and the next owner of the lock replays. Source: RBD format document, section 22.4.
 //!
-//! A change is appended before it is applied to the image. The *commit position* says up to which entry all were applied. This layer knows
+//! A change is appended before it is applied to the image. The *commit position* is the entry up to which all entries were applied. This layer knows
 //! nothing of the image's data: `image/objects` records the guest's changes, `image/operations` records maintenance and does the replay.
 //!
 //! | file | job |
 //! | --- | --- |
 //! | [`metadata`] | the journal's header: clients, tags and sets; creating and trimming |
-//! | [`player`] | reads the entries behind the commit position, in their order |
+//! | [`player`] | reads the entries after the commit position, in their order |
 //! | [`queue`] | the entries that wait to be appended or applied; no I/O |
 //! | [`recorder`] | appends them, and commits the position |
 //!

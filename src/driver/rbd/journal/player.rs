@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Reads the entries behind the commit position, in their order.
+//! Reads the entries after the commit position, in their order.
 //!
 //! The entries of a tag are spread over the objects of a set in turn. A client that dies may leave later entries without an earlier one. None
 //! of those was applied, so a tag ends at its first missing entry; a mirror skips the same ones.
@@ -159,7 +159,7 @@ impl<'a> Player<'a> {
     /// The next event and its entry; `None` at the end of the journal.
     ///
     /// # Errors
-    /// [`Error::Journal`] for a damaged entry or event; the cluster's.
+    /// [`Error::Journal`] for a damaged entry or event; the librados error.
     pub(crate) async fn next(&mut self, rq: &Request) -> Result<Option<(EntryId, Event<'_>)>, Error> {
         let Some(found) = self.find_next(rq).await? else { return Ok(None) };
         let (layout, id) = (self.metadata.layout, found.id);

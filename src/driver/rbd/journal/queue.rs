@@ -4,7 +4,7 @@
 //! The entries of one tag on their way: queued, appended, *safe*, applied. No I/O.
 //!
 //! An entry is safe when it and all earlier ones are durable. Each splay offset has a few appends in flight. Entries that come meanwhile go out
-//! together in the next one. An append succeeds only behind the one before, so an object never has a gap. A new set begins only when the old one is complete, as a
+//! together in the next one. An append succeeds only after the previous append, so an object never has a gap. A new set begins only when the old one is complete, as a
 //! reader never returns to an older set.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -91,7 +91,7 @@ impl Journal {
     /// set. The caller owns the exclusive lock. Blocks on a monitor if the journal's pool isn't known.
     ///
     /// # Errors
-    /// The cluster's; [`Restart::Again`] if another tag has begun since `metadata` was read; [`Error::Journal`].
+    /// The librados error; [`Restart::Again`] if another tag has begun since `metadata` was read; [`Error::Journal`].
     pub(crate) async fn start(
         rq: &Request,
         owner: &Arc<Owner>,
@@ -137,7 +137,7 @@ impl Journal {
     /// ascending order, and don't overlap. The caller has a guard.
     ///
     /// # Errors
-    /// The cluster's; those of `apply`; [`Restart::ReplayDue`].
+    /// The librados error; those of `apply`; [`Restart::ReplayDue`].
     pub(crate) async fn record<'e>(
         &self,
         rq: &Request,
@@ -368,7 +368,7 @@ impl OpRecord {
     /// refuse the operation: a mirror stops at an operation that has failed.
     ///
     /// # Errors
-    /// The cluster's; [`Restart::ReplayDue`].
+    /// The librados error; [`Restart::ReplayDue`].
     pub(crate) async fn begin(
         rq: &Request,
         journal: Option<&Arc<Journal>>,

@@ -42,7 +42,7 @@ pub(super) enum Keys {
 /// Reads the header, opens the parents and loads the encryption of an image, or of its snapshot named `snapshot`.
 ///
 /// # Errors
-/// No such snapshot, a feature that rules out `access`, a parent or a key that can't be used; the cluster's.
+/// No such snapshot, a feature that rules out `access`, a parent or a key that can't be used; the librados error.
 /// [`Restart::ParentMoved`] if the image's migration was executed meanwhile.
 pub(super) async fn load(
     rq: &Request,

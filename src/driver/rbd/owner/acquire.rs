@@ -112,7 +112,7 @@ impl Owner {
     ///
     /// # Errors
     /// `EBUSY` for a lock that a user has set, unless a request waits, `EROFS` if the owner refuses for longer than `attempts` allows, a newcomer is refused, or a rollback finds a live owner,
-    /// `EACCES` without the permission to blocklist a dead owner, `ECANCELED` if a claim has ended; the cluster's.
+    /// `EACCES` without the permission to blocklist a dead owner, `ECANCELED` if a claim has ended; the librados error.
     pub(crate) async fn try_acquire(
         &self,
         rq: &Request,

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! One writer: what a client knows of those that were there first. No I/O.
+//! One writer: what a client knows of the clients that opened the image earlier. No I/O.
 
 use std::collections::HashSet;
 

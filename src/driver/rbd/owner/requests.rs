@@ -5,7 +5,7 @@
 //!
 //! A requester sends its request again when it hears nothing for a while, with the same id. The operation must not run twice then.
 //!
-//! A requester that sees the lock go does the work itself, unless it has a result by then. It may have no key. So a request that needs the
+//! A requester that sees the owner give up the lock does the work itself, unless it has a result by then. It may have no key. So a request that needs the
 //! image's key always gets a final result, before the lock is released.
 
 use std::collections::{HashSet, VecDeque};

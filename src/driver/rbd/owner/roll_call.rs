@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! One writer: who was there first. Source: RBD format document, section 12.10.
+//! One writer: finds the clients that opened the image earlier. Source: RBD format document, section 12.10.
 //!
 //! The map option `exclusive` keeps out the clients that come later, and takes nothing from a client that was there before. A *roll call*
 //! finds the earlier clients, and asks nobody for the lock. A *newcomer* is refused if one of them is known to write. A watch alone may be that of
@@ -47,7 +47,7 @@ impl Owner {
     /// newcomer, and is either dead or slow; or this client has no watch.
     ///
     /// # Errors
-    /// `EROFS` if a newcomer is refused; the cluster's.
+    /// `EROFS` if a newcomer is refused; the librados error.
     pub(crate) async fn call_roll(&self, rq: &Request) -> Result<bool, Error> {
         self.check_not_refused()?;
         if self.precedence.lock().earlier.is_some() {

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! What concerns the guest's requests as such, whichever objects they touch: limits, timestamps, and how long they wait.
+//! Per-request handling that is independent of objects: I/O limits, timestamps, and stall detection.
 
 mod bucket;
 mod io;

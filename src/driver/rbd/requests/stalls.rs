@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Decides which lines the log gets about requests that wait for long. No I/O.
+//! Decides what to log about stalled requests. No I/O.
 //!
 //! A *stall* lasts as long as any request of the image has waited for the threshold. It gets one line at its beginning and one at its end,
 //! however many requests wait.

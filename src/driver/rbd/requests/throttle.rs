@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Delays requests that exceed a limit. Runs in coroutines, on any thread; the coroutine sleeps, and the event loop goes on.
+//! Delays requests that exceed a limit. Runs in coroutines, on any thread; the coroutine sleeps, and the event loop continues.
 //!
 //! A request waits only for time, holds no guard meanwhile, and gives nothing back when it ends. So no request that waits in the cluster, as a
 //! write to a full pool does, delays another one here.
@@ -71,7 +71,7 @@ impl Throttle {
         self.0.lock().iter_mut().zip(costs).for_each(|(bucket, cost)| bucket.refund(cost.unwrap_or(0)));
     }
 
-    /// When a request has to check again, and the limit that delays it most; `None` if it may go on. The first call takes the tickets.
+    /// When a request has to check again, and the limit that delays it most; `None` if it may continue. The first call takes the tickets.
     fn check(&self, qos: &Qos, io: Io, tickets: &mut Option<[Ticket; LIMITS]>) -> Option<(Instant, Limit)> {
         let (mut buckets, now) = (self.0.lock(), Instant::now());
         buckets.iter_mut().zip(qos.limits).for_each(|(bucket, limit)| bucket.advance(limit, now));

@@ -598,7 +598,7 @@ impl DirtyObjects {
         for_room.into_iter().for_each(|(_, request)| request.complete(0));
     }
 
-    /// Drops what lies behind the end of an image that has shrunk. `length` gives the new maximum length of an object, and `sector` is the size
+    /// Drops what lies past the end of an image that has shrunk. `length` gives the new maximum length of an object, and `sector` is the size
     /// of an encrypted sector. No operation is in flight.
     pub(super) fn cut(&self, sector: usize, length: impl Fn(u64) -> u64) {
         let mut state = self.state.lock();

@@ -380,7 +380,7 @@ impl Cache {
         Ok(overlay)
     }
 
-    /// Drops the dirty bytes behind the end of an image that has shrunk to `size` bytes. The caller has the exclusive guard.
+    /// Drops the dirty bytes past the end of an image that has shrunk to `size` bytes. The caller has the exclusive guard.
     pub(crate) fn truncate(&self, size: u64) {
         let data = self.state.data();
         self.dirty.cut(as_len(data.sector_size()), |object| data.layout().object_length(object, size));

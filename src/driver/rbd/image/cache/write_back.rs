@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Writing dirty bytes to the cluster. The caller brings the guard.
+//! Writing dirty bytes to the cluster. The caller holds the guard.
 //!
 //! A flush writes back in its own coroutine. The worker does it when much is dirty, or after the maximum age. So does a task with the exclusive
 //! guard, before it changes the write context. Bytes that can't be written stay dirty, and every flush tries them again.
@@ -56,7 +56,7 @@ impl<'a> WriteBack<'a> {
     /// is durable; otherwise the caller repeats the call with a new guard.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(crate) async fn step(
         &self,
         rq: &Request,
@@ -150,7 +150,7 @@ impl<'a> WriteBack<'a> {
     /// Tries each dirty object once, for a caller with the exclusive guard.
     ///
     /// # Errors
-    /// The first one of the cluster; a restart.
+    /// The first librados error; a `Restart`.
     pub(crate) async fn all(cache: &Cache, rq: &Request, context: &mut WriteContext) -> Result<(), Error> {
         let mut result = Ok(());
         for objects in cache.dirty().objects().chunks(WINDOW) {
@@ -240,7 +240,7 @@ async fn send(
         index.ok().and_then(|index| sending.get(index)).inspect(|one| one.set_durable(is_durable));
     };
     let result = Journaled { rq, objects: cache.objects(), context }.write_extents(&objects, &outcome).await;
-    // An error before any operation, as of a deep copy, counts for all objects. Otherwise writes would go on waiting for their room.
+    // An error before any operation, as of a deep copy, counts for all objects. Otherwise writes would continue waiting for their room.
     if result.as_ref().is_err_and(|error| !error.is_restart())
         && sending.iter().all(|one| one.is_durable() != Some(false))
     {

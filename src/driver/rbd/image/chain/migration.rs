@@ -4,7 +4,7 @@
 //! The target of a live migration, as long as it needs its source: which of its objects can be read. Source: RBD format document, section 22.1.
 //!
 //! A deep copy writes one version of an object after the other, the oldest first. Between two of them, and after a crash there, the object
-//! has the data of an old snapshot in place of the newer ones. So an object of the target only counts once its copy is complete; until then
+//! has the data of an old snapshot instead of the newer ones. So an object of the target only counts once its copy is complete; until then
 //! the source has the right data.
 
 use std::collections::BTreeMap;

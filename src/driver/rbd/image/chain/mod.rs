@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The image and its parents as something to read: data, block status, and what is known of missing objects.
+//! The read path through the image and its parents: data, block status, and what is known of missing objects.
 //!
 //! This layer reads the parents' headers, but never the image's own. A read returns [`Sources`], which the refresh layer validates.
 //!
@@ -240,7 +240,7 @@ impl Chain {
     /// Reads a range of the image.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(super) async fn read(
         &self,
         rq: &Request,
@@ -305,7 +305,7 @@ impl Chain {
     /// holes, whose memory stays untouched. With `is_raw` nothing is decrypted. For an image that is open for writing.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(super) async fn read_parents(
         &self,
         rq: &Request,
@@ -372,7 +372,7 @@ impl Chain {
     /// everything is data in an image without a valid object map.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(super) async fn block_status(
         &self,
         rq: &Request,

@@ -10,10 +10,10 @@
 //! - A remembered hole hides a later flatten, and an OSD may answer a read of a removed snapshot with newer data. So reads of a grandparent
 //!   check the headers again after a deadline.
 //!
-//! A request does without a header that is away, unless it has found an object missing that a map lists. The flatten shows in the headers of
+//! A request skips an unreachable header, unless it has found an object missing that a map lists. The flatten shows in the headers of
 //! both images, so one that answers is enough.
 //!
-//! The source of a live migration takes the place of its target's parent, and may be an image as it is now. It counts as changed once the
+//! The source of a live migration takes the place of its target's parent, and may be an image's head instead of a snapshot. The source counts as changed once the
 //! target does not need it any more.
 
 use std::collections::HashMap;
@@ -340,7 +340,7 @@ impl Parents {
     /// Checks that the headers are as they were at the open. Then each object that a parent has lacked so far is a hole.
     ///
     /// # Errors
-    /// [`Restart::ParentMoved`] if they aren't; the cluster's.
+    /// [`Restart::ParentMoved`] if they aren't; the librados error.
     pub(crate) async fn revalidate(&self, rq: &Request) -> Result<(), Error> {
         self.revalidate_within(rq, None).await.map(drop)
     }

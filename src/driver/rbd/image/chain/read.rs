@@ -154,7 +154,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
     /// Reads all parts. `buffers` gives the bounce buffers.
     ///
     /// # Errors
-    /// The cluster's; `ENOMEM`.
+    /// The librados error; `ENOMEM`.
     pub(super) async fn run(&mut self, rq: &Request, buffers: &Pool<Buffer>) -> Result<(), Errno> {
         let mut window = Window::new();
         loop {
@@ -381,7 +381,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
                 self.memory.copy_in(at, bytes, filled);
                 source = bytes.get(length..);
             }
-            // Behind the end of an object are zeroes, not the parent.
+            // Reads past the end of an object return zeroes, not the parent's data.
             self.hole(at.plus(filled), length.minus(filled));
             left = left.minus(filled);
         }
@@ -405,7 +405,7 @@ impl<'a, O: OwnObjects> Reader<'a, O> {
         data.decrypt(stored.object, stored.offset, sectors)
     }
 
-    /// Goes on in the next parent for each piece of a missing object.
+    /// Continues in the next parent for each piece of a missing object.
     fn descend(&mut self, extent: &Extent) {
         for (part, object) in extent.members() {
             pieces(part, &object).for_each(|piece| self.push_missing(piece));
@@ -433,7 +433,7 @@ fn pieces(part: Part, object: &ObjectRange) -> impl Iterator<Item = Part> {
 /// Reads a range of the image at `depth` as it is stored, for a LUKS header. Takes missing objects for holes without a check.
 ///
 /// # Errors
-/// The cluster's; `ENOMEM`.
+/// The librados error; `ENOMEM`.
 pub(crate) async fn read_raw(
     rq: &Request,
     walk: Walk<'_>,
@@ -456,7 +456,7 @@ pub(crate) async fn read_raw(
 /// As [`read_raw`], for the first `length` bytes.
 ///
 /// # Errors
-/// The cluster's; `ENOMEM`.
+/// The librados error; `ENOMEM`.
 pub(crate) async fn read_start(
     rq: &Request,
     walk: Walk<'_>,

@@ -27,8 +27,8 @@ const MAX_SET: u64 = 64;
 /// How many entries of an object map one call looks at.
 const MAX_ENTRIES: u64 = 1 << 20;
 
-/// The status of the beginning of a range, from that of its pieces. The first pieces are short, as the stats behind the end of a status
-/// are in vain, and the next query sends them again.
+/// The status of the beginning of a range, from that of its pieces. The first pieces are short, as the stats past the end of a status
+/// are wasted, and the next query sends them again.
 ///
 /// # Errors
 /// Those of `find`.

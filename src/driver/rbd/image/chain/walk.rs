@@ -128,7 +128,7 @@ impl<'a> Walk<'a> {
         self.top.take().or_else(|| self.below.pop())
     }
 
-    /// Goes on in the next parent, as the image of `part` has no object there. Returns how many bytes at the beginning of the part show that
+    /// Continues in the next parent, as the image of `part` has no object there. Returns how many bytes at the beginning of the part show that
     /// parent; the rest is zeroes.
     pub(super) fn descend(&mut self, part: Part) -> usize {
         let depth = part.depth.saturating_add(1);

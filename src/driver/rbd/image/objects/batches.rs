@@ -298,7 +298,7 @@ mod models {
     use loom::sync::{Arc, Condvar};
     use loom::thread;
 
-    /// What a waiting request is told: to write, or that it was written.
+    /// The message to a waiting request: it must write, or its data was written.
     const LEAD: u32 = 1;
     const WRITTEN: u32 = 2;
 

@@ -79,7 +79,7 @@ impl Copyup {
     /// Completes the deep copies of objects side by side. That comes before every change of an object of a migration's target.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(super) async fn deep_copy_all(
         &self,
         rq: &Request,
@@ -108,7 +108,7 @@ impl Copyup {
     /// zeroes.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(super) async fn change(
         &self,
         rq: &Request,
@@ -181,7 +181,7 @@ impl Copyup {
     /// Gives an object its parent data if it is missing, so that neither the image nor its snapshots need the parent there.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(crate) async fn materialize(
         &self,
         rq: &Request,
@@ -208,7 +208,7 @@ impl Copyup {
     /// As [`Copyup::materialize`], for several objects side by side.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(crate) async fn materialize_all(
         &self,
         rq: &Request,
@@ -224,7 +224,7 @@ impl Copyup {
     /// Creates a missing object with its parent data, even if that is all zeroes. For an image without an object map.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(super) async fn create_missing(
         &self,
         rq: &Request,
@@ -240,7 +240,7 @@ impl Copyup {
     /// snapshot shows. `ancestry` is the snapshot's, and `overlap` is what its header says, in bytes.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(crate) async fn restore_overlap(
         &self,
         rq: &Request,
@@ -343,7 +343,7 @@ impl Copyup {
     /// Reads what the parents show in an object, and leaves out the bytes `replaced`. Needs no guard.
     ///
     /// # Errors
-    /// The cluster's; [`Restart::ParentMoved`].
+    /// The librados error; [`Restart::ParentMoved`].
     pub(super) async fn read_parent(
         &self,
         rq: &Request,
@@ -425,7 +425,7 @@ pub(super) fn one(object: u64) -> Range<u64> {
     object..object.saturating_add(1)
 }
 
-/// False in place of the error `expected`, and true for success.
+/// False instead of the error `expected`, and true for success.
 fn unless(expected: Errno, result: Result<(), Errno>) -> Result<bool, Errno> {
     match result {
         Err(errno) if errno == expected => Ok(false),

@@ -88,7 +88,7 @@ impl DeepCopy {
     /// Completes the deep copy of an object, if one is due.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(crate) async fn complete(
         &self,
         rq: &Request,
@@ -118,7 +118,7 @@ impl DeepCopy {
     /// The size of the source's largest version, in bytes.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(crate) async fn largest_size(&self, rq: &Request, record: &Arc<Source>) -> Result<u64, Error> {
         let snapshots = self.snapshots(rq, record).await?;
         let sizes = snapshots.iter().filter_map(|parents| Some(parents.get(1)?.size().unsigned_abs()));
@@ -128,7 +128,7 @@ impl DeepCopy {
     /// Whether deep copies read data of the source's parent. `head` is the source as it is now.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(crate) async fn reads_parent(
         &self,
         rq: &Request,
@@ -217,7 +217,7 @@ impl DeepCopy {
         let mut sources = Vec::new();
         for (parents, snapshot, limit) in snapshots.chain([(Arc::clone(head), None, head_size)]) {
             let source = parents.get(1).ok_or(Restart::ParentMoved)?;
-            // The last sector of an encrypted image is whole in its object, also behind the end.
+            // The last sector of an encrypted image is whole in its object, also past the end.
             let size =
                 source.size().unsigned_abs().min(limit).next_multiple_of(self.state.data().sector_size());
             let overlap = i64::try_from(size).unwrap_or(i64::MAX);

@@ -27,7 +27,7 @@ impl Discard<'_> {
     /// has to give the same ranges at each call, in ascending order.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(crate) async fn zero<R: Iterator<Item = ObjectRange>>(
         self,
         ranges: impl Fn() -> R,
@@ -35,10 +35,10 @@ impl Discard<'_> {
         self.unmap(Purpose::Write, ranges).await
     }
 
-    /// Creates objects without data, behind the end of the image. `objects` has to give the same ones at each call, in ascending order.
+    /// Creates objects without data, past the end of the image. `objects` has to give the same ones at each call, in ascending order.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(crate) async fn create_empty<O: Iterator<Item = u64>>(
         self,
         objects: impl Fn() -> O,
@@ -103,7 +103,7 @@ impl Discard<'_> {
     /// Removes objects, with at most `concurrency` operations in flight. `objects` has to give the same ones at each call, in ascending order.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(crate) async fn remove<O: Iterator<Item = u64>>(
         self,
         objects: impl Fn() -> O,

@@ -38,7 +38,7 @@ impl Journaled<'_> {
     /// Writes ranges of objects.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(super) async fn write(self, options: &Options<'_>, changes: &impl Changes) -> Result<(), Error> {
         match &self.context.journal {
             None => self.objects.apply(self.rq, self.context, options, changes).await,
@@ -50,7 +50,7 @@ impl Journaled<'_> {
     /// Writes generations of extents to objects, which are in ascending order. See [`Options::outcome`].
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(crate) async fn write_extents(
         self,
         objects: &[(u64, &[Arc<Extents>])],
@@ -63,7 +63,7 @@ impl Journaled<'_> {
     /// Writes extents as they are to be stored to objects, which are in ascending order.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(crate) async fn write_stored(self, objects: &[Stored]) -> Result<(), Error> {
         self.write(&Options::WRITE, &extent_changes(objects, Change::Stored)).await
     }
@@ -71,7 +71,7 @@ impl Journaled<'_> {
     /// Writes bytes as they are to a range of the image, as for a LUKS header.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(crate) async fn write_raw(self, offset: i64, bytes: &[u8]) -> Result<(), Error> {
         let mut buffer = Buffer::with_length(bytes.len())?;
         let range = ByteRange::new(offset, i64::try_from(bytes.len()).map_err(|_| Errno::EINVAL)?)?;
@@ -86,10 +86,10 @@ impl Journaled<'_> {
         result
     }
 
-    /// Frees the whole blocks in a range of the image. In a full pool the parent may go on showing there, unless the image has a journal.
+    /// Frees the whole blocks in a range of the image. In a full pool the parent may continue showing there, unless the image has a journal.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(crate) async fn discard(self, range: ByteRange) -> Result<(), Error> {
         let state = self.objects.state();
         // The rest of an encrypted sector could not be decrypted.
@@ -100,7 +100,7 @@ impl Journaled<'_> {
     /// Zeroes the whole blocks of `granularity` bytes in a range of the image; with 0, all of the range.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(crate) async fn zero_blocks(self, range: ByteRange, granularity: u64) -> Result<(), Error> {
         self.unmap(Purpose::Write, range, granularity).await
     }

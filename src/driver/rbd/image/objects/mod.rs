@@ -6,7 +6,7 @@
 //!
 //! The caller holds a guard of the write context, and with it the exclusive lock if the image has one. From the top:
 //!
-//! - [`Writer`] brings a guest's write into shape: it merges, encrypts, and reads the rest of a sector.
+//! - [`Writer`] prepares a guest's write: it merges, encrypts, and reads the rest of a sector.
 //! - [`Journaled`] appends a write or a discard to the journal, if the image has one.
 //! - [`Discard`] chooses between removing, truncating and zeroing.
 //! - [`CopyOnRead`](copy_on_read::CopyOnRead) copies up what a guest has read.

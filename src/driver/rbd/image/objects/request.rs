@@ -123,7 +123,7 @@ impl Objects {
     /// Changes ranges of objects. Knows no journal: the caller has recorded the change, or the operation that it is a part of.
     ///
     /// # Errors
-    /// The first one of the cluster or of `changes`; a restart.
+    /// The first error of librados or of `changes`; a `Restart`.
     pub(super) async fn apply(
         &self,
         rq: &Request,
@@ -183,7 +183,7 @@ impl Objects {
     /// Marks objects as existing in the object map, before they are changed. `objects` are in ascending order.
     ///
     /// # Errors
-    /// The cluster's; [`Restart::LockLost`].
+    /// The librados error; [`Restart::LockLost`].
     pub(crate) async fn pre_update(
         &self,
         rq: &Request,

@@ -25,7 +25,7 @@ use crate::range::ByteRange;
 /// Reads `sector` into `buffer`, calls `modify`, and writes the sector.
 ///
 /// # Errors
-/// The cluster's; a restart, also if another client has changed the object.
+/// The librados error; a `Restart`, also if another client has changed the object.
 pub(super) async fn write_sector(
     rq: &Request,
     objects: &Objects,

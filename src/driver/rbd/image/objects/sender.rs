@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Submits the operations that change data objects, tells the read-ahead of their end, and remembers those that have timed out.
+//! Submits the operations that change data objects, notifies the read-ahead of their completion, and remembers those that have timed out.
 //!
 //! With `rados_osd_op_timeout` librados gives an operation up, but an OSD may still execute it later. So before another client gets the lock,
 //! or a snapshot is made, this client sends a read to each such object that is ordered with writes. An OSD executes the operations of one client
@@ -238,7 +238,7 @@ impl Sender {
     /// Waits until no operation that has timed out is on its way. The caller has the exclusive guard.
     ///
     /// # Errors
-    /// `ETIMEDOUT` if the OSDs don't answer, or if too many operations have timed out; the cluster's.
+    /// `ETIMEDOUT` if the OSDs don't answer, or if too many operations have timed out; the librados error.
     pub(crate) async fn wait_for_timed_out(&self, rq: &Request) -> Result<(), Errno> {
         if self.state.timed_out().has_lost_track() {
             return Err(Errno::from_code(libc::ETIMEDOUT));

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Freeing the zeroes of one object, beside the guest's writes. Source: RBD format document, section 20.5.
+//! Freeing the zeroes of one object, concurrently with the guest's writes. Source: RBD format document, section 20.5.
 //!
 //! An OSD checks and frees in one operation, so no write can get in between. The content stays the same, so the object map is only updated
 //! afterwards.
@@ -23,7 +23,7 @@ use crate::range::{as_len, as_u64};
 /// Frees the blocks of `block` bytes in an object that are zeroes. An object that is all zeroes is removed, unless it hides parent data.
 ///
 /// # Errors
-/// The cluster's; a restart.
+/// Returns the librados error, or a `Restart` if the request must be retried.
 pub(crate) async fn sparsify(discard: Discard<'_>, object: u64, block: u64) -> Result<(), Error> {
     let Discard { rq, objects, context } = discard;
     if context.is_absent(object) {

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Takes objects out of the object map that were marked for a change, and are missing all the same. `rbd flatten` of Ceph 16 trusts the map,
+//! Takes objects out of the object map that were marked for a change, but do not exist. `rbd flatten` of Ceph 16 trusts the map,
 //! and would lose their parent data.
 
 use super::copyup::one;
@@ -25,7 +25,7 @@ impl Unmark<'_> {
     /// Unmarks the missing objects whose change a full pool has refused. An object that is being written stays for the next call.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(crate) async fn refused(self) -> Result<(), Error> {
         let refused = self.objects.sender().refused();
         for object in refused.objects() {
@@ -54,7 +54,7 @@ impl Unmark<'_> {
     /// Marks an object as absent if it is missing, and no write can still create it. Returns whether it is absent then.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(super) async fn if_missing(self, object: u64) -> Result<bool, Error> {
         let (rq, owner) = (self.rq, self.objects.state().owner());
         let Some(map) = self.context.map.as_ref().filter(|map| !map.is_absent(object)) else {

@@ -52,7 +52,7 @@ impl Writer {
     /// Writes a range within the image. If it is not aligned to encrypted sectors, the caller keeps other writes out of those sectors.
     ///
     /// # Errors
-    /// The cluster's; a restart.
+    /// Returns the librados error, or a `Restart` if the request must be retried.
     pub(crate) async fn write(
         &self,
         rq: &Request,

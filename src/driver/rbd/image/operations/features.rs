@@ -3,7 +3,7 @@
 
 //! Switching features on and off. Source: RBD format document, sections 20.1 and 20.2.
 //!
-//! The object maps are flagged as invalid while they come or go, so a crash between two steps misleads no client.
+//! The object maps are flagged as invalid while they are created or removed, so a crash between two steps misleads no client.
 
 use std::iter;
 

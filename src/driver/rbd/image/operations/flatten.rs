@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Flattening a clone beside the guest. Source: RBD format document, sections 19.4 and 22.6.
+//! Flattening a clone while the guest runs. Source: RBD format document, sections 19.4 and 22.6.
 //!
 //! While the parent is attached, no request removes an object with parent data. So an object that was copied up stays until the detach.
 

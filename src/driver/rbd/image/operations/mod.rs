@@ -3,8 +3,7 @@
 
 //! Operations on the image as a whole, for QEMU and for other clients. Source: RBD format document, sections 17 to 20.
 //!
-//! A short operation runs under the exclusive guard. A long one takes a shared guard for each object, so the guest goes on beside it, and
-//! takes the exclusive guard only for its first and last steps.
+//! A short operation runs under the exclusive guard. A long one takes a shared guard for each object, so the guest continues meanwhile. It takes the exclusive guard only for its first and last steps.
 //!
 //! A journal has an event before the first step that changes what a mirror has, and one after the last.
 
@@ -66,7 +65,7 @@ impl Operations {
     /// Runs an operation, and notifies the other clients. Returns the parent's snapshot if that has lost its last clone and is in the trash.
     ///
     /// # Errors
-    /// Why the operation is refused or has failed; a restart.
+    /// Why the operation is refused or has failed; a `Restart`.
     pub(super) async fn execute(
         &self,
         task: Task<'_>,

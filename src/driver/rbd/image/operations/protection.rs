@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Protecting a snapshot, and ending that. Other clients only ask for these if the image has a journal. Source: RBD format document,
+//! Protecting and unprotecting a snapshot. Other clients only ask for these if the image has a journal. Source: RBD format document,
 //! sections 18 and 19.2.
 
 use std::sync::Arc;

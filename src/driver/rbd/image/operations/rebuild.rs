@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Rebuilding the object map beside the guest. Source: RBD format document, section 20.3.
+//! Rebuilding the object map while the guest runs. Source: RBD format document, section 20.3.
 //!
 //! The guest's writes update the map all the time, also an invalid one. So the rebuild only has to add the objects that exist already. It
 //! never marks an object as absent: a write may be about to create it.

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Replaying the journal: applies the entries behind the commit position, whoever has appended them, and begins a new tag. Source: RBD
+//! Replaying the journal: applies the entries after the commit position, whoever has appended them, and begins a new tag. Source: RBD
 //! format document, section 22.4.
 //!
 //! Many of these entries were applied before. To apply some of them again and not the later ones would bring old data back. So the replay first
@@ -64,9 +64,9 @@ pub(crate) struct Replay {
     own: Mutex<Option<(Arc<Journal>, u64)>>,
     /// How many replays have begun to apply entries.
     count: AtomicU64,
-    /// Reads go on without a replay, as the last one has found that the image can't be written.
+    /// Reads continue without a replay, as the last one has found that the image can't be written.
     is_waived: AtomicBool,
-    /// Reads go on without a replay, as the lock is for another process.
+    /// Reads continue without a replay, as the lock is for another process.
     is_inactive: AtomicBool,
 }
 
@@ -99,7 +99,7 @@ impl Replay {
     /// Runs one attempt of a read or of block status, which no replay may follow or overlap: it would change what the guest has read.
     ///
     /// # Errors
-    /// Those of `read`; a restart after a replay; the cluster's.
+    /// Those of `read`; a `Restart` after a replay; the librados error.
     pub(crate) async fn guard_read<T>(
         self: &Arc<Self>,
         rq: &Request,
@@ -203,7 +203,7 @@ impl Replay {
                 self.lock.report(&error);
                 *self.last.lock() = Some((Instant::now(), Err(error.errno())));
                 self.set_waived(true);
-                // The client that mends the journal, or follows the new primary, needs the lock.
+                // The client that fixes the journal, or follows the new primary, needs the lock.
                 self.state.owner().lock.set_wanted(false);
                 self.state.owner().jobs.add(Job::Release);
                 Err(error)

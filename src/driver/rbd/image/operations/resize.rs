@@ -194,7 +194,7 @@ async fn commit(task: Task<'_>, context: &WriteContext, size: u64, source_size: 
         task.chain.restore_migration_overlap(new);
     }
     if new <= old {
-        // An earlier shrink has removed the objects behind the end of the map, and an update there would fail.
+        // An earlier shrink has removed the objects past the end of the map, and an update there would fail.
         let end = context.map.as_ref().map_or(u64::MAX, |map| map.states().len());
         let hiding =
             || objects_between(state.layout(), size, source_size).take_while(move |object| *object < end);
@@ -236,7 +236,7 @@ impl Shrink {
         let layout = task.state.layout();
         let tail = |object: u64| {
             let keep = layout.object_length(object, self.size);
-            // The last sector of an encrypted image is whole in its object, also behind the end.
+            // The last sector of an encrypted image is whole in its object, also past the end.
             let had =
                 layout.object_length(object, self.old).next_multiple_of(task.state.data().sector_size());
             (0 < keep && keep < had).then(|| ObjectRange::of(object, keep, had.saturating_sub(keep)))

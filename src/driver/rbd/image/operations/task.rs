@@ -215,7 +215,7 @@ impl<'a> Task<'a> {
         self.rq.join_all(0..self.concurrency(), lane).await.into_iter().collect()
     }
 
-    /// Tells the requester that the objects before `next` are done, unless it was told a moment ago. The caller has no guard.
+    /// Tells the requester that the objects before `next` are done, unless progress was just reported. The caller has no guard.
     pub(super) async fn notify_progress(self, objects: &Range<u64>, next: u64) {
         let notified = &self.progress.notified;
         let Some(request) = self.progress.requester.filter(|_| notified.get().elapsed() >= PROGRESS_INTERVAL)

@@ -4,7 +4,7 @@
 //! The write context, and the guards that keep it constant while a change of a data object is in flight.
 //!
 //! In a full pool a write waits for space with its shared guard. A task that wants the exclusive guard waits for that write, and keeps later
-//! requests out. A discard must get in all the same, as it frees the space. So there are two reader-writer locks, always taken in this order:
+//! requests out. A discard must still be admitted, as it frees the space. So there are two reader-writer locks, always taken in this order:
 //! writes and the exclusive guard take both, discards only the second one.
 
 use std::ops::{Deref, DerefMut};

@@ -3,7 +3,7 @@
 
 //! One writer: with the map option `exclusive` a node *claims* the exclusive lock as soon as it has a writer.
 //!
-//! The node's access does not tell that it has a writer: libvirt opens backing images and read-only disks for writing, too. QEMU's permission
+//! The node's access mode does not show that it has a writer: libvirt opens backing images and read-only disks for writing, too. QEMU's permission
 //! to write does, and QEMU locks files by it. The target of a migration gets that permission only when it becomes active.
 
 use std::sync::atomic::Ordering;

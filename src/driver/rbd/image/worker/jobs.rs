@@ -282,7 +282,7 @@ impl Worker {
     }
 
     /// Whether an image that is being closed can go. Nobody would answer requests for a stale lock then. That does no harm if the connection
-    /// ends, too: the next owner blocklists a client that is gone. But with a shared connection the worker goes on until the lock is released.
+    /// ends, too: the next owner blocklists a client that is gone. But with a shared connection the worker continues until the lock is released.
     fn may_end(&self, closing: &mut Closing) -> bool {
         let is_stale = self.image.state.owner().lock.state().is_stale() && self.image.is_usable();
         if is_stale && closing.connection.is_shared() {

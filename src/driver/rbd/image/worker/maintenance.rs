@@ -4,7 +4,7 @@
 //! Serving the requests of other clients as the owner of the lock. Source: RBD format document, section 11.5.
 //!
 //! Each request gets a thread, as the worker has to write the cache back and to release the lock meanwhile. The operation ends with `ERESTART`
-//! at its next step when the lock goes, the node closes or the machine migrates. The requester then finds the new owner, or does the work itself.
+//! at its next step when the client gives up or loses the lock, the node closes or the VM migrates. The requester then finds the new owner, or does the work itself.
 //! A flatten or a resize of an encrypted image ends with `ECANCELED` instead, as the requester may have no key.
 
 use std::sync::Arc;

@@ -4,7 +4,7 @@
 //! The life of an open image: its threads, and what QEMU's main loop does with it.
 //!
 //! An image has two threads as long as it is open. `qbr-rbd-watch` registers a lost watch again. `qbr-rbd-image` is the worker: it runs the
-//! jobs that wait for requests in flight, or for the cluster. They are two because the watch has to be registered again also while the worker
+//! jobs that wait for requests in flight, or for the cluster. The threads are separate because the watch has to be registered again even while the worker
 //! waits for a write that no OSD answers. A request of another client has a thread `qbr-rbd-request` while it is served, and a background job
 //! has a thread `qbr-rbd-job`, as has the probe of an activation. No guest request depends on these two.
 //!
@@ -93,7 +93,7 @@ impl Image {
     /// Reads the header again, whether or not a change was notified. Blocks on the network.
     ///
     /// # Errors
-    /// The cluster's; a feature or a parent that can't be used.
+    /// The librados error; a feature or a parent that can't be used.
     pub(crate) fn refresh(&self) -> Result<(), Error> {
         run(async |rq| self.refresh.refresh(rq, &mut *self.state.context().block_writes(rq).await?).await)
     }
@@ -320,7 +320,7 @@ impl Image {
     }
 
     /// Releases the lock, and ends the watch, and the connection unless it is shared. Once all acknowledged writes are durable this blocks for
-    /// [`TIMEOUT`] at most: the main loop must go on while the cluster is away. The exit of the process waits for the rest.
+    /// [`TIMEOUT`] at most: the main loop must continue while the cluster is unreachable. The exit of the process waits for the rest.
     pub(crate) fn close(self: Arc<Self>, connection: Connection) {
         switchover::remove(&self);
         // This has no timeout, as in the C driver: the process may end the moment after. The worker retries and reports a failure.
@@ -334,7 +334,7 @@ impl Image {
         Claim(&self).commit(false);
         self.state.owner().lock.set_wanted(false);
         self.state.owner().jobs.close(Closing { connection, done: Some(done) });
-        // The worker has to drop the last reference: ending a connection blocks as long as the cluster is away.
+        // The worker has to drop the last reference: ending a connection blocks as long as the cluster is unreachable.
         drop(self);
         if closed.recv_timeout(TIMEOUT) == Err(RecvTimeoutError::Timeout) {
             stats.warning(&format!(

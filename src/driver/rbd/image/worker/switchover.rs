@@ -4,7 +4,7 @@
 //! Lets the nodes of a VM share the round trips of a migration's downtime. Main loop.
 //!
 //! QEMU inactivates its nodes one after the other, and the target activates them in the same way. So on the source only the last node waits,
-//! for the releases of all locks. On the target the first node has all headers read.
+//! for the releases of all locks. On the target the first node triggers the reads of all headers.
 
 use std::sync::mpsc::{channel, Receiver, RecvTimeoutError};
 use std::sync::{Arc, Weak};
@@ -88,7 +88,7 @@ pub(super) fn is_length_known(image: &Image) -> bool {
         return false;
     };
     drop(nodes);
-    // As for any activation, a header that is away matters only after a notification.
+    // As for any activation, a header that is unreachable matters only after a notification.
     matches!(ACTIVATIONS.recv(&refreshed), Ok(Ok(())) | Err(RecvTimeoutError::Timeout))
         && image.refresh.is_current()
 }

@@ -16,7 +16,7 @@ const SHORT: Duration = Duration::from_millis(100);
 /// How long after an expired wait the timeout is [`SHORT`].
 const WINDOW: Duration = Duration::from_secs(1);
 
-/// How long the main loop waits for the worker. After that the worker goes on in the background.
+/// How long the main loop waits for the worker. After that the worker continues in the background.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an activation waits for a header that has not changed as far as this client knows.
 pub(super) const ACTIVATION_WAIT: Duration = Duration::from_secs(1);
@@ -26,7 +26,7 @@ pub(super) static INACTIVATIONS: SharedTimeout = SharedTimeout::new(TIMEOUT);
 /// The wait for the header at an activation.
 pub(super) static ACTIVATIONS: SharedTimeout = SharedTimeout::new(ACTIVATION_WAIT);
 
-/// A timeout for work that may go on in the background.
+/// A timeout for work that may continue in the background.
 pub(super) struct SharedTimeout {
     full: Duration,
     /// When a wait has last expired.

@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! Finds requests that wait for long, and tells the user what they wait for. Runs on the timer thread, and never blocks: the image's own
+//! Detects stalled requests, and reports what they wait for. Runs on the timer thread, and never blocks: the image's own
 //! threads may be waiting, too. For the same reason the watchdog ends the wait for room in the cache. It also has the OSDs of slow operations
 //! looked up, for the statistics and for the log.
 //!
-//! librados does not tell that it holds a write back for a full pool. So the watchdog sends a [`Probe`] for the same object. A read alone would
+//! librados does not report that it holds a write back for a full pool. So the watchdog sends a [`Probe`] for the same object. A read alone would
 //! prove nothing: it overtakes a write that waits for a replica, even if it is ordered with writes.
 //!
 //! An OSD is slow only in comparison with others, but a guest that waits sends no more operations to compare with. So the watchdog then
@@ -46,7 +46,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 const PULSE: Duration = Duration::from_millis(130);
 /// From this many nanoseconds on, a late tick counts as a pause of the process.
 const LATE: u64 = 20_000_000;
-/// The number of the first sampled object, far behind the end of any image; how many there are; and the least time between two rounds.
+/// The number of the first sampled object, far past the end of any image; how many there are; and the least time between two rounds.
 const FIRST_SAMPLED: u64 = 1 << 47;
 const SAMPLES: usize = 16;
 const SAMPLE_PERIOD: Duration = Duration::from_secs(2);

@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! One question to `ceph-immutable-object-cache`. Blocks, so it runs on a thread of the pool.
+//! One query to `ceph-immutable-object-cache`. Blocks, so it runs on a thread of the pool.
 //!
-//! Each question has a connection of its own. That costs some microseconds for each object, and leaves no state that a restart of the daemon
+//! Each query has a connection of its own. That costs some microseconds for each object, and leaves no state that a restart of the daemon
 //! could make wrong.
 
 use std::ffi::OsStr;

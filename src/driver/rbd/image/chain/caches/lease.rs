@@ -4,7 +4,7 @@
 //! The lease under which blocks of the image's own data are used.
 //!
 //! A client that is stopped or cut off does not learn that its lock was broken. So the header's OSD has to confirm the lock, and its answer
-//! counts for a short time from the question on. No request waits for that answer: without a lease, reads go to the cluster.
+//! is valid for a short time after the query was sent. No request waits for that answer: without a lease, reads go to the cluster.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: GPL-2.0-or-later
 // Copyright (c) 2026 The qemu-block-rs authors
 
-//! The parent cache: Ceph's daemon `ceph-immutable-object-cache` keeps objects of parents in files, for all machines of a host.
+//! The parent cache: Ceph's daemon `ceph-immutable-object-cache` keeps objects of parents in files, for all VMs of a host.
 //!
-//! The protocol does not name the cluster, and the daemon keeps whatever an OSD answers for a snapshot that is gone or not made yet. So before a
+//! The protocol does not name the cluster, and the daemon keeps whatever an OSD answers for a snapshot that was removed or does not exist yet. So before a
 //! file is used, its checksum is compared with one that the OSD computes. Whatever goes wrong, the caller reads from the cluster.
 //!
-//! The disk below the files may hang. So every access has a deadline, and reads into private memory, as it may go on after its request.
+//! The disk below the files may hang. So every access has a deadline, and reads into private memory, as it may continue after its request.
 
 use std::collections::HashMap;
 use std::fmt::Display;

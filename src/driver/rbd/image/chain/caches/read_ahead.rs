@@ -56,7 +56,7 @@ struct Piece {
 pub(crate) struct Reading<'a>(&'a Pace);
 
 impl Reading<'_> {
-    /// Whether the guest reads so quickly that an operation on the exclusive lock pays.
+    /// Whether the guest reads so quickly that an operation on the exclusive lock is worthwhile.
     pub(crate) fn pay(&self) -> bool {
         self.0.pay()
     }

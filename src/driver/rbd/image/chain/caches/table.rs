@@ -3,13 +3,13 @@
 
 //! The blocks that were read last, and the rule for which ones may be fetched. No I/O.
 //!
-//! **The read-ahead fetches in vain at most [`ALLOWANCE`] plus a quarter of what the guest has read.** The table keeps the *budget* that is left
+//! **The read-ahead wastes at most [`ALLOWANCE`] plus a quarter of what the guest has read.** The table keeps the *budget* that is left
 //! of that. A fetch takes the size of its block from the budget, and a read from the block gives its bytes back. A read near an earlier one
 //! also adds its quarter. Random reads add nothing, so they soon fetch nothing.
 //!
 //! A read fetches its own blocks. A *stream*, which reads block after block, also fetches the next ones.
 //!
-//! A write makes the pages of a block *stale* that it touches. Reads of stale pages go to the cluster, add nothing, and end a stream. A block
+//! A write marks the pages that it touches as *stale*. Reads of stale pages go to the cluster, add nothing, and end a stream. A block
 //! is only fetched again when all its pages are stale. So a guest that reads what it has just written causes few fetches.
 
 use std::collections::{HashMap, VecDeque};
@@ -151,7 +151,7 @@ pub(super) struct Table {
     entries: HashMap<Key, Entry>,
     /// The keys of `entries`, the oldest first.
     order: VecDeque<Key>,
-    /// How many bytes may still be fetched in vain.
+    /// How many bytes the read-ahead may still waste.
     budget: u64,
     memory: &'static Memory,
     /// The memory of the block that was freed last. A new mapping costs a page fault for each page.
